@@ -6,7 +6,7 @@ elsewhere (raftsim.py).
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -18,7 +18,7 @@ from dss.core.metadata.commands import RegisterNode
 from dss.core.metadata.machine import MetaMachine
 from dss.services.metadata.calls import REGISTER, WATCH, Response
 from dss.services.metadata.service import make_table
-from dss.transport.ports import Peer
+from dss.transport.ports import Peer, Reply
 
 if TYPE_CHECKING:
     from simulation.moving.world import Moving
@@ -28,7 +28,6 @@ WATCH_TIMEOUT_MS: Final = 100.0
 NO_LEADER_PROBABILITY: Final = 0.05
 """The probability that a metadata change fails because the lock nodes have no leader."""
 
-Reply = Callable[[int, bytes], None]
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -52,11 +51,11 @@ class LockNodes:
         """For each lock node, the index in `_states` of the newest state that it has applied."""
 
     def handle_call(self, name: str, peer: Peer, method: str, body: bytes, reply: Reply) -> None:
-        if method == REGISTER:
+        if method == REGISTER.name:
             status, result = self._change(RegisterNode(peer.node_id, "queue", peer.incarnation))
             reply(200, _encode(Response(status, result, peer.incarnation)))
             self._make_table()
-        elif method == WATCH:
+        elif method == WATCH.name:
             self._watch(name, msgspec.msgpack.decode(body), reply)
         else:
             raise AssertionError(f"unexpected call to a lock node: {method}")

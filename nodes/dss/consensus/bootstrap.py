@@ -21,8 +21,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
 
 import msgspec
 
@@ -39,21 +39,13 @@ from dss.core.metadata.machine import MetaMachine
 from dss.core.raft.messages import Configuration, Member
 from dss.transport.links import Links
 from dss.transport.ports import Peer
+from dss.transport.rpc import Method
 
 log = logging.getLogger("dss.raft")
 
 GROUPS: Final = (META_GROUP, LOCK_GROUP)
-STATUS: Final = "found.status"
-RESTORE: Final = "found.restore"
-"""The peer call that tells a lock node to create its Raft groups from a backup.
-
-It carries the initial members, the backup's name and the starting value for fencing tokens.
-"""
-JOIN: Final = "found.join"
 POLL: Final = Backoff(0.1, 2.0)
 CALL_TIMEOUT_MS: Final = 1_000
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
@@ -69,6 +61,20 @@ class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     """The name of the backup that the node is prepared to restore, or "" if there is none."""
 
 
+STATUS: Final = Method[bytes, BootstrapStatus]("found.status", CALL_TIMEOUT_MS)
+ADOPT: Final = Method[Configuration, BootstrapStatus]("found.adopt", CALL_TIMEOUT_MS)
+RESTORE: Final = Method[tuple[Configuration, Origin], BootstrapStatus](
+    "found.restore", CALL_TIMEOUT_MS
+)
+"""The peer call that tells a lock node to create its Raft groups from a backup.
+
+It carries the initial members, the backup's name and the starting value for fencing tokens.
+"""
+JOIN: Final = Method[str, BootstrapStatus]("found.join", CALL_TIMEOUT_MS)
+
+_StatusResponse = BootstrapStatus | Coroutine[Any, Any, BootstrapStatus]
+
+
 def serve_bootstrap_status(host: Host, links: Links, seeding: Seeding | None) -> None:
     """Register the handler with which a queue node reports its bootstrap status.
 
@@ -76,12 +82,11 @@ def serve_bootstrap_status(host: Host, links: Links, seeding: Seeding | None) ->
     restore. The lock node that coordinates a restore needs this from every queue node.
     """
 
-    def on_status(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+    def status(peer: Peer, _: bytes) -> BootstrapStatus:
         empty = not host.engine.groups and not host.recovered_groups()
-        backup = seeding.backup if seeding else ""
-        reply(200, _encode(BootstrapStatus(host.incarnation, empty, backup)))
+        return BootstrapStatus(host.incarnation, empty, seeding.backup if seeding else "")
 
-    links.on_call(STATUS, on_status)
+    STATUS.serve(links, status)
 
 
 class Bootstrap:
@@ -112,10 +117,10 @@ class Bootstrap:
         self._lost: dict[str, str] = {}
         self.bootstrapped = asyncio.Event()
         self.waiting_for = "the other lock nodes to respond"
-        links.on_call(STATUS, self._on_status)
-        links.on_call(RESTORE, self._on_restore)
-        links.on_call("found.adopt", self._on_adopt)
-        links.on_call(JOIN, self._on_join)
+        STATUS.serve(links, lambda peer, _: self._status())
+        RESTORE.serve(links, lambda peer, offer: self._on_offer(peer, *offer), self._tasks)
+        ADOPT.serve(links, self._on_offer, self._tasks)
+        JOIN.serve(links, self._on_join, self._tasks)
 
     async def start(self) -> None:
         opened = [gid for gid in GROUPS if self._host.open_group(gid, self._machines[gid]())]
@@ -164,65 +169,41 @@ class Bootstrap:
     def _backup(self) -> str:
         return self._seeding.backup if self._seeding else ""
 
-    def _status(self) -> bytes:
-        empty = not self.bootstrapped.is_set()
-        return _encode(BootstrapStatus(self._host.incarnation, empty, self._backup))
-
-    def _on_status(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        reply(200, self._status())
-
-    def _on_adopt(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        self._on_offer(peer, msgspec.msgpack.decode(body, type=Configuration), None, reply)
-
-    def _on_restore(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        configuration, origin = msgspec.msgpack.decode(body, type=tuple[Configuration, Origin])
-        self._on_offer(peer, configuration, origin, reply)
+    def _status(self) -> BootstrapStatus:
+        return BootstrapStatus(self._host.incarnation, not self.bootstrapped.is_set(), self._backup)
 
     def _on_offer(
-        self,
-        peer: Peer,
-        configuration: Configuration,
-        origin: Origin | None,
-        reply: Callable[[int, bytes], None],
-    ) -> None:
+        self, peer: Peer, configuration: Configuration, origin: Origin | None = None
+    ) -> _StatusResponse:
         same_backup = self._backup == (origin.backup if origin else "")
         me = Member(self._config.node_id, self._host.incarnation)
         if peer.node_id == self._coordinator and same_backup and not self.bootstrapped.is_set():
             if me in configuration.voters:
-                self._tasks.spawn(self._adopt(configuration, origin, reply))
-                return
-            else:
-                log.error(
-                    "%s bootstrapped the cluster with another incarnation of this node: its data "
-                    "directory was lost, so it must be re-admitted with dss members replace",
-                    peer.node_id,
-                )
-        reply(200, self._status())
+                return self._adopt(configuration, origin)
+            log.error(
+                "%s bootstrapped the cluster with another incarnation of this node: its data "
+                "directory was lost, so it must be re-admitted with dss members replace",
+                peer.node_id,
+            )
+        return self._status()
 
-    def _on_join(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+    def _on_join(self, peer: Peer, incarnation: str) -> _StatusResponse:
         """Create empty Raft groups at the request of a leader that is about to add this node.
 
         The request is ignored unless it names the id of this node's current data directory.
         """
-        incarnation = msgspec.msgpack.decode(body, type=str)
         if (self._config.role_of(peer.node_id) or peer.role) != "lock":
             raise Invalid(f"{peer.node_id} is not a lock node")
         if incarnation != self._host.incarnation or self.bootstrapped.is_set():
-            reply(200, self._status())
-            return
+            return self._status()
         log.info("joining the cluster at the request of %s", peer.node_id)
-        self._tasks.spawn(self._adopt(Configuration(()), None, reply))
+        return self._adopt(Configuration(()), None)
 
-    async def _adopt(
-        self,
-        configuration: Configuration,
-        origin: Origin | None,
-        reply: Callable[[int, bytes], None],
-    ) -> None:
+    async def _adopt(self, configuration: Configuration, origin: Origin | None) -> BootstrapStatus:
         await self._create(configuration, origin)
         if configuration.voters:
             log.info("adopted the bootstrap record of %s", self._coordinator)
-        reply(200, self._status())
+        return self._status()
 
     async def _create(self, configuration: Configuration, origin: Origin | None = None) -> None:
         async with self._creating:  # The coordinator retries while a large backup is being loaded.
@@ -257,7 +238,7 @@ class Bootstrap:
                 retries += 1
 
     async def _statuses(self, others: list[str]) -> dict[str, BootstrapStatus]:
-        futures = [self._links.call(node_id, STATUS, b"", CALL_TIMEOUT_MS) for node_id in others]
+        futures = [STATUS.send(self._links, node_id, b"") for node_id in others]
         responses = await asyncio.gather(*futures, return_exceptions=True)
         statuses: dict[str, BootstrapStatus] = {}
         for node_id, response in zip(others, responses, strict=True):
@@ -265,7 +246,7 @@ class Bootstrap:
                 # Treat a malformed response as no response, so that it cannot end the coordinator's
                 # task.
                 with contextlib.suppress(msgspec.MsgspecError):
-                    statuses[node_id] = msgspec.msgpack.decode(response, type=BootstrapStatus)
+                    statuses[node_id] = STATUS.response.decode(response)
             elif not isinstance(response, DssError):
                 raise response
         return statuses
@@ -336,11 +317,6 @@ class Bootstrap:
         configuration = self._host.engine.groups[LOCK_GROUP].configuration
         metadata = self._host.machine(META_GROUP)
         origin = metadata.origin if isinstance(metadata, MetaMachine) else None
-        offer = (
-            (RESTORE, _encode((configuration, origin)))
-            if origin
-            else ("found.adopt", _encode(configuration))
-        )
         done = True
         for member in configuration.voters:
             if member.node_id == self._config.node_id:
@@ -352,9 +328,12 @@ class Bootstrap:
                 done = False
                 if status.incarnation != member.incarnation:
                     self._warn_lost(member, status)
+                elif origin:
+                    with contextlib.suppress(DssError):
+                        await RESTORE.send(self._links, member.node_id, (configuration, origin))
                 else:
-                    future = self._links.call(member.node_id, *offer, CALL_TIMEOUT_MS)
-                    await asyncio.gather(future, return_exceptions=True)
+                    with contextlib.suppress(DssError):
+                        await ADOPT.send(self._links, member.node_id, configuration)
         return done
 
     def _warn_lost(self, member: Member, status: BootstrapStatus) -> None:

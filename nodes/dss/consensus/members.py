@@ -11,7 +11,7 @@ itself. After it has joined the metadata Raft group, its address is recorded in 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Coroutine
 from typing import Any, Final
 
 import msgspec
@@ -27,13 +27,13 @@ from dss.base.errors import (
 from dss.base.levels import BASE_LEVEL
 from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeConfig
-from dss.consensus.bootstrap import CALL_TIMEOUT_MS, GROUPS, JOIN, BootstrapStatus
+from dss.consensus.bootstrap import GROUPS, JOIN
 from dss.consensus.group_views import CHANGE_TIMEOUT_MS
 from dss.consensus.host import Host
 from dss.core.raft.messages import Member
 from dss.transport.ports import Peer, Transport
+from dss.transport.rpc import Method
 
-METHOD: Final = "raft.members"
 VIEW, ADD, REMOVE = "view", "add", "remove"
 
 RETRY_INTERVAL_S: Final = 0.1
@@ -42,7 +42,6 @@ RETRY_TIMEOUT_S: Final = 5.0
 
 _TRANSIENT_CODES: Final = frozenset(("not_leader", "transferring", "not_ready", "change_under_way"))
 """The Raft core's refusal codes for conditions that are temporary."""
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class _Step(msgspec.Struct, frozen=True, array_like=True):
@@ -53,8 +52,8 @@ class _Step(msgspec.Struct, frozen=True, array_like=True):
     node_id: str = ""
 
 
-_step = msgspec.msgpack.Decoder(_Step)
-_status = msgspec.msgpack.Decoder(BootstrapStatus)
+STEP: Final = Method[_Step, dict[str, Any]]("raft.members", CHANGE_TIMEOUT_MS + JOIN.timeout_ms)
+"""The timeout allows for an addition, which calls the new member first."""
 
 
 class RaftMembers:
@@ -65,7 +64,7 @@ class RaftMembers:
         self._host = host
         self._links = links
         self._tasks = TaskSet()
-        links.on_call(METHOD, self._on_call)
+        STEP.serve(links, self._on_step, self._tasks)
 
     async def start(self) -> None:
         """Do nothing, because this service has no background task."""
@@ -167,30 +166,18 @@ class RaftMembers:
         for node_id in [leader] if leader is not None else others:
             if self._links.peer(node_id) is None:
                 continue
-            # An addition calls the new member first.
-            timeout_ms = CHANGE_TIMEOUT_MS + CALL_TIMEOUT_MS
             try:
-                response = await self._links.call(node_id, METHOD, _encode(step), timeout_ms)
+                return await STEP.call(self._links, node_id, step)
             except DssError as failure:
                 error = failure
                 if failure.code != "not_leader":
                     raise
-                continue
-            decoded: dict[str, Any] = msgspec.msgpack.decode(response)
-            return decoded
         raise error
 
-    def _on_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        step = _step.decode(body)
+    def _on_step(self, peer: Peer, step: _Step) -> Coroutine[Any, Any, dict[str, Any]]:
         if self._role_of(peer.node_id) != "lock":
             raise Invalid(f"{peer.node_id} is not a lock node")
-        self._tasks.spawn(self._reply(step, reply))
-
-    async def _reply(self, step: _Step, reply: Callable[[int, bytes], None]) -> None:
-        try:
-            reply(200, _encode(await self._execute(step)))
-        except DssError as error:
-            reply(error.status, _encode(error.body()))
+        return self._execute(step)
 
     # --- at the leader ------------------------------------------------------------------
 
@@ -260,14 +247,11 @@ class RaftMembers:
             return
         if peer.feature_level < self._host.engine.groups[group].level:
             raise self._refusal("feature_level", group, member)
-        if known is None:
-            # The new member must have created its groups durably before it is sent any entries.
-            body = _encode(peer.incarnation)
-            joined = await self._links.call(node_id, JOIN, body, CALL_TIMEOUT_MS)
-            if _status.decode(joined).empty:
-                raise Conflict(
-                    "not_empty", f"{node_id} did not join: it is bootstrapping, or has a new disk"
-                )
+        # The new member must have created its groups durably before it is sent any entries.
+        if known is None and (await JOIN.call(self._links, node_id, peer.incarnation)).empty:
+            raise Conflict(
+                "not_empty", f"{node_id} did not join: it is bootstrapping, or has a new disk"
+            )
         await self._change(group, member, remove=False, feature_level=peer.feature_level)
 
     async def _remove(self, group: int, node_id: str) -> None:

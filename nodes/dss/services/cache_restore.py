@@ -25,10 +25,11 @@ from dss.core.metadata.machine import MetaMachine
 from dss.engine.ports import Consensus
 from dss.storage.cache_files import CacheSeed
 from dss.transport.ports import Transport
+from dss.transport.rpc import Method
 
 log = logging.getLogger("dss.metadata")
 
-RESTORE_CALL: Final = "cache.restore"
+RESTORE: Final = Method[bytes, bytes]("cache.restore", BACKUP_IDLE_MS_MAX)
 POLL_S: Final = 0.25
 WARN_AFTER_FAILURES: Final = 40
 """Every this many failed attempts are logged, because cache nodes take a while to start."""
@@ -110,7 +111,7 @@ class CacheRestore(BackgroundService):
             raise Unavailable("no cache node is connected")
         data = await asyncio.to_thread(self._seed.read, manifest.cache[self._sent])
         node = nodes[self._failures % len(nodes)]
-        await self._transport.call(node, RESTORE_CALL, data, BACKUP_IDLE_MS_MAX)
+        await RESTORE.call(self._transport, node, data)
         self._sent += 1
         if self._sent == len(manifest.cache):
             log.info("restored the cache values of backup %s", manifest.name)

@@ -43,12 +43,13 @@ class Peer(msgspec.Struct, frozen=True):
     cache_list: CacheList = CacheList()
 
 
-CallHandler = Callable[[Peer, bytes, Callable[[int, bytes], None]], None]
+Reply = Callable[[int, bytes], None]
+CallHandler = Callable[[Peer, bytes, Reply], None]
 """Handles an incoming call: `handler(peer, body, reply)`.
 
 The handler calls `reply` exactly once, immediately or later: `reply(200, body)` on success, or
 `reply(status, msgpack({"code", "message", …}))` on failure. If it raises a DssError, that error is
-sent as the reply.
+sent as the reply. Most services register their handlers through `rpc.Method.serve`.
 """
 
 

@@ -10,20 +10,16 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
-import msgspec
-
 from dss.base.errors import Indeterminate, Unavailable
 from dss.transport.ports import Peer, Transport
+from dss.transport.rpc import Method
 
 ECHO: Final = "link.echo"
 """The method name of the echo call. An "unknown method" error counts as a reply too."""
-REACH: Final = "link.reach"
-"""The method name of the indirect probe. The callee probes the given node ids and returns the
+REACH: Final = Method[list[str], list[str]]("link.reach")
+"""The indirect probe. The callee probes the given node ids and returns the
 reachable ones. Older releases reject it.
 """
-
-_encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[str]).decode
 
 
 async def probe_reachable(
@@ -43,12 +39,12 @@ def probe_via(
     transport: Transport, node: str, others: Iterable[str], timeout_ms: int
 ) -> asyncio.Future[bytes]:
     """Ask `node` which of `others` it can reach. Decode the response with `decode_reachable`."""
-    return transport.call(node, REACH, _encode(list(others)), timeout_ms)
+    return REACH.send(transport, node, list(others), timeout_ms)
 
 
 def decode_reachable(response: bytes) -> dict[str, None]:
     """Return the reachable node ids in the response to `probe_via`."""
-    return dict.fromkeys(_decode(response))
+    return dict.fromkeys(REACH.response.decode(response))
 
 
 def serve_probes(transport: Transport, timeout_ms: int, can_lead: Callable[[], bool]) -> None:
@@ -57,15 +53,8 @@ def serve_probes(transport: Transport, timeout_ms: int, can_lead: Callable[[], b
     Leaders use the probe to choose a successor. Unless `can_lead` returns True, this node reports
     that it reaches no node, which keeps leaders of every release from handing over to it.
     """
-    tasks: set[asyncio.Task[None]] = set()
 
-    async def probe_and_reply(others: list[str], reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(list(await probe_reachable(transport, others, timeout_ms))))
+    async def probe(peer: Peer, others: list[str]) -> list[str]:
+        return list(await probe_reachable(transport, others if can_lead() else [], timeout_ms))
 
-    def handle_call(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        others = _decode(body) if can_lead() else []
-        task = asyncio.get_running_loop().create_task(probe_and_reply(others, reply))
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
-
-    transport.on_call(REACH, handle_call)
+    REACH.serve(transport, probe)

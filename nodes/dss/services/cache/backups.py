@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-
-import msgspec
+from collections.abc import Coroutine, Sequence
+from typing import Any
 
 from dss.backing_store.ports import MemoryFull
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Overloaded
+from dss.base.tasks import TaskSet
 from dss.core.mesi.messages import ANY_VERSION, PUT
 from dss.services.cache import operations, tags
 from dss.services.cache.errors import require_success
 from dss.services.cache.service import CacheService
-from dss.services.cache_restore import RESTORE_CALL
+from dss.services.cache_restore import RESTORE
 from dss.storage.cache_files import SavedValue, decode_values
 from dss.transport.ports import Peer, Transport
 
@@ -53,39 +53,36 @@ class Importer:
     def __init__(self, service: CacheService, transport: Transport) -> None:
         self._service = service
         self._transport = transport
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = TaskSet()
 
     async def start(self) -> None:
-        self._transport.on_call(RESTORE_CALL, self._on_call)
+        RESTORE.serve(self._transport, self._on_file, self._tasks)
 
     async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
 
     def readiness(self) -> str | None:
         return None
 
-    def _on_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        if self._task is not None and not self._task.done():
+    def _on_file(self, peer: Peer, body: bytes) -> Coroutine[Any, Any, bytes]:
+        if self._tasks.is_running(RESTORE.name):
             raise Overloaded("the previous file of the backup is still being stored")
-        self._task = asyncio.create_task(self._import(decode_values(body), reply))
+        return self._import(decode_values(body))
 
-    async def _import(self, values: list[SavedValue], reply: Callable[[int, bytes], None]) -> None:
+    async def _import(self, values: list[SavedValue]) -> bytes:
         outcomes = await asyncio.gather(*map(self._add, values), return_exceptions=True)
         skipped = 0
         for saved, error in zip(values, outcomes, strict=True):
             if isinstance(error, DssError):
                 # The queues wait for the restore, so only control state may hold it up for space.
                 if error.code != MemoryFull.code or is_control_key(saved.key):
-                    reply(error.status, msgspec.msgpack.encode(error.body()))
-                    return
+                    raise error
                 skipped += 1
             elif error is not None:
                 raise error
         if skipped:
             log.warning("the backing store is full, so %d values were not restored", skipped)
-        reply(200, b"")
+        return b""
 
     async def _add(self, saved: SavedValue) -> None:
         """Store a value, unless it has expired or a client has already written its key."""

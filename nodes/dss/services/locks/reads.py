@@ -8,10 +8,8 @@ snapshot, but each item in it was accurate at some moment after the read began.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Coroutine, Sequence
 from typing import Any, Final
-
-import msgspec
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, NoQuorum, Unavailable
 from dss.base.ids import LOCK_GROUP
@@ -39,8 +37,10 @@ from dss.engine.ports import Consensus
 from dss.services.locks.cursors import decode_cursor, encode_cursor
 from dss.services.locks.redaction import redact_lock
 from dss.transport.ports import Peer, Transport
+from dss.transport.rpc import Method
 
-READ_METHOD: Final = "locks.read"
+READ: Final = Method[bytes, list[Result]]("locks.read")
+"""The request holds the reads in the clients' encoding. The caller sets the timeout."""
 TIME_SLICE_S: Final = 0.002
 """How long reads may run before they yield to the event loop."""
 
@@ -49,9 +49,6 @@ CHECKED_CURSORS_LEVEL: Final = 3
 
 Below it, a cursor is a plain lock name, because a node of an older release may serve the next page.
 """
-
-_encode = msgspec.msgpack.Encoder().encode
-_results = msgspec.msgpack.Decoder(list[tuple[int, Any]])
 
 
 def lock_machine(consensus: Consensus) -> LockMachine | None:
@@ -86,7 +83,7 @@ class LockReads:
 
     def start(self) -> None:
         """Start serving the reads that other nodes forward to this one."""
-        self._transport.on_call(READ_METHOD, self._on_read)
+        READ.serve(self._transport, self._on_read, self._tasks)
 
     async def read(self, reads: Sequence[Read], *, unredacted: bool = False) -> list[Result]:
         """Execute linearizable reads, retrying across leader changes. Raise DssError on failure.
@@ -141,7 +138,7 @@ class LockReads:
         body = join_items(len(reads), [CLIENT_CODEC.encode_item(0, read) for read in reads])
         timeout_ms = max(1, int(left_s * 1_000))
         try:
-            reply_body = await self._transport.call(leader, READ_METHOD, body, timeout_ms)
+            results = await READ.call(self._transport, leader, body, timeout_ms)
         except DssError as error:
             # A RemoteError with this code means that the other node is no longer the leader.
             if error.code == NoQuorum.code:
@@ -149,7 +146,6 @@ class LockReads:
             if error.code == Invalid.code:  # This node has accepted the same fields.
                 return None
             raise
-        results = _results.decode(reply_body)
         # The leader skips an op that it does not know.
         return results if len(results) == len(reads) else None
 
@@ -191,7 +187,7 @@ class LockReads:
                     await asyncio.sleep(0)
                     slice_end = clock() + TIME_SLICE_S
 
-    def _on_read(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+    def _on_read(self, peer: Peer, body: bytes) -> Coroutine[Any, Any, list[Result]]:
         reads = [
             CLIENT_CODEC.decode_args(op, args)
             for _, op, args in CLIENT_CODEC.split(body)
@@ -199,15 +195,11 @@ class LockReads:
         ]
         if not self._consensus.is_leader(LOCK_GROUP):
             raise self._no_quorum()
-        self._tasks.spawn(self._reply(reads, reply))
+        return self._read_as_leader(reads)
 
-    async def _reply(self, reads: Sequence[Read], reply: Callable[[int, bytes], None]) -> None:
-        try:
-            await self._consensus.read(LOCK_GROUP)
-        except DssError as error:
-            reply(error.status, _encode(error.body()))
-            return
-        reply(200, _encode(await self._execute(reads)))
+    async def _read_as_leader(self, reads: Sequence[Read]) -> list[Result]:
+        await self._consensus.read(LOCK_GROUP)
+        return await self._execute(reads)
 
     def _no_quorum(self) -> NoQuorum:
         return NoQuorum(

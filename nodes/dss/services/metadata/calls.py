@@ -10,21 +10,8 @@ import msgspec
 from dss.config.nodes import NodeConfig, NodeSpec
 from dss.core.metadata.commands import Address, Member, Partition
 from dss.transport.ports import Transport
+from dss.transport.rpc import Method
 
-WATCH: Final = "meta.watch"
-PROPOSE: Final = "meta.propose"
-REGISTER: Final = "meta.register"
-"""The RPC by which a node registers with the lock nodes. Its body is the node's `Address`. Releases
-that predate feature level 3 send an empty body.
-"""
-STORE_ROLES: Final = "meta.store_roles"
-"""The RPC by which a cache node swaps the `StoreRoles` in its body. With an empty body, it reads
-the lock node's own copy, which may be outdated.
-"""
-LED: Final = "queue.led"
-"""The RPC by which a lock node asks a queue node which partitions it leads, and the feature level
-of each.
-"""
 WATCH_MS: Final = 10_000
 """How long a long poll for metadata changes waits before it returns an empty response."""
 
@@ -38,6 +25,23 @@ class Response(msgspec.Struct, frozen=True, array_like=True):
     """For `meta.register`, the id of the caller's data directory, as authenticated by its peer
     connection.
     """
+
+
+WATCH: Final = Method[int, bytes]("meta.watch", WATCH_MS + 5_000)
+"""The long poll for metadata newer than a version. It returns the encoded `State`, or no bytes."""
+PROPOSE: Final = Method[bytes, Response]("meta.propose")
+REGISTER: Final = Method[bytes, Response]("meta.register")
+"""The RPC by which a node registers with the lock nodes. Its body is the node's `Address`. Releases
+that predate feature level 3 send an empty body.
+"""
+STORE_ROLES: Final = Method[bytes, Response]("meta.store_roles", 4_000)
+"""The RPC by which a cache node swaps the `StoreRoles` in its body. With an empty body, it reads
+the lock node's own copy, which may be outdated.
+"""
+LED: Final = Method[bytes, dict[int, int]]("queue.led", 2_000)
+"""The RPC that returns the partitions that a queue node leads, and the feature level of each. The
+request's body is ignored.
+"""
 
 
 def address_of(node: NodeSpec) -> Address:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -23,11 +24,8 @@ from dss.services.metadata.calls import LED, assigned_nodes
 from dss.transport.ports import Peer, Transport
 
 LEVEL: Final = MoveTable.since_level
-CALL_TIMEOUT_MS: Final = 2_000
 CATCH_UP_S: Final = 2.0
 """How long to wait for this node's metadata replica to catch up with the leader."""
-
-_decode_led = msgspec.msgpack.Decoder(dict[int, int]).decode
 
 
 class QueueNodeView(msgspec.Struct):
@@ -239,11 +237,8 @@ class QueueNodes:
             return
         levels: dict[int, int] = {}
         for node in sorted(assigned_nodes(machine.table)):
-            try:
-                response = await self._transport.call(node, LED, b"", CALL_TIMEOUT_MS)
-            except DssError:
-                continue
-            levels.update(_decode_led(response))
+            with suppress(DssError):
+                levels |= await LED.call(self._transport, node, b"")
         without = [str(p) for p in range(len(machine.table)) if p not in levels]
         if without:
             raise Unavailable(

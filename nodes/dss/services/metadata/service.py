@@ -52,7 +52,7 @@ from dss.services.metadata.calls import (
     with_active,
     with_discovered,
 )
-from dss.transport.ports import Peer, Transport
+from dss.transport.ports import Peer, Reply, Transport
 
 log = logging.getLogger("dss.metadata")
 
@@ -68,9 +68,7 @@ FORGET_AFTER_MS: Final = 3_600_000
 """A node that is in no Raft group is removed from the metadata after being unreachable this long.
 """
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode_address = msgspec.msgpack.Decoder(Address).decode
-_decode_since = msgspec.msgpack.Decoder(int).decode
 
 
 class _ReplySink:
@@ -78,12 +76,12 @@ class _ReplySink:
 
     __slots__ = ("_incarnation", "_reply")
 
-    def __init__(self, reply: Callable[[int, bytes], None], incarnation: str) -> None:
+    def __init__(self, reply: Reply, incarnation: str) -> None:
         self._reply = reply
         self._incarnation = incarnation
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        self._reply(200, _encode(Response(status, body, self._incarnation)))
+        self._reply(200, PROPOSE.response.encode(Response(status, body, self._incarnation)))
 
     def flush(self) -> None:
         """Do nothing, because responses are not buffered."""
@@ -91,7 +89,7 @@ class _ReplySink:
 
 class _Watcher(msgspec.Struct):
     since: int
-    reply: Callable[[int, bytes], None]
+    reply: Reply
     timer: asyncio.TimerHandle
 
 
@@ -120,10 +118,10 @@ class MetadataService:
         self._tasks = TaskSet()
 
     async def start(self) -> None:
-        self._transport.on_call(WATCH, self._on_watch)
-        self._transport.on_call(PROPOSE, self._on_propose)
-        self._transport.on_call(REGISTER, self._on_register)
-        self._transport.on_call(STORE_ROLES, self._on_store_roles)
+        self._transport.on_call(WATCH.name, self._on_watch)
+        self._transport.on_call(PROPOSE.name, self._on_propose)
+        self._transport.on_call(REGISTER.name, self._on_register)
+        self._transport.on_call(STORE_ROLES.name, self._on_store_roles)
         self._consensus.on_applied(META_GROUP, self._applied)
         self._consensus.on_role(self._role_changed)
         self._applied()  # Process any state that was restored from a snapshot.
@@ -180,8 +178,8 @@ class MetadataService:
 
     # --- watches ------------------------------------------------------------------------
 
-    def _on_watch(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        since = _decode_since(body)
+    def _on_watch(self, peer: Peer, body: bytes, reply: Reply) -> None:
+        since = WATCH.request.decode(body)
         self._respond_to_watcher(peer.node_id, b"")
         machine = self._machine()
         if machine is not None and machine.version > since:
@@ -215,7 +213,7 @@ class MetadataService:
 
     # --- proposals ----------------------------------------------------------------------
 
-    def _on_propose(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+    def _on_propose(self, peer: Peer, body: bytes, reply: Reply) -> None:
         items = self._codec.split(join_items(1, [body]))
         command = self._codec.decode_args(items[0][1], items[0][2])
         if not isinstance(command, _PROPOSABLE):
@@ -223,7 +221,7 @@ class MetadataService:
         sink = _ReplySink(reply, "")
         self._consensus.submit(META_GROUP, (items[0][0],), body, (command,), sink)
 
-    def _on_store_roles(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+    def _on_store_roles(self, peer: Peer, body: bytes, reply: Reply) -> None:
         machine, sink = self._machine(), _ReplySink(reply, "")
         if machine is None or machine.level < SwapStoreRoles.since_level:
             raise Unavailable("the metadata group has not reached feature level 5")
@@ -234,7 +232,7 @@ class MetadataService:
         else:
             sink.respond(1, 200, {"roles": machine.store_roles})
 
-    def _on_register(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+    def _on_register(self, peer: Peer, body: bytes, reply: Reply) -> None:
         role = self._config.role_of(peer.node_id) or peer.role
         if not role:
             raise Invalid(f"{peer.node_id} is in none of the peer lists of {self._config.node_id}")

@@ -12,15 +12,14 @@ import msgspec
 from dss.base.errors import DssError, Unavailable
 from dss.config.nodes import NodeSpec
 from dss.core.metadata.commands import StoreRoles
-from dss.services.metadata.calls import STORE_ROLES, Response
+from dss.services.metadata.calls import STORE_ROLES
 from dss.transport.ports import Transport
 
-TIMEOUT_MS: Final = 4_000
 _NO_QUORUM: Final = "a quorum of lock nodes at feature level 5 must be reachable"
 
 
 class StoreRolesClient:
-    """Implements `memory.ports.RoleRecord`.
+    """Implements `backing_store.ports.RoleRecord`.
 
     Each request goes to all lock nodes at once, so that a hung one delays no failover.
     """
@@ -38,7 +37,7 @@ class StoreRolesClient:
     def refresh(self) -> None:
         for node_id in {node.id for node in self._lock_nodes()} - self._reading:
             self._reading.add(node_id)
-            call = self._transport.call(node_id, STORE_ROLES, b"", TIMEOUT_MS)
+            call = STORE_ROLES.send(self._transport, node_id, b"")
             call.add_done_callback(partial(self._on_read, node_id))
 
     async def read(self) -> StoreRoles:
@@ -55,10 +54,7 @@ class StoreRolesClient:
 
     async def _propose(self, roles: StoreRoles) -> StoreRoles:
         body = msgspec.msgpack.encode(roles)
-        calls = {
-            self._transport.call(node.id, STORE_ROLES, body, TIMEOUT_MS)
-            for node in self._lock_nodes()
-        }
+        calls = {STORE_ROLES.send(self._transport, node.id, body) for node in self._lock_nodes()}
         for call in calls:
             call.add_done_callback(_roles_in)  # retrieves the errors of the slower calls
         failures_left = len(calls) // 2
@@ -77,7 +73,7 @@ class StoreRolesClient:
 def _roles_in(call: asyncio.Future[bytes]) -> StoreRoles | None:
     """Return the record in a finished call's response, or None if the call has failed."""
     try:
-        response = msgspec.msgpack.decode(call.result(), type=Response)
+        response = STORE_ROLES.response.decode(call.result())
     except (DssError, asyncio.CancelledError):
         return None
     return msgspec.convert(response.body["roles"], StoreRoles) if response.status == 200 else None

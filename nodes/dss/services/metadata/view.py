@@ -36,7 +36,6 @@ from dss.services.metadata.calls import (
     PROPOSE,
     REGISTER,
     WATCH,
-    WATCH_MS,
     Response,
     address_of,
     assigned_nodes,
@@ -44,11 +43,10 @@ from dss.services.metadata.calls import (
     with_discovered,
 )
 from dss.transport.ports import Transport
+from dss.transport.rpc import Method
 
 log = logging.getLogger("dss.metadata")
 
-WATCH_TIMEOUT_MS: Final = WATCH_MS + 5_000
-CALL_TIMEOUT_MS: Final = 5_000
 RETRY: Final = Backoff(0.05, 1.0)
 ADDRESS_CHECK_INTERVAL_S: Final = 5.0
 CATCH_UP_S: Final = 2.0
@@ -56,7 +54,6 @@ CATCH_UP_S: Final = 2.0
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(State).decode
-_decode_response = msgspec.msgpack.Decoder(Response).decode
 
 
 class MetadataView:
@@ -191,7 +188,7 @@ class MetadataView:
         if up and node_id in self._lock_nodes:
             self._link_up.set()
 
-    async def _call(self, method: str, body: bytes) -> Response:
+    async def _call(self, method: Method[bytes, Response], body: bytes) -> Response:
         """Send an RPC to one lock node, and try the next one if the call fails.
 
         After a 504 error the request may have been executed, so no further node is tried.
@@ -201,14 +198,13 @@ class MetadataView:
         for _ in lock_nodes:
             node = lock_nodes[self._next % len(lock_nodes)]
             try:
-                encoded = await self._transport.call(node, method, body, CALL_TIMEOUT_MS)
+                response = await method.call(self._transport, node, body)
             except DssError as failure:
                 self._next += 1
                 error = failure
                 if failure.status == 504:
                     break
             else:
-                response = _decode_response(encoded)
                 if response.status == 503:  # This lock node knows no leader, but another one may.
                     self._next += 1
                 return response
@@ -281,9 +277,7 @@ class MetadataView:
             lock_nodes = self._lock_nodes
             node = lock_nodes[number % len(lock_nodes)]
             try:
-                body = await self._transport.call(
-                    node, WATCH, _encode(self.version), WATCH_TIMEOUT_MS
-                )
+                body = await WATCH.call(self._transport, node, self.version)
             except DssError:
                 number += 1
                 await self._backoff(retries)

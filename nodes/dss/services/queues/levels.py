@@ -10,8 +10,6 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-import msgspec
-
 from dss.base.errors import DssError, RemoteError, Unavailable
 from dss.base.ids import partition_group
 from dss.base.levels import BASE_LEVEL
@@ -24,7 +22,7 @@ from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
 
 LAYOUT_LEVEL: Final = QueueSettings.field_levels["partitions"]
-CALL_TIMEOUT_MS: Final = 1_000
+LED_TIMEOUT_MS: Final = 1_000
 RISE_CHECKS: Final = 20
 RISE_CHECK_INTERVAL_S: Final = 0.1
 """The partitions of a new cluster reach their feature level shortly after the nodes are ready. The
@@ -32,7 +30,6 @@ creation of a queue waits for that, because the queue would otherwise use all pa
 """
 
 _codec = queue_codec()
-_decode_levels = msgspec.msgpack.Decoder(dict[int, int]).decode
 
 
 class Levels:
@@ -113,5 +110,4 @@ class Levels:
 
     async def _request_levels(self, node: str) -> None:
         with suppress(DssError):
-            response = await self._transport.call(node, LED, b"", CALL_TIMEOUT_MS)
-            self._reported.update(_decode_levels(response))
+            self._reported.update(await LED.call(self._transport, node, b"", LED_TIMEOUT_MS))

@@ -29,13 +29,13 @@ from dss.core.queues.commands import Drop, QueueSettings
 from dss.engine.levels import is_too_new
 from dss.services.metadata.view import CATCH_UP_S, MetadataView
 from dss.services.queues.levels import LAYOUT_LEVEL, Levels
-from dss.services.queues.peers import call_each, serve
 from dss.services.queues.receive.receiver import as_kind, unknown_queue
 from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.replicas.reconcile import configure
 from dss.transport.ports import Transport
+from dss.transport.rpc import Method
 
-CATCH_UP: Final = "queue.catch_up"
+CATCH_UP: Final = Method[int, None]("queue.catch_up", round(CATCH_UP_S * 1_000))
 """The RPC that returns once a queue node's copy of the metadata has reached the given version."""
 PRESERVED_SETTINGS: Final = ("ordered", "partitions", "paused")
 """The settings that `put` preserves unless the caller sets them explicitly. `ordered` and
@@ -62,7 +62,7 @@ class Registry:
         self._me = node_id
 
     def start(self) -> None:
-        serve(self._transport, CATCH_UP, int, self._view.wait_for_version)
+        CATCH_UP.serve(self._transport, lambda _, version: self._view.wait_for_version(version))
 
     async def put(
         self, name: str, settings: QueueSettings, named: tuple[str, ...] = PRESERVED_SETTINGS
@@ -131,8 +131,7 @@ class Registry:
         Otherwise a client's next request, if it goes to another node, could find the old
         definition. The change is already committed, so a node that fails to respond is ignored.
         """
-        nodes = self._view.queue_nodes
-        await call_each(self._transport, nodes, CATCH_UP, version, round(CATCH_UP_S * 1_000))
+        await CATCH_UP.call_each(self._transport, self._view.queue_nodes, version)
 
     async def _configure(self, entry: QueueEntry) -> None:
         """Apply a queue's definition to all partitions, because dead letters can arrive in any.

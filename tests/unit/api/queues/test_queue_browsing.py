@@ -75,7 +75,7 @@ def numbers(wanted):
 
 def make_older(setting, *nodes):
     for node in nodes:
-        for method in (peek.SEARCH, letters.REASONS, letters.SELECT):
+        for method in (peek.SEARCH.name, letters.REASONS.name, letters.SELECT.name):
             del setting.world.nodes[node].transport.calls[method]
 
 

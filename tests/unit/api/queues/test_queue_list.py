@@ -58,7 +58,7 @@ def test_list__pages_in_each_order(replicas, older_peers):
         await fill(setting)
         if older_peers:
             for node in ("queue-1", "queue-3"):
-                for method in (statistics.FIGURES, consumers.IDS):
+                for method in (statistics.FIGURES.name, consumers.IDS.name):
                     del setting.world.nodes[node].transport.calls[method]
         assert await names(setting, 2) == [["a/0", "a/1", "a/2", "a/3", "b"]]
         assert await names(setting, 2, prefix="a/", limit=2) == [["a/0", "a/1"], ["a/2", "a/3"]]
@@ -237,7 +237,7 @@ def test_consumers_beyond_the_limits__work_and_former_ones_make_room(monkeypatch
 def test_consumers_with_an_older_or_unreachable_node__name_that_node():
     async def scenario(setting):
         await create_jobs(setting, 1)
-        del setting.world.nodes["queue-1"].transport.calls[consumers.LIST]
+        del setting.world.nodes["queue-1"].transport.calls[consumers.LIST.name]
         setting.world.link("queue-2", up=False)
         assert (await consumers_of(setting))["missing_nodes"] == ["queue-1", "queue-2"]
 

@@ -20,7 +20,7 @@ from dss.core.locks.commands import (
 )
 from dss.observe.metrics import Registry
 from dss.services.locks import disconnects as disconnects_module
-from dss.services.locks.reads import READ_METHOD
+from dss.services.locks.reads import READ
 from dss.services.locks.service import LockService, register_metrics
 
 
@@ -164,7 +164,7 @@ def test_query_that_an_older_leader_lacks__fails_without_the_rest_of_its_batch(n
         _, _, at_leader, at_follower, transport = pair()
         await at_leader.start()
         handlers = transport.nodes["other"].handlers
-        serve = handlers[READ_METHOD]
+        serve = handlers[READ.name]
 
         def serve_like_level_3(peer, body, reply):
             items = msgspec.msgpack.decode(body)
@@ -172,7 +172,7 @@ def test_query_that_an_older_leader_lacks__fails_without_the_rest_of_its_batch(n
                 raise Invalid("list: Object contains unknown field `waiting`")
             serve(peer, pack([item for item in items if item[1] != "waits"]), reply)
 
-        handlers[READ_METHOD] = serve_like_level_3
+        handlers[READ.name] = serve_like_level_3
         sink = ListSink()
         requests = [[1, "get", {"name": "a"}], [2, *newer], [3, "list", {}]]
         at_follower.submit_stream(sink, pack(requests))

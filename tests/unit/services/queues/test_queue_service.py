@@ -275,9 +275,9 @@ def test_long_poll__woken_by_a_hint_of_the_leading_node(
         poll = asyncio.ensure_future(services[0].receive("jobs", 5, 600_000, None))
         await until(lambda: services[0].polls.waiting == 1)
         await asyncio.sleep(0.02)
-        call_count = world.nodes["queue-1"].transport.called.count((leader, RECEIVE))
+        call_count = world.nodes["queue-1"].transport.called.count((leader, RECEIVE.name))
         await asyncio.sleep(0.1)
-        assert world.nodes["queue-1"].transport.called.count((leader, RECEIVE)) == call_count
+        assert world.nodes["queue-1"].transport.called.count((leader, RECEIVE.name)) == call_count
         assert not poll.done()
         await services[2].send("jobs", body(7))
         assert bodies(await asyncio.wait_for(poll, 60)) == [7]
@@ -325,16 +325,16 @@ def test_one_other_node_was_empty__tried_last_until_it_hints() -> None:
         called = world.nodes["queue-1"].transport.called
         for _ in range(10):
             assert len(await services[0].receive("jobs", 1, 1_000, None)) == 1
-        assert called.count(("queue-3", RECEIVE)) == 10
-        assert called.count(("queue-2", RECEIVE)) <= 1
+        assert called.count(("queue-3", RECEIVE.name)) == 10
+        assert called.count(("queue-2", RECEIVE.name)) <= 1
         poll = asyncio.ensure_future(services[0].receive("jobs", 1, 600_000, None))
         await until(lambda: services[0].polls.waiting == 1)
         await asyncio.sleep(0.02)
         key = key_led_by(world, services[0], "queue-2")
-        call_count = called.count(("queue-3", RECEIVE))
+        call_count = called.count(("queue-3", RECEIVE.name))
         await services[0].send("jobs", body(77, 78, key=key))
         assert bodies(await asyncio.wait_for(poll, 60)) == [77]
-        assert called.count(("queue-3", RECEIVE)) == call_count, (
+        assert called.count(("queue-3", RECEIVE.name)) == call_count, (
             "the one that hinted is tried first"
         )
         assert bodies(await services[0].receive("jobs", 1, 0, None)) == [78]
@@ -354,13 +354,13 @@ def test_consecutive_polls__peers_are_not_queried_again_before_they_hint(
         world.lead(world.queue_groups()[0], "queue-2")
         called = world.nodes["queue-1"].transport.called
         assert await services[0].receive("jobs", 1, 50, None) == []
-        call_count = called.count(("queue-2", RECEIVE))
+        call_count = called.count(("queue-2", RECEIVE.name))
         for number in range(5):
             poll = asyncio.ensure_future(services[0].receive("jobs", 1, 600_000, None))
             await until(lambda: services[0].polls.waiting == 1)
             await services[0].send("jobs", body(number))
             assert bodies(await asyncio.wait_for(poll, 60)) == [number]
-        assert called.count(("queue-2", RECEIVE)) == call_count == 1
+        assert called.count(("queue-2", RECEIVE.name)) == call_count == 1
         poll = asyncio.ensure_future(services[0].receive("jobs", 1, 600_000, None))
         await until(lambda: services[0].polls.waiting == 1)
         await services[1].send("jobs", body(77))
@@ -482,12 +482,12 @@ def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
                 reply(200, msgspec.msgpack.encode(response))
 
         handlers = world.nodes["queue-2"].transport.calls
-        handlers[REACH] = report_reach
+        handlers[REACH.name] = report_reach
         await asyncio.sleep(0.05)
         lead_all(world, "queue-1")
         await until(lambda: led("queue-3") == {"queue-3": None})
         assert led("queue-2") == {"queue-1": None}
-        del handlers[REACH]
+        del handlers[REACH.name]
         await until(lambda: led("queue-2") == {"queue-2": None})
 
     run_with_services(scenario)
@@ -585,7 +585,7 @@ def test_change_or_deletion__returns_once_the_other_nodes_have_it(monkeypatch, d
         request = asyncio.create_task(
             one.delete("jobs") if deletes else one.change("jobs", pause, ("paused",))
         )
-        await until(lambda: ("queue-2", CATCH_UP) in world.nodes["queue-1"].transport.called)
+        await until(lambda: ("queue-2", CATCH_UP.name) in world.nodes["queue-1"].transport.called)
         await asyncio.wait([request], timeout=0.05)
         assert not request.done()
         adopt(states[-1])
@@ -599,7 +599,7 @@ def test_creation_or_unchanged_settings__wait_for_no_other_node() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         for _ in range(2):
             await services[0].put("jobs", SPREAD)
-        assert ("queue-2", CATCH_UP) not in world.nodes["queue-1"].transport.called
+        assert ("queue-2", CATCH_UP.name) not in world.nodes["queue-1"].transport.called
 
     run_with_services(scenario)
 
@@ -608,7 +608,7 @@ def test_other_nodes_are_cut_off_or_older__a_change_and_a_deletion_succeed() -> 
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", QueueSettings())
         world.link("queue-2", up=False)
-        del world.nodes["queue-3"].transport.calls[CATCH_UP]
+        del world.nodes["queue-3"].transport.calls[CATCH_UP.name]
         entry, _ = await services[0].change("jobs", QueueSettings(paused=True), ("paused",))
         assert entry.settings.paused
         await services[0].delete("jobs")
@@ -791,7 +791,7 @@ def test_node_with_another_disk__not_ready_and_bootstraps_nothing() -> None:
             group.machines.pop("queue-3", None)
         reborn = world.node("queue-3", incarnation="new-disk")
         await reborn.start()
-        await until(lambda: reborn.transport.called.count(("lock-1", REGISTER)) > 0)
+        await until(lambda: reborn.transport.called.count(("lock-1", REGISTER.name)) > 0)
         await until(lambda: "disk was lost" in (reborn.queues.readiness() or ""))
         assert "disk was lost" in (reborn.view.readiness() or "")
         assert reborn.queues.partitions.machines == {}

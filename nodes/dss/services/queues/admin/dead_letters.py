@@ -27,12 +27,10 @@ from dss.core.queues.failures import Death
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.search import Filter, index_of
 from dss.services.queues.admin.peek import Search, require_partitions
-from dss.services.queues.peers import call_each, serve
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
+from dss.transport.rpc import Method
 
-REASONS: Final = "queue.reasons"
-SELECT: Final = "queue.select"
 GROUPS_READ_MAX: Final = 10_000
 """How many groups of one index are compared. Later ones count as other reasons."""
 LEADER_WAIT_S: Final = 5.0
@@ -78,8 +76,8 @@ class _SelectRequest(msgspec.Struct, frozen=True, array_like=True):
 _Selected = dict[int, tuple[tuple[int, ...], _Position | None]]
 """Each partition's matching sequence numbers, and its position unless its search is complete."""
 
-_decode_summary = msgspec.msgpack.Decoder(_Summary).decode
-_decode_selected = msgspec.msgpack.Decoder(_Selected).decode
+REASONS: Final = Method[tuple[str, str | None], _Summary]("queue.reasons")
+SELECT: Final = Method[_SelectRequest, _Selected]("queue.select")
 
 
 class Letters:
@@ -90,14 +88,9 @@ class Letters:
         self._partitions = partitions
 
     def start(self) -> None:
-        partitions = self._partitions
-        serve(
-            self._transport,
-            REASONS,
-            tuple[str, str | None],
-            lambda request: self._summarize(list(partitions.led), *request),
-        )
-        serve(self._transport, SELECT, _SelectRequest, self._select_led)
+        transport, partitions = self._transport, self._partitions
+        REASONS.serve(transport, lambda _, request: self._summarize(list(partitions.led), *request))
+        SELECT.serve(transport, lambda _, request: self._select_led(request))
 
     async def groups(
         self, entry: QueueEntry, source: str | None, limit: int
@@ -108,8 +101,8 @@ class Letters:
         messages from that queue count.
         """
         partitions, request = self._partitions, (entry.name, source)
-        responses, _ = await call_each(self._transport, partitions.leaders(), REASONS, request)
-        parts = list(map(_decode_summary, responses.values()))
+        responses, _ = await REASONS.call_each(self._transport, partitions.leaders(), request)
+        parts = list(responses.values())
         covered = {partition for part in parts for partition in part.partitions}
         local = [partition for partition in partitions.machines if partition not in covered]
         parts.append(await self._summarize(local, *request))
@@ -167,9 +160,9 @@ class Letters:
             request = _SelectRequest(queue, wanted, positions)
             local, (responses, _) = await asyncio.gather(
                 self._select_led(request),
-                call_each(self._transport, self._partitions.leaders(), SELECT, request),
+                SELECT.call_each(self._transport, self._partitions.leaders(), request),
             )
-            for part in (local, *map(_decode_selected, responses.values())):
+            for part in (local, *responses.values()):
                 found |= part
             positions = {each: at for each, at in positions.items() if each not in found}
             if not positions:

@@ -21,24 +21,19 @@ from heapq import nlargest
 from operator import itemgetter
 from typing import Final
 
-import msgspec
-
 from dss.base.errors import DssError
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX
 from dss.base.tasks import TaskSet
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import DropDead
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.peers import call_each
 from dss.services.queues.registry import Registry
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
+from dss.transport.rpc import Method
 
 log = logging.getLogger("dss.queues")
 
-OLDEST_DEAD: Final = "queue.deaths"
-UNUSED: Final = "queue.unused"
-CONTACTS: Final = "queue.contacts"
 INTERVAL_S: Final = 1.0
 EXPIRY_INTERVAL_S: Final = QUEUE_EXPIRES_MS_MIN / 1_000 / 6
 DROPS_MAX: Final = 5_000
@@ -51,12 +46,9 @@ DeadLetterSummary = dict[int, tuple[int, list[DeadLetterAge]]]
 Contacts = tuple[list[int], dict[str, int]]
 """The partitions that a node leads, and the milliseconds since it was connected to each peer."""
 
-_encode = msgspec.msgpack.Encoder().encode
-_decode_request = msgspec.msgpack.Decoder(tuple[str, int]).decode
-_decode_summary = msgspec.msgpack.Decoder(DeadLetterSummary).decode
-_decode_contacts = msgspec.msgpack.Decoder(Contacts).decode
-_decode_names = msgspec.msgpack.Decoder(list[str]).decode
-_decode_unused = msgspec.msgpack.Decoder(list[int]).decode
+OLDEST_DEAD: Final = Method[tuple[str, int], DeadLetterSummary]("queue.deaths")
+UNUSED: Final = Method[list[str], list[int]]("queue.unused")
+CONTACTS: Final = Method[None, Contacts]("queue.contacts")
 
 
 class Maintenance:
@@ -92,9 +84,9 @@ class Maintenance:
         self._tasks = TaskSet()
 
     def start(self) -> None:
-        self._transport.on_call(OLDEST_DEAD, self._on_oldest_dead)
-        self._transport.on_call(UNUSED, self._on_unused)
-        self._transport.on_call(CONTACTS, self._on_contacts)
+        OLDEST_DEAD.serve(self._transport, lambda _, request: self._oldest_dead(*request))
+        UNUSED.serve(self._transport, lambda _, names: self._unused_ms(names))
+        CONTACTS.serve(self._transport, self._on_contacts)
         self._transport.on_link(self._on_link)
         self._view.on_change(self._view_changed)
         self._started_s = self._expiry_checked_s = asyncio.get_running_loop().time()
@@ -153,10 +145,10 @@ class Maintenance:
         if is_known and held * self._partitions.count <= bound * len(machines):
             return
         leaders, request = self._partitions.leaders(), (entry.name, DROPS_MAX)
-        responses, _ = await call_each(self._transport, leaders, OLDEST_DEAD, request)
+        responses, _ = await OLDEST_DEAD.call_each(self._transport, leaders, request)
         summary = self._oldest_dead(entry.name, DROPS_MAX)
         for response in responses.values():
-            summary |= _decode_summary(response)
+            summary |= response
         excess = sum(count for count, _ in summary.values()) - bound
         if excess <= 0:
             return
@@ -193,9 +185,6 @@ class Maintenance:
             found[partition] = machine.dead(queue), ages
         return found
 
-    def _on_oldest_dead(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(self._oldest_dead(*_decode_request(body))))
-
     # --- unused queues -------------------------------------------------------------------
 
     async def _expire(self) -> None:
@@ -205,9 +194,9 @@ class Maintenance:
         if not entries:
             return
         names = [entry.name for entry in entries]
-        responses, _ = await call_each(self._transport, self._others(), UNUSED, names)
+        responses, _ = await UNUSED.call_each(self._transport, self._others(), names)
         absent = await self._absent_ms(list(responses))
-        unused = [self._unused_ms(names), *map(_decode_unused, responses.values())]
+        unused = [self._unused_ms(names), *responses.values()]
         unused += [[absent_ms] * len(names) for absent_ms in absent]
         for entry, ages_ms in zip(entries, zip(*unused, strict=True), strict=True):
             if min(ages_ms) >= (entry.settings.expires_ms or 0):
@@ -218,10 +207,10 @@ class Maintenance:
 
         A peer that a node has never seen needs no entry, as `_unused_ms` is capped at the uptime.
         """
-        responses, refused = await call_each(self._transport, present, CONTACTS, None)
+        responses, refused = await CONTACTS.call_each(self._transport, present, None)
         if len(responses) + len(refused) < len(present):
             return [0]  # Any queue may have been used while a call timed out.
-        contacts = [self._contacts(), *map(_decode_contacts, responses.values())]
+        contacts = [self._contacts(), *responses.values()]
         if set(self._others()).difference(present):
             led = {partition for partitions, _ in contacts for partition in partitions}
             # A node of an older release does not report its contacts.
@@ -243,10 +232,10 @@ class Maintenance:
         ages_ms = {node: round(1_000 * (now_s - at_s)) for node, at_s in self._seen_s.items()}
         return self._partitions.led, ages_ms
 
-    def _on_contacts(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+    def _on_contacts(self, peer: Peer, _: None) -> Contacts:
         led, ages_ms = self._contacts()
         ages_ms.pop(peer.node_id, None)  # The caller is not absent.
-        reply(200, _encode((led, ages_ms)))
+        return led, ages_ms
 
     async def _expire_one(self, entry: QueueEntry, unused_ms: int) -> None:
         try:
@@ -262,6 +251,3 @@ class Maintenance:
         now_s = asyncio.get_running_loop().time()
         never = (0, self._started_s)
         return [round(1_000 * (now_s - self._used.get(name, never)[1])) for name in names]
-
-    def _on_unused(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(self._unused_ms(_decode_names(body))))

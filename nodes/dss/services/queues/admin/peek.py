@@ -28,13 +28,10 @@ from dss.core.queues.records import (
 )
 from dss.core.queues.search import EVERYTHING, Filter, index_of, search_step
 from dss.services.queues.payloads import PayloadLoader
-from dss.services.queues.peers import call_each, serve
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
+from dss.transport.rpc import Method
 
-SEARCH: Final = "queue.search"
-PEEK: Final = "queue.look"
-"""The RPC of older releases, which has no filters, and no cursor for messages."""
 STEPS_MAX: Final = 32
 """How many search steps a node spends on one request, besides one per partition. A request that
 needs more returns a cursor, even if it has found nothing yet.
@@ -112,14 +109,16 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
     items: list[PeekedItem]
     more: bool
     position: int = 0
-    """The sequence number up to which the partition was searched. An older node omits it."""
+    """The sequence number up to which the partition was searched. 0 from an older node."""
 
     def end(self, start: int) -> int:
         """Return where the partition's next page starts, given where this one did."""
         return self.position or (self.items[-1].sequence if self.items else start)
 
 
-_decode_pages = msgspec.msgpack.Decoder(dict[int, Page]).decode
+SEARCH: Final = Method[PeekRequest, dict[int, Page]]("queue.search")
+PEEK: Final = Method[PeekRequest, dict[int, tuple[list[PeekedItem], bool]]]("queue.look")
+"""The RPC of older releases, which has no filters, and no cursor for messages."""
 
 
 def require_partitions(required: Iterable[int], read: Container[int]) -> None:
@@ -181,8 +180,8 @@ class Peeker:
         self._partitions = partitions
 
     def start(self) -> None:
-        serve(self._transport, SEARCH, PeekRequest, self._read_led)
-        serve(self._transport, PEEK, PeekRequest, self._read_for_older_node)
+        SEARCH.serve(self._transport, lambda _, request: self._read_led(request))
+        PEEK.serve(self._transport, lambda _, request: self._read_for_older_node(request))
 
     async def peek(
         self, entry: QueueEntry, request: PeekRequest
@@ -224,12 +223,12 @@ class Peeker:
 
     async def _pages(self, entry: QueueEntry, request: PeekRequest) -> dict[int, Page]:
         partitions = self._partitions
-        responses, refused = await call_each(self._transport, partitions.leaders(), SEARCH, request)
+        responses, refused = await SEARCH.call_each(self._transport, partitions.leaders(), request)
+        pages = {partition: page for part in responses.values() for partition, page in part.items()}
         if request.is_plain:
-            responses |= (await call_each(self._transport, refused, PEEK, request))[0]
-        pages: dict[int, Page] = {}
-        for response in responses.values():
-            pages.update(_decode_pages(response))
+            older, _ = await PEEK.call_each(self._transport, refused, request)
+            for part in older.values():
+                pages |= {partition: Page(*page) for partition, page in part.items()}
         pages |= await self._read_local(request, partitions.to_read(pages))
         if not request.is_plain:
             is_moved = request.wanted.source is not None

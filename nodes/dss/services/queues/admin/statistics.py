@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
-
-import msgspec
 
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import Counters
 from dss.core.queues.views import STATES
-from dss.services.queues.peers import call_each, serve
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
+from dss.transport.rpc import Method
 
-STATS: Final = "queue.stats"
-FIGURES: Final = "queue.figures"
 READS_PER_STEP: Final = 500
 """How many (queue, partition) pairs are read in one event-loop iteration."""
 
@@ -27,10 +23,8 @@ _Figures = dict[int, dict[str, int]]
 
 _SUMMED: Final = (*STATES, "bytes", *Counters.__struct_fields__)
 _AGES: Final = ("oldest_age_ms", "oldest_ready_age_ms")
-_encode = msgspec.msgpack.Encoder().encode
-_decode_names = msgspec.msgpack.Decoder(list[str]).decode
-_decode_stats = msgspec.msgpack.Decoder(_ByPartition).decode
-_decode_figures = msgspec.msgpack.Decoder(_Figures).decode
+STATS: Final = Method[Sequence[str], _ByPartition]("queue.stats")
+FIGURES: Final = Method[str, _Figures]("queue.figures")
 
 
 def in_steps(names: Sequence[str], partitions: int) -> Iterator[Sequence[str]]:
@@ -47,8 +41,8 @@ class Statistics:
         self._partitions = partitions
 
     def start(self) -> None:
-        self._transport.on_call(STATS, self._on_stats)
-        serve(self._transport, FIGURES, str, self._led_figures)
+        STATS.serve(self._transport, lambda _, names: self._read(self._partitions.led, names))
+        FIGURES.serve(self._transport, self._leader_statistics)
 
     async def collect(self, names: Sequence[str]) -> dict[str, Stats]:
         """Return the statistics of each named queue, a few queues per event-loop iteration.
@@ -71,10 +65,10 @@ class Statistics:
         self, nodes: list[str], names: Sequence[str]
     ) -> tuple[_ByPartition, list[str]]:
         """Return the figures of the partitions that `nodes` lead, and the nodes that responded."""
-        responses, _ = await call_each(self._transport, nodes, STATS, names)
+        responses, _ = await STATS.call_each(self._transport, nodes, names)
         found: _ByPartition = {}
         for response in responses.values():
-            found.update(_decode_stats(response))
+            found.update(response)
         for part in found.values():
             for stats in part.values():
                 if stats["ready"]:  # An older node reports only the age of the oldest message.
@@ -93,19 +87,16 @@ class Statistics:
                         stats[age] = max(0, self._partitions.log_ms(partition) - since_ms)
         return found
 
-    def _on_stats(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(self._read(self._partitions.led, _decode_names(body))))
-
     async def figures(self, figure: str, names: Sequence[str]) -> dict[str, int]:
         """Return one statistic of many queues, at a fraction of the cost of `collect`.
 
         `figure` is `ready`, `dead` or `oldest_ready_age_ms`. A queue without it is omitted.
         """
         partitions = self._partitions
-        responses, refused = await call_each(self._transport, partitions.leaders(), FIGURES, figure)
+        responses, refused = await FIGURES.call_each(self._transport, partitions.leaders(), figure)
         found: _Figures = {}
         for response in responses.values():
-            found.update(_decode_figures(response))
+            found.update(response)
         local = partitions.to_read(found)
         found |= await self._read_figures(figure, local)
         if len(found) < partitions.known and any(map(self._transport.peer, refused)):
@@ -119,7 +110,7 @@ class Statistics:
                 totals[name] = max(before, value) if figure in _AGES else before + value
         return totals
 
-    async def _led_figures(self, figure: str) -> _Figures:
+    async def _leader_statistics(self, peer: Peer, figure: str) -> _Figures:
         return await self._read_figures(figure, list(self._partitions.led))
 
     async def _read_figures(self, figure: str, partitions: Iterable[int]) -> _Figures:

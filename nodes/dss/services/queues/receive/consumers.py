@@ -20,11 +20,9 @@ import msgspec
 
 from dss.base.limits import CONSUMERS_MAX, LIST_ITEMS_MAX
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.peers import call_each, serve
 from dss.transport.ports import Transport
+from dss.transport.rpc import Method
 
-LIST: Final = "queue.consumers"
-IDS: Final = "queue.consumer_ids"
 IDLE_S: Final = 60.0
 """How long a connection that holds no lease counts as a consumer after its last request."""
 RECONNECT_S: Final = 5.0
@@ -154,8 +152,8 @@ class ConsumerList(msgspec.Struct):
     """
 
 
-_decode_list = msgspec.msgpack.Decoder(list[ConsumerView]).decode
-_decode_ids = msgspec.msgpack.Decoder(dict[str, list[str]]).decode
+LIST: Final = Method[str, list[ConsumerView]]("queue.consumers")
+IDS: Final = Method[Sequence[str], dict[str, list[str]]]("queue.consumer_ids")
 
 
 class Consumers:
@@ -171,8 +169,8 @@ class Consumers:
         self._swept_s = monotonic()
 
     def start(self) -> None:
-        serve(self._transport, LIST, str, self._local_views)
-        serve(self._transport, IDS, list[str], self._local_ids)
+        LIST.serve(self._transport, lambda _, queue: self._local_views(queue))
+        IDS.serve(self._transport, lambda _, queues: self._local_ids(queues))
 
     def of(self, queue: str, client: Client) -> Consumer:
         """Return the record in which to note a request of `client` for `queue`."""
@@ -220,10 +218,10 @@ class Consumers:
         """Return the ids of the queue's consumers on this node."""
         return set(map(self._id, self._active(queue)))
 
-    async def _local_ids(self, queues: Sequence[str]) -> dict[str, list[str]]:
+    def _local_ids(self, queues: Sequence[str]) -> dict[str, list[str]]:
         return {queue: list(self.local_ids(queue)) for queue in queues if queue in self._queues}
 
-    async def _local_views(self, queue: str) -> list[ConsumerView]:
+    def _local_views(self, queue: str) -> list[ConsumerView]:
         oldest = nsmallest(LIST_ITEMS_MAX, self._active(queue), key=lambda one: one.since_s)
         now_s = monotonic()
         return [
@@ -243,9 +241,9 @@ class Consumers:
 
     async def counts(self, queues: Sequence[str]) -> dict[str, int]:
         """Return the number of each queue's consumers on the nodes that respond."""
-        responses, _ = await call_each(self._transport, self._view.queue_nodes, IDS, queues)
+        responses, _ = await IDS.call_each(self._transport, self._view.queue_nodes, queues)
         ids: dict[str, set[str]] = {}
-        for part in (await self._local_ids(queues), *map(_decode_ids, responses.values())):
+        for part in (self._local_ids(queues), *responses.values()):
             for queue, some in part.items():
                 ids.setdefault(queue, set()).update(some)
         return {queue: len(ids.get(queue, ())) for queue in queues}
@@ -253,8 +251,8 @@ class Consumers:
     async def collect(self, queue: str) -> ConsumerList:
         """Return the queue's consumers on the nodes that respond."""
         nodes = self._view.queue_nodes
-        responses, _ = await call_each(self._transport, nodes, LIST, queue)
-        parts = [await self._local_views(queue), *map(_decode_list, responses.values())]
+        responses, _ = await LIST.call_each(self._transport, nodes, queue)
+        parts = [self._local_views(queue), *responses.values()]
         items = _merged(one for part in parts for one in part)
         items.sort(key=lambda one: (one.name is None, one.name, -one.connected_ms))
         total = len(items)

@@ -36,11 +36,11 @@ from dss.services.queues.receive.receipt_secrets import receipt_secrets
 from dss.services.queues.receive.receive_budget import ReceiveBudget
 from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.scheduler import Scheduler
-from dss.transport.ports import Peer, Transport
+from dss.transport.ports import Peer, Reply, Transport
+from dss.transport.rpc import Method
 
 log = logging.getLogger("dss.queues")
 
-RECEIVE: Final = "queue.receive"
 CALL_TIMEOUT_MS: Final = 5_000
 EMPTY_PENALTY_S: Final = 1.0
 """After a node returned no messages, receives try that node last for this long, unless it reports
@@ -66,8 +66,6 @@ delays add up to more than a leader election takes.
 """
 
 Kind = TypeVar("Kind")
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -99,8 +97,7 @@ class RegistryView(Protocol):
     queues: dict[str, QueueEntry]
 
 
-_decode_request = msgspec.msgpack.Decoder(ReceiveRequest).decode
-_decode_leased = msgspec.msgpack.Decoder(list[Leased]).decode
+RECEIVE: Final = Method[ReceiveRequest, list[Leased]]("queue.receive", CALL_TIMEOUT_MS)
 
 
 def as_kind(kind: type[Kind], body: Any) -> Kind:
@@ -146,7 +143,8 @@ class Receiver:
         polls.on_hint(self._on_hint)
 
     def start(self) -> None:
-        self._transport.on_call(RECEIVE, self._on_receive)
+        # The handler uses callbacks instead of a task, which would delay its response.
+        self._transport.on_call(RECEIVE.name, self._on_receive)
 
     def stop(self) -> None:
         self._tasks.cancel()
@@ -353,8 +351,8 @@ class Receiver:
         """Lease messages from one peer. Return None if the call fails."""
         requested_s = asyncio.get_running_loop().time()
         try:
-            body = _encode(replace(request, bytes_max=self._budget.allowance()))
-            call = self._transport.call(node, RECEIVE, body, CALL_TIMEOUT_MS)
+            limited = replace(request, bytes_max=self._budget.allowance())
+            call = RECEIVE.send(self._transport, node, limited)
             response = await self._await_or_release(request.queue, call, _decode_response)
         except DssError as error:
             log.debug("receive from %s: %s", node, error.message)
@@ -416,37 +414,36 @@ class Receiver:
         if empty_s is not None:
             empty_s.pop(node, None)
 
-    def _on_receive(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        request = _decode_request(body)
+    def _on_receive(self, peer: Peer, body: bytes, reply: Reply) -> None:
+        request = RECEIVE.request.decode(body)
         if request.interested:
             self._polls.interested(peer.node_id, request.queue)
         outranked = request.above and self._balancer.local_rank(request.queue) <= request.above
         pending = [] if outranked else self._propose_receives(request)
         if not pending:
-            reply(200, _encode([]))
+            reply(200, RECEIVE.response.encode([]))
             return
 
         loop = asyncio.get_running_loop()
         until_s = loop.time() + REPLY_DEADLINE_S
 
-        def respond(leased: list[Leased]) -> None:
+        def deliverable(leased: list[Leased]) -> list[Leased]:
             if loop.time() > until_s or self._transport.peer(peer.node_id) is not peer:
                 self.release_undelivered(request.queue, leased)
-                leased = []
-            reply(200, _encode(leased))
+                return []
+            return leased
 
-        async def read_and_respond(leased: list[Leased]) -> None:
-            with contextlib.suppress(Unavailable):  # This node is stopping.
-                respond(await self._read_payloads(request.queue, leased))
+        async def with_payloads(leased: list[Leased]) -> list[Leased]:
+            return deliverable(await self._read_payloads(request.queue, leased))
 
         def done(results: asyncio.Future[list[Result]]) -> None:
             if results.cancelled():
                 return
             leased = _merge_leased([p for p, _ in pending], results.result())
             if is_complete(leased):
-                respond(leased)
+                reply(200, RECEIVE.response.encode(deliverable(leased)))
             else:
-                self._tasks.spawn(read_and_respond(leased))
+                RECEIVE.respond_later(self._tasks, peer, with_payloads(leased), reply)
 
         asyncio.gather(*(future for _, future in pending)).add_done_callback(done)
 
@@ -464,7 +461,7 @@ async def _wait_for_wake(poll: Poll, wait_s: float) -> bool:
 
 
 def _decode_response(body: bytes) -> list[Leased]:
-    return expand_batches(_decode_leased(body))
+    return expand_batches(RECEIVE.response.decode(body))
 
 
 def _merge_leased(partitions: list[int], results: list[Result]) -> list[Leased]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Container
 from typing import Any, Final
 
 import msgspec
@@ -11,30 +11,24 @@ from dss.base.errors import DssError, Unavailable
 from dss.base.ids import partition_group
 from dss.base.node_problems import DISK_STALLED
 from dss.core.machine import Result, join_items
-from dss.core.queues.commands import (
-    queue_codec,
-)
+from dss.core.queues.commands import queue_codec
 from dss.engine.ports import Consensus
 from dss.services.metadata.view import MetadataView
-from dss.transport.ports import Peer, Transport
+from dss.transport.ports import Peer, Reply, Transport
+from dss.transport.rpc import Method
 
-COMMAND: Final = "queue.command"
-COMMAND_TIMEOUT_MS: Final = 5_000
+COMMAND: Final = Method[tuple[int, bytes], Result]("queue.command")
 NO_REPLICA: Final = "no_replica"
-
-_encode = msgspec.msgpack.Encoder().encode
-_decode_command = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
-_decode_result = msgspec.msgpack.Decoder(tuple[int, Any]).decode
 
 
 class _ReplySink:
     __slots__ = ("_reply",)
 
-    def __init__(self, reply: Callable[[int, bytes], None]) -> None:
+    def __init__(self, reply: Reply) -> None:
         self._reply = reply
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        self._reply(200, _encode((status, body)))
+        self._reply(200, COMMAND.response.encode((status, body)))
 
     def flush(self) -> None:
         """Do nothing, because responses are not buffered."""
@@ -63,7 +57,7 @@ class Forwarder:
         self._codec = queue_codec()
 
     def start(self) -> None:
-        self._transport.on_call(COMMAND, self._on_command)
+        self._transport.on_call(COMMAND.name, self._on_command)
 
     def reachable_peers(self, partition: int) -> list[str]:
         """Return the other reachable queue nodes, with the partition's assigned replicas first."""
@@ -78,13 +72,11 @@ class Forwarder:
         tried next, because a partition that is being moved may still be on its previous nodes.
         """
         assigned = self._view.table[partition].replicas
-        body = _encode((partition, self._codec.encode_item(1, command)))
+        request = partition, self._codec.encode_item(1, command)
         refusal: DssError | None = None
         for node in self.reachable_peers(partition) or [assigned[0].node_id]:
             try:
-                return _decode_result(
-                    await self._transport.call(node, COMMAND, body, COMMAND_TIMEOUT_MS)
-                )
+                return await COMMAND.call(self._transport, node, request)
             except DssError as error:
                 refusal = refusal or error
                 if error.code != NO_REPLICA and error.extra.get("cause") != DISK_STALLED:
@@ -92,8 +84,8 @@ class Forwarder:
         assert refusal is not None
         return refusal.status, refusal.body()
 
-    def _on_command(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        partition, item = _decode_command(body)
+    def _on_command(self, peer: Peer, body: bytes, reply: Reply) -> None:
+        partition, item = COMMAND.request.decode(body)
         if partition not in self._served:
             # Do not forward again. The caller tries the next node.
             error = Unavailable(f"{self._me} has no replica of partition {partition}")

@@ -19,11 +19,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import Final
-
-import msgspec
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
 from dss.base.ids import partition_group
@@ -39,12 +36,12 @@ from dss.services.queues.replicas.leadership import REACH_TIMEOUT_MS
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
 from dss.transport.reachability import probe_reachable
+from dss.transport.rpc import Method
 
 log = logging.getLogger("dss.queues")
 
-JOIN: Final = "queue.join"
-IS_MEMBER: Final = "queue.member"
-CALL_TIMEOUT_MS: Final = 2_000
+JOIN: Final = Method[tuple[int, int], bytes]("queue.join", 2_000)
+IS_MEMBER: Final = Method[int, int]("queue.member", 2_000)
 BUSY_INTERVAL_S: Final = 0.05
 """The interval between reconcile passes while a move is in progress."""
 IDLE_INTERVAL_S: Final = 1.0
@@ -59,10 +56,6 @@ JOINS_MAX: Final = 2
 """The maximum number of replicas that a node receives at once. More would take too much disk and
 network bandwidth from its clients.
 """
-
-_encode = msgspec.msgpack.Encoder().encode
-_decode_join = msgspec.msgpack.Decoder(tuple[int, int]).decode
-_decode_partition = msgspec.msgpack.Decoder(int).decode
 
 
 class Moves:
@@ -102,9 +95,9 @@ class Moves:
         """
 
     def start(self) -> None:
-        self._transport.on_call(JOIN, self._on_join)
-        self._transport.on_call(IS_MEMBER, self._on_is_member)
-        self._transport.on_call(LED, self._on_led)
+        JOIN.serve(self._transport, self._on_join, self._tasks)
+        IS_MEMBER.serve(self._transport, self._on_is_member, self._tasks)
+        LED.serve(self._transport, self._on_led)
         self._view.on_change(self._changed.set)
         self._tasks.spawn(self._run())
 
@@ -208,8 +201,8 @@ class Moves:
                 raise Unavailable(f"{member.node_id} cannot be reached")
             self._check_capacity(member.node_id, partition)
             level = peer.feature_level
-            body = _encode((partition, self._view.state.table_version))
-            await self._transport.call(member.node_id, JOIN, body, CALL_TIMEOUT_MS)
+            request = partition, self._view.state.table_version
+            await JOIN.call(self._transport, member.node_id, request)
         code = await self._consensus.change_member(
             group, member, remove=step.kind != ADD, feature_level=level
         )
@@ -234,8 +227,8 @@ class Moves:
 
     # --- the joining node ---------------------------------------------------------------
 
-    def _on_join(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        partition, table_version = _decode_join(body)
+    def _on_join(self, peer: Peer, request: tuple[int, int]) -> Coroutine[Any, Any, bytes]:
+        partition, table_version = request
         if not self._view.is_current or self._view.state.table_version < table_version:
             raise Unavailable(f"{self._me} has an older partition table than {peer.node_id}")
         if Member(self._me, self._view.incarnation) not in self.desired(partition):
@@ -244,7 +237,7 @@ class Moves:
             raise Unavailable(f"{self._me} is already receiving {JOINS_MAX} other replicas")
         self._reserved_s[partition] = asyncio.get_running_loop().time()
         self._partitions.join(partition)
-        self._reply_later(reply, self._joined)
+        return self._joined()
 
     def _is_joining(self, partition: int) -> bool:
         """Return True if this node is receiving a replica of `partition`, or has just agreed to.
@@ -296,10 +289,7 @@ class Moves:
         """
         for node in self._partitions.reachable_peers(partition):
             with contextlib.suppress(DssError):
-                response = await self._transport.call(
-                    node, IS_MEMBER, _encode(partition), CALL_TIMEOUT_MS
-                )
-                return msgspec.msgpack.decode(response, type=int)
+                return await IS_MEMBER.call(self._transport, node, partition)
         return 0
 
     async def _delete_replica(self, partition: int, log_end: tuple[int, int], left_at: int) -> bool:
@@ -319,34 +309,21 @@ class Moves:
             log.info("partition %d has moved: deleted the local replica", partition)
         return left.result()
 
-    def _on_led(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        machines = self._partitions.machines
-        reply(200, _encode({p: machines[p].level for p in self._partitions.led}))
+    def _on_led(self, peer: Peer, _: bytes) -> dict[int, int]:
+        return {p: self._partitions.machines[p].level for p in self._partitions.led}
 
-    def _on_is_member(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        partition = _decode_partition(body)
+    def _on_is_member(self, peer: Peer, partition: int) -> Coroutine[Any, Any, int]:
         if partition not in self._partitions.led:
             raise Unavailable(f"{self._me} does not lead partition {partition}")
-        self._reply_later(reply, partial(self._outside, partition, peer.node_id))
+        return self._outside(partition, peer.node_id)
 
-    async def _outside(self, partition: int, node: str) -> bytes:
+    async def _outside(self, partition: int, node: str) -> int:
         """As the partition's leader, tell `node` whether it has been removed from the Raft group.
 
-        Return the encoded response: a committed log index at which `node` is not a member, or 0 if
-        there is none. An uncommitted removal does not count, because it may never commit. A
-        ReadIndex round first ensures that this node is still the leader.
+        Return a committed log index at which `node` is not a member, or 0 if there is none. An
+        uncommitted removal does not count, because it may never commit. A ReadIndex round first
+        ensures that this node is still the leader.
         """
         group = partition_group(partition)
         await self._consensus.read(group)
-        return _encode(self._consensus.non_member_at(group, node))
-
-    def _reply_later(
-        self, reply: Callable[[int, bytes], None], work: Callable[[], Awaitable[bytes]]
-    ) -> None:
-        async def respond() -> None:
-            try:
-                reply(200, await work())
-            except DssError as error:
-                reply(error.status, _encode(error.body()))
-
-        self._tasks.spawn(respond())
+        return self._consensus.non_member_at(group, node)

@@ -17,15 +17,10 @@ from dss.core.ring.ring import fraction
 from dss.engine.ports import Consensus
 from dss.services.metadata.calls import LED
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.peers import call_each, serve
 from dss.services.queues.replicas.moves import Moves
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
-
-PLACEMENT: Final = "queue.placement"
-COPIED: Final = "queue.copied"
-COPIED_TIMEOUT_MS: Final = 1_000
-"""Shorter than the timeout of PLACEMENT, so that a slow target cannot hide its leader's report."""
+from dss.transport.rpc import Method
 
 
 class ReplicaMove(msgspec.Struct):
@@ -72,10 +67,9 @@ class PartitionView(msgspec.Struct):
     """The moves in progress. Only with `detail`, and absent unless the leader has reported it."""
 
 
-_encode = msgspec.msgpack.Encoder().encode
-_decode_size = msgspec.msgpack.Decoder(int).decode
-_decode_views = msgspec.msgpack.Decoder(list[PartitionView]).decode
-_decode_led = msgspec.msgpack.Decoder(dict[int, int]).decode
+PLACEMENT: Final = Method[None, list[PartitionView]]("queue.placement")
+COPIED: Final = Method[int, int]("queue.copied", 1_000)
+"""The timeout is shorter than PLACEMENT's, so a slow target cannot hide its leader's report."""
 
 
 class Placement:
@@ -96,8 +90,8 @@ class Placement:
         self._moves = moves
 
     def start(self) -> None:
-        serve(self._transport, PLACEMENT, None, self._led)
-        serve(self._transport, COPIED, int, self._copied_bytes)
+        PLACEMENT.serve(self._transport, lambda peer, _: self._led())
+        COPIED.serve(self._transport, lambda _, group: self._consensus.copied_bytes(group))
 
     def local(self) -> list[PartitionView]:
         """Return all partitions, with the leader's fields for those that this node leads."""
@@ -115,10 +109,10 @@ class Placement:
     async def detailed(self) -> list[PartitionView]:
         """Return all partitions as their leaders report them, with positions and moves."""
         transport, nodes = self._transport, self._partitions.leaders()
-        responses, refused = await call_each(transport, nodes, PLACEMENT, None)
-        older, _ = await call_each(transport, refused, LED, None)
-        leaders = {each: node for node, body in older.items() for each in _decode_led(body)}
-        parts = [*map(_decode_views, responses.values()), await self._led(None)]
+        responses, refused = await PLACEMENT.call_each(transport, nodes, None)
+        older, _ = await LED.call_each(transport, refused, b"", PLACEMENT.timeout_ms)
+        leaders = {each: node for node, led in older.items() for each in led}
+        parts = [*responses.values(), await self._led()]
         reported = {row.partition: row for part in parts for row in part}
         rows = [reported.get(row.partition, row) for row in self.local()]
         for row in rows:
@@ -126,7 +120,7 @@ class Placement:
             row.position = fraction(partition_point(row.partition))
         return rows
 
-    async def _led(self, _: None) -> list[PartitionView]:
+    async def _led(self) -> list[PartitionView]:
         rows = [row for row in self.local() if row.voters is not UNSET]
         for row in rows:
             row.moves = self._moves_of(row.partition)
@@ -169,13 +163,8 @@ class Placement:
         if peer["state"] == SNAPSHOT:
             # The target fetches payloads from any replica, so only it knows how many it has.
             try:
-                response = await self._transport.call(
-                    move.target, COPIED, _encode(group), COPIED_TIMEOUT_MS
-                )
+                done = await COPIED.call(self._transport, move.target, group)
             except DssError:
                 return
-            done, total = _decode_size(response), self._consensus.copied_bytes(group)
+            total = self._consensus.copied_bytes(group)
         move.progress = round(min(1.0, done / max(1, total)), 3)
-
-    async def _copied_bytes(self, group: int) -> int:
-        return self._consensus.copied_bytes(group)

@@ -7,7 +7,7 @@ For a queue that uses all partitions, it extrapolates from its own replicas inst
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -21,10 +21,8 @@ from dss.core.queues.commands import MessageWithOptions
 from dss.core.queues.sizes import payload_bytes
 from dss.services.queues.base import AnyMessage, Bodies, partition_key
 from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Peer, Transport
-
-USAGE: Final = "queue.usage"
-CALL_TIMEOUT_MS: Final = 1_000
+from dss.transport.ports import Transport
+from dss.transport.rpc import Method
 
 _DedupIds = dict[int, list[tuple[int, str]]]
 """For each partition, the (position in the batch, `dedup_id`) of the messages that go to it."""
@@ -41,9 +39,7 @@ class _Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The positions in the batch of the messages whose `dedup_id` the partition remembers."""
 
 
-_encode = msgspec.msgpack.Encoder().encode
-_decode_request = msgspec.msgpack.Decoder(tuple[str, _DedupIds]).decode
-_decode_usages = msgspec.msgpack.Decoder(dict[int, _Usage]).decode
+USAGE: Final = Method[tuple[str, _DedupIds], dict[int, _Usage]]("queue.usage", 1_000)
 
 
 class QueueLimits:
@@ -54,7 +50,7 @@ class QueueLimits:
         self._partitions = partitions
 
     def start(self) -> None:
-        self._transport.on_call(USAGE, self._on_usage)
+        USAGE.serve(self._transport, lambda _, request: self._local_usages(*request))
 
     async def check(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
         """Refuse a batch that would take the queue beyond its `max_length` or `max_bytes`.
@@ -96,10 +92,8 @@ class QueueLimits:
             for node in () if partition in usages else self._partitions.reachable_peers(partition):
                 if partition not in usages and node not in called:
                     called.add(node)
-                    body = _encode((entry.name, ids))
                     with suppress(DssError):
-                        response = await self._transport.call(node, USAGE, body, CALL_TIMEOUT_MS)
-                        usages = _decode_usages(response) | usages
+                        usages = await USAGE.call(self._transport, node, (entry.name, ids)) | usages
         return usages
 
     def _local_usages(self, queue: str, ids: _DedupIds) -> dict[int, _Usage]:
@@ -112,9 +106,6 @@ class QueueLimits:
             )
             for partition, machine in self._partitions.machines.items()
         }
-
-    def _on_usage(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(self._local_usages(*_decode_request(body))))
 
 
 def _check(

@@ -104,7 +104,7 @@ def test_unreachable_node_may_still_serve__no_queue_expires(doubt):
         elif doubt == "leads a partition":
             world.lead(partition_group(5), "queue-3")
         else:
-            del transport.calls[maintenance.CONTACTS]
+            del transport.calls[maintenance.CONTACTS.name]
         pass_a_minute(services)
         assert await after_expiry(services[0]) == ["jobs"]
 

@@ -157,7 +157,7 @@ def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
         lead_all(setting, "queue-2")
         await setting.services[1].send("q", [Message(b"1")])
         handlers = world.nodes["queue-2"].transport.calls
-        original = handlers[RECEIVE]
+        original = handlers[RECEIVE.name]
         replies: list[int] = []
 
         def on_receive(peer: Any, body: bytes, reply: Any) -> None:
@@ -165,7 +165,7 @@ def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
             if not late:
                 world.link("queue-1", False)
 
-        monkeypatch.setitem(handlers, RECEIVE, on_receive)
+        monkeypatch.setitem(handlers, RECEIVE.name, on_receive)
         if late:
             monkeypatch.setattr(queue_receiver, "REPLY_DEADLINE_S", -1.0)
         poll = asyncio.ensure_future(setting.services[0].receive("q", 1, LONG_MS, None))
@@ -173,7 +173,7 @@ def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
         poll.cancel()
         assert replies == [1], "an empty list"
         monkeypatch.undo()
-        handlers[RECEIVE] = original
+        handlers[RECEIVE.name] = original
         assert await next_one(setting) == (b"1", 2, 1)
 
     run_with_queue_servers(scenario)

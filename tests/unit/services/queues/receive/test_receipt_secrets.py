@@ -78,7 +78,7 @@ def test_receive_forwarded_by_an_older_node__gets_a_receipt_that_the_node_can_bu
         leader = setting.world.groups[await fill(setting, 1)].leader
         caller = setting.world.nodes["queue-2" if leader == "queue-1" else "queue-1"]
         request = msgspec.msgpack.encode(("q", 1, None, False))
-        response = await caller.transport.call(leader, RECEIVE, request, 1_000)
+        response = await caller.transport.call(leader, RECEIVE.name, request, 1_000)
         [(partition, (sequence, deliveries, *_))] = msgspec.msgpack.decode(response)
         receipt = f"{partition}-{sequence}-{deliveries}"
         assert await setting.post("q/ack", {"receipt": receipt}) == (200, {})

@@ -198,7 +198,7 @@ def test_removed_node_still_has_its_replica__forwards_commands_to_the_others() -
         assert len(node.queues.partitions.machines) == 6
         node.transport.called.clear()
         await send(node, range(32, 64))
-        assert [method for _, method in node.transport.called].count(COMMAND) == 32
+        assert [method for _, method in node.transport.called].count(COMMAND.name) == 32
 
     run_with_filled_queue(scenario)
 
@@ -238,7 +238,7 @@ def test_lock_nodes_are_silent_during_an_address_update__the_node_stays_ready(
 
     async def scenario(world: World) -> None:
         lock, node = world.nodes["lock-1"], world.nodes["queue-2"]
-        register, requests = lock.transport.calls[REGISTER], []
+        register, requests = lock.transport.calls[REGISTER.name], []
 
         def silent(peer: Any, body: bytes, reply: Any) -> None:
             requests.append(peer.node_id)
@@ -248,13 +248,13 @@ def test_lock_nodes_are_silent_during_an_address_update__the_node_stays_ready(
                 200, msgspec.msgpack.encode(Response(503, Unavailable("no quorum").body(), "disk"))
             )
 
-        lock.transport.calls[REGISTER] = silent
+        lock.transport.calls[REGISTER.name] = silent
         await lock.consensus.call(
             META_GROUP, AnnounceAddress("queue-2", Address("elsewhere", 1, 1))
         )
         await until(lambda: len(requests) >= 3)
         assert node.readiness() is None
-        lock.transport.calls[REGISTER] = register
+        lock.transport.calls[REGISTER.name] = register
         members = lock.consensus.machine(META_GROUP).members
         await until(lambda: members["queue-2"].address.host == node.config.me.host)
 
@@ -329,11 +329,11 @@ def test_lost_disk__node_is_rebuilt_under_its_new_incarnation_and_votes() -> Non
 def test_table_changes_while_a_change_is_checked__the_newer_table_is_kept() -> None:
     async def scenario(world: World) -> None:
         calls = world.nodes["queue-1"].transport.calls
-        handler, held = calls[LED], []
-        calls[LED] = lambda *requests: held.append(requests)
+        handler, held = calls[LED.name], []
+        calls[LED.name] = lambda *requests: held.append(requests)
         slow = asyncio.ensure_future(admin(world).add("queue-4", dry_run=False))
         await until(lambda: bool(held))
-        calls[LED] = handler
+        calls[LED.name] = handler
         await admin(world).add("queue-5", dry_run=False)
         handler(*held[0])
         await refused(slow, RemoteError, "table_changed")
@@ -431,14 +431,14 @@ def test_leaders_cancel_their_joins_before_sending_data__the_reservations_are_fr
 ) -> None:
     async def scenario(world: World) -> None:
         node = world.nodes["queue-4"]
-        join = node.transport.calls[JOIN]
+        join = node.transport.calls[JOIN.name]
 
         def only_by_hand(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
             if peer.node_id != "lock-1":
                 raise Unavailable("not now")
             join(peer, body, reply)
 
-        node.transport.calls[JOIN] = only_by_hand
+        node.transport.calls[JOIN.name] = only_by_hand
         await send(world.nodes["queue-1"], range(32))
         plan = await admin(world).add("queue-4", dry_run=False)
         first, second, third, *_ = [copy.partition for copy in plan.new_copies]
@@ -472,7 +472,7 @@ async def request_join(
     """Call `queue.join` as leader `sender`, with a table version that is `newer` ahead."""
     version = world.nodes[node].view.state.table_version + newer
     body = msgspec.msgpack.encode((partition, version))
-    return await world.nodes[sender].transport.call(node, JOIN, body, 1_000)
+    return await world.nodes[sender].transport.call(node, JOIN.name, body, 1_000)
 
 
 def test_join__refused_if_the_local_table_is_older_or_assigns_no_replica() -> None:
@@ -533,7 +533,7 @@ def votes(world: World, name: str) -> int:
 def held_back(node: Node) -> list[Callable[[], None]]:
     """Hold back the node's responses that confirm a removal. Calling a list item sends one."""
     responses: list[Callable[[], None]] = []
-    handler = node.transport.calls[IS_MEMBER]
+    handler = node.transport.calls[IS_MEMBER.name]
 
     def handle(peer: Any, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         def intercept(status: int, response: bytes) -> None:
@@ -544,7 +544,7 @@ def held_back(node: Node) -> list[Callable[[], None]]:
 
         handler(peer, body, intercept)
 
-    node.transport.calls[IS_MEMBER] = handle
+    node.transport.calls[IS_MEMBER.name] = handle
     return responses
 
 
@@ -573,7 +573,7 @@ async def without_queue_3(world: World) -> None:
 def lagging(world: World, old: bytes) -> Callable[[], None]:
     """Make the lock node serve the `old` state to watches. Return a function that ends the lag."""
     calls = world.nodes["lock-1"].transport.calls
-    original, waiting = calls[WATCH], []
+    original, waiting = calls[WATCH.name], []
     version = msgspec.msgpack.decode(old)["version"]
 
     def watch(peer: Any, body: bytes, reply: Callable[[int, bytes], None]) -> None:
@@ -583,11 +583,11 @@ def lagging(world: World, old: bytes) -> Callable[[], None]:
             waiting.append((peer, body, reply))
 
     def end() -> None:
-        calls[WATCH] = original
+        calls[WATCH.name] = original
         for each in waiting:
             original(*each)
 
-    calls[WATCH] = watch
+    calls[WATCH.name] = watch
     return end
 
 
@@ -639,7 +639,7 @@ def test_lock_node_lags_with_a_table_without_this_node__it_does_not_try_to_leave
         await until(lambda: bool(node.view.table) and not node.view.problem)
         assert not any("queue-5" in row.nodes for row in node.view.table)
         await asyncio.sleep(0.1)
-        assert IS_MEMBER not in [method for _, method in node.transport.called]
+        assert IS_MEMBER.name not in [method for _, method in node.transport.called]
         catches_up()
         await until(lambda: node.readiness() is None)
         assert settled(world)
