@@ -312,10 +312,10 @@ class _Handlers:
         return web.Response(body=body, headers=headers)
 
     async def line(self, request: web.Request) -> web.Response:
-        return result_response(200, await self._service.line(_readable_key(request)))
+        return result_response(200, await self._service.diagnostics.line(_readable_key(request)))
 
     async def stats(self, request: web.Request) -> web.Response:
-        return result_response(200, self._service.stats())
+        return result_response(200, self._service.diagnostics.stats())
 
 
 def _readable_key(request: web.Request) -> str:

@@ -17,7 +17,7 @@ async def peek(service: CacheService, key: str) -> CacheResult:
     Raises:
         DssError: the key's home or the backing store is unavailable.
     """
-    result = await service.peek(key)
+    result = await service.diagnostics.peek(key)
     content_type, generations = tags.split_content_type(result.content_type)
-    current = {tag: await service.peek(TAG_KEY_PREFIX + tag) for tag in generations}
+    current = {tag: await service.diagnostics.peek(TAG_KEY_PREFIX + tag) for tag in generations}
     return tags.compare_generations(result, content_type, generations, current)

@@ -59,14 +59,14 @@ async def delete_prefix(
     if not after:
         # One call handles all keys with a load lease, as a node has at most CACHE_LOAD_LEASES_MAX.
         cursor = ""
-        while cursor := await delete(await service.loading_keys(prefix, cursor)):
+        while cursor := await delete(await service.diagnostics.loading_keys(prefix, cursor)):
             pass
     if not after.startswith(COPIES_CURSOR_PREFIX):
         if cursor := await delete(await service.memory.keys(prefix, after, limits.BATCH_ITEMS_MAX)):
             result.next = cursor
             return result
         after = COPIES_CURSOR_PREFIX
-    page = await service.cached_keys(prefix, after.removeprefix(COPIES_CURSOR_PREFIX))
+    page = await service.diagnostics.cached_keys(prefix, after.removeprefix(COPIES_CURSOR_PREFIX))
     if cursor := await delete(page):
         result.next = COPIES_CURSOR_PREFIX + cursor
     return result

@@ -44,6 +44,7 @@ from dss.core.mesi.effects import (
     Tick,
 )
 from dss.core.mesi.handover import Stage
+from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import CacheMessage
 from dss.core.mesi.node import CacheNode
 from dss.core.ring.ring import Ring
@@ -96,10 +97,10 @@ class CacheProcess:
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
         "_agent", "_agreement", "_below_level_4", "_clock_ms", "_configured_nodes", "_failure",
-        "_inbox", "_lease_ms", "_level", "_loop", "_next_ref", "_older_nodes", "_peers", "_pending",
-        "_rejecting", "_restart_task", "_ring", "_scheduled", "_stopped", "_store_driver",
-        "_target_nodes", "_tasks", "_timer", "_timer_ms", "_transport", "capacity_bytes", "core",
-        "memory", "near", "node_id", "waits",
+        "_inbox", "_lease_ms", "_level", "_loop", "_next_ref", "_pending", "_rejecting",
+        "_restart_task", "_scheduled", "_stopped", "_store_driver", "_target_nodes", "_tasks",
+        "_timer", "_timer_ms", "_transport", "capacity_bytes", "core", "memory", "near", "node_id",
+        "older_nodes", "peers", "ring", "waits",
     )  # fmt: skip
 
     def __init__(
@@ -119,12 +120,12 @@ class CacheProcess:
         self._clock_ms = clock_ms
         self._level = config.feature_level_max
         self._lease_ms = config.cache_lease_ms
-        self._older_nodes: dict[str, None] = {}
+        self.older_nodes: dict[str, None] = {}
         """The cache nodes that ran a release without tags and load leases (below feature level 3)
         when their link last came up.
         """
         self._below_level_4: dict[str, None] = {}
-        self._peers: dict[str, None] = {}
+        self.peers: dict[str, None] = {}
         self._target_nodes = frozenset(peer.id for peer in config.cache_peers)
         self._configured_nodes = self._target_nodes
         """The most recently configured peer list. It takes effect once the nodes that it adds have
@@ -157,28 +158,28 @@ class CacheProcess:
         self._loop = asyncio.get_running_loop()
 
     def _set_peers(self, nodes: Iterable[str], cache_list: CacheList) -> None:
-        before, self._peers = self._peers, dict.fromkeys(nodes)
-        self._ring = Ring(self._peers)
+        before, self.peers = self.peers, dict.fromkeys(nodes)
+        self.ring = Ring(self.peers)
         self._agreement = PeerListAgreement(
-            self._transport, self.node_id, self._peers, cache_list, self._lease_ms, before
+            self._transport, self.node_id, self.peers, cache_list, self._lease_ms, before
         )
 
     def _make_core(self, boot_id: str) -> None:
         self.core = CacheNode(
             self.node_id,
             boot_id,
-            home_of=self._ring.home,
+            home_of=self.ring.home,
             slot_of=slot_of,
             lease_ms=self._lease_ms,
             capacity_bytes=self.capacity_bytes,
             started_ms=self._clock_ms(),
-            peers=[node_id for node_id in self._peers if node_id != self.node_id],
+            peers=[node_id for node_id in self.peers if node_id != self.node_id],
             takeover_enabled=self._level >= CACHE_HAND_OVER_LEVEL,
         )
         self._agent = self.core.agent
         self._store_driver = BackingStoreDriver(
             self.memory,
-            self._ring,
+            self.ring,
             self.node_id,
             boot_id,
             self.core.epoch,
@@ -196,7 +197,7 @@ class CacheProcess:
         self._transport.on_cast(CAST, self._on_cast)
         self._transport.on_link(self._on_link)
         await self.memory.start()
-        for node_id in self._peers:
+        for node_id in self.peers:
             if node_id != self.node_id and self._transport.peer(node_id) is not None:
                 self._on_link(node_id, True, "")
         self._tasks.spawn(self._start_when_agreed(), "cache-start")
@@ -385,13 +386,13 @@ class CacheProcess:
 
         These were added in feature level 3.
         """
-        return self._level >= CACHE_HAND_OVER_LEVEL and not self._older_nodes
+        return self._level >= CACHE_HAND_OVER_LEVEL and not self.older_nodes
 
     @property
     def supports_request_ids(self) -> bool:
         """True if no cache node is below feature level 4. An older one would expose write logs."""
         return self._level >= CACHE_WATCH_LEVEL and self._below_level_4.keys().isdisjoint(
-            self._peers
+            self.peers
         )
 
     # --- events in --------------------------------------------------------------------------
@@ -432,7 +433,7 @@ class CacheProcess:
             self._loop.call_soon(self._cycle)
 
     def _on_cast(self, peer: Peer, body: bytes) -> None:
-        if peer.node_id not in self._peers:
+        if peer.node_id not in self.peers:
             return
         for message in _decoder.decode(body):
             self._inbox.append(Receive(peer.node_id, peer.boot_id, message))
@@ -447,7 +448,7 @@ class CacheProcess:
                 self._restart_task.cancel()
             restart = self._restart(self._target_nodes)
             self._restart_task = self._tasks.spawn(restart, "cache-restart")
-        if node_id not in self._peers or (
+        if node_id not in self.peers or (
             up and self._agreement.conflicting_list(node_id) is not None
         ):
             return
@@ -456,9 +457,9 @@ class CacheProcess:
             self._enqueue(LinkDown(node_id))
             return
         if peer.feature_level < CACHE_HAND_OVER_LEVEL:
-            self._older_nodes[node_id] = None
+            self.older_nodes[node_id] = None
         else:
-            self._older_nodes.pop(node_id, None)
+            self.older_nodes.pop(node_id, None)
         if peer.feature_level < CACHE_WATCH_LEVEL:
             self._below_level_4[node_id] = None
         else:
@@ -549,6 +550,14 @@ class CacheProcess:
         self._failure = reason
         self._complete_all(INTERRUPTED)
         self._agent.drop_all()
+
+
+def result_at(line: Line, now_ms: int) -> CacheResult:
+    """Return the successful read result for a valid cache line."""
+    left_ms = line.ttl_left_ms(now_ms)
+    return CacheResult(
+        0, 200, "", "", line.version, line.value, line.content_type, ttl_left_ms=left_ms
+    )
 
 
 def _encode_batches(messages: list[CacheMessage]) -> list[bytes]:

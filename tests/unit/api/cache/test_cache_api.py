@@ -313,10 +313,10 @@ def test_peek_before_the_node_serves_its_keys__is_refused(tmp_path: Path) -> Non
         alone = await nodes.start("cache-1")
         try:
             with pytest.raises(Unavailable, match="does not serve this key"):
-                await alone.service.peek(nodes.key_at("cache-1"))
+                await alone.service.diagnostics.peek(nodes.key_at("cache-1"))
             await nodes.start("cache-2")
             await nodes.ready()
-            assert (await alone.service.peek(nodes.key_at("cache-1"))).status == 404
+            assert (await alone.service.diagnostics.peek(nodes.key_at("cache-1"))).status == 404
         finally:
             for name in list(nodes.nodes):
                 await nodes.stop(name)

@@ -115,11 +115,11 @@ def test_delete_prefix__also_drops_the_copies_of_evicted_values(
             for n, key in enumerate(keys):
                 await services[n % 2].write(key, PUT, bytes(MIB))
             assert await services[0].memory.read(slot_of(other), other) is None
-            hits = [service.stats().hits for service in services]
+            hits = [service.diagnostics.stats().hits for service in services]
             after: str | None = ""
             while after is not None:
                 after = (await delete_prefix(services[0], "p/", after)).next
-            assert [service.stats().hits for service in services] == hits
+            assert [service.diagnostics.stats().hits for service in services] == hits
             for service in services:
                 assert [key for key in keys if (await service.read(key)).status != 404] == [other]
 

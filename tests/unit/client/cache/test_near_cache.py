@@ -168,7 +168,7 @@ def test_node_without_near_cache_support__reads_go_to_the_node(
 
 def test_older_cache_node_in_the_cluster__nothing_is_cached_locally(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
-        made.nodes["cache-1"].service._older_nodes["cache-2"] = None
+        made.nodes["cache-1"].service.older_nodes["cache-2"] = None
         await other.cache.put("k", "v")
         for _ in range(20):
             assert await near.cache.get("k") == "v"

@@ -34,7 +34,7 @@ async def get(service: CacheService, key: str) -> bytes | None:
 
 
 async def states(made: Cluster, key: str) -> list[str]:
-    return [(await node.service.line(key)).state for node in made.nodes.values()]
+    return [(await node.service.diagnostics.line(key)).state for node in made.nodes.values()]
 
 
 @pytest.mark.parametrize("home", ["cache-1", "cache-2"])
@@ -58,7 +58,7 @@ def test_read_read_write_read__goes_through_states_e_s_m_i(tmp_path: Path, home:
             assert (await one.write(key, DELETE)).status == 204
             assert await states(made, key) == ["I", "I"]
             assert await get(two, key) is None
-            view = await two.line(key)
+            view = await two.diagnostics.line(key)
             assert (view.home, view.owner, view.sharers, view.epoch) == (home, None, [], 1)
 
     asyncio.run(main())
@@ -77,7 +77,7 @@ def test_lone_read__exclusive(tmp_path: Path) -> None:
             two = made.nodes["cache-2"].service
             assert await get(two, key) == b"v"
             assert await states(made, key) == ["I", "E"]
-            view = await two.line(key)
+            view = await two.diagnostics.line(key)
             assert (view.owner, view.sharers) == ("cache-2", ["cache-2"])
             assert view.lease_ms_left is not None
             assert 0 < view.lease_ms_left <= LEASE_MS
@@ -171,7 +171,7 @@ def test_sharer_dies__write_waits_at_most_its_lease(tmp_path: Path) -> None:
             assert await get(two, key) == b"v"
             await made.stop("cache-2")
             assert (await put(one, key, b"w")).status == 200
-            assert (await one.line(key)).sharers == ["cache-1"]
+            assert (await one.diagnostics.line(key)).sharers == ["cache-1"]
 
     asyncio.run(main())
 
@@ -232,8 +232,8 @@ def test_values_exceed_the_capacity__are_evicted_and_still_read_correctly(tmp_pa
         # sequentially, because a response that is slower than a lease leaves no copy
         for n in range(40):
             await put(one, f"k{n}", value + b"%d" % n)
-        assert one.stats().evictions >= 25
-        assert one.stats().bytes <= one.capacity_bytes
+        assert one.diagnostics.stats().evictions >= 25
+        assert one.diagnostics.stats().bytes <= one.capacity_bytes
         for n in range(40):
             assert await get(two, f"k{n}") == value + b"%d" % n
         assert one.core.directory.entry_count + two.core.directory.entry_count <= 20
@@ -256,7 +256,7 @@ def test_peek_at_a_value_that_the_store_evicted__finds_another_nodes_copy(
                 with contextlib.closing(sqlite3.connect(tmp_path / "memory.db")) as store, store:
                     assert store.execute("DELETE FROM lines").rowcount == 1
                 had_copy = service.lookup(key) is not None
-                peeks = [await node.service.peek(key) for node in made.nodes.values()]
+                peeks = [await node.service.diagnostics.peek(key) for node in made.nodes.values()]
                 if had_copy and service.lookup(key) is not None:
                     break
             assert [(each.status, each.value) for each in peeks] == [(200, b"hot")] * 3
