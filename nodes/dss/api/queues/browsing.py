@@ -287,13 +287,13 @@ async def list_reasons(
 async def redrive(
     service: QueueService, queue: str, args: RedriveRequest, _: BodyRenderer
 ) -> Result:
-    return 200, Count(await service.redrive(queue, _selection(args), args.to))
+    return 200, Count(await service.management.redrive(queue, _selection(args), args.to))
 
 
 async def drop_dead(
     service: QueueService, queue: str, args: DropDeadRequest, _: BodyRenderer
 ) -> Result:
-    return 200, Count(await service.drop_dead(queue, _selection(args)))
+    return 200, Count(await service.management.drop_dead(queue, _selection(args)))
 
 
 def _selection(args: DropDeadRequest) -> Selection:

@@ -15,8 +15,7 @@ import msgspec
 
 from dss.api.queues import schemas as queue_schemas
 from dss.core.machine import Result
-from dss.services.queues.base import DONE, Outcome, SentRange
-from dss.services.queues.leased import Leased
+from dss.services.queues.types import DONE, Leased, Outcome, SentRange
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 

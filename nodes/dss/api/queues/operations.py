@@ -31,10 +31,11 @@ from dss.api.queues.schemas import (
 )
 from dss.base.errors import Invalid
 from dss.core.machine import Result
-from dss.services.queues.base import Outcome
 from dss.services.queues.receive.consumers import Consumer
+from dss.services.queues.receive.settlements import Settlements
 from dss.services.queues.registry import PRESERVED_SETTINGS
 from dss.services.queues.service import QueueService
+from dss.services.queues.types import Outcome
 
 
 class NoArgs(msgspec.Struct, forbid_unknown_fields=True):
@@ -102,11 +103,11 @@ async def _withdraw(
     if (args.ids is None) == (args.id is None):
         raise Invalid("give either 'ids' (a list) or one 'id'", field="ids")
     ids = args.ids if args.ids is not None else [str(args.id)]
-    return render_settled(await service.withdraw(queue, ids), args.id is not None)
+    return render_settled(await service.management.withdraw(queue, ids), args.id is not None)
 
 
 async def _purge(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
-    return 200, Count(await service.purge(queue))
+    return 200, Count(await service.management.purge(queue))
 
 
 class Operation(msgspec.Struct, frozen=True):
@@ -147,7 +148,7 @@ class Settlement(msgspec.Struct, frozen=True):
 
     schema: type[AckRequest]
     method: Callable[..., Awaitable[list[Outcome]]]
-    """The QueueService method that executes the operation, such as `ack`. It takes the queue's
+    """The `Settlements` method that executes the operation, such as `ack`. It takes the queue's
     name, the receipts and the options.
     """
     options: Callable[[Any], tuple[Any, ...]]
@@ -157,14 +158,14 @@ class Settlement(msgspec.Struct, frozen=True):
 
 
 SETTLEMENTS: Final[dict[str, Settlement]] = {
-    "ack": Settlement(AckRequest, QueueService.ack, lambda args: ()),
-    "nack": Settlement(NackRequest, QueueService.nack, lambda args: (args.delay_ms, args.reason)),
-    "reject": Settlement(RejectRequest, QueueService.reject, lambda args: (args.reason,)),
+    "ack": Settlement(AckRequest, Settlements.ack, lambda args: ()),
+    "nack": Settlement(NackRequest, Settlements.nack, lambda args: (args.delay_ms, args.reason)),
+    "reject": Settlement(RejectRequest, Settlements.reject, lambda args: (args.reason,)),
     "release": Settlement(
-        ReleaseRequest, QueueService.release, attrgetter("delay_ms", "interrupted")
+        ReleaseRequest, Settlements.release, attrgetter("delay_ms", "interrupted")
     ),
     "extend": Settlement(
-        ExtendRequest, QueueService.extend, attrgetter("visibility_ms", "started", "final_delivery")
+        ExtendRequest, Settlements.extend, attrgetter("visibility_ms", "started", "final_delivery")
     ),
 }
 """The operations on received messages (ack, nack, reject, release and extend), by name. The name is

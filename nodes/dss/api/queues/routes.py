@@ -183,7 +183,8 @@ class _Handlers:
             name = path_name(request)
             body = await read_json(request, settlement.schema)
             options, client = settlement.options(body), _client(request)
-            outcomes = await settlement.method(self._service, name, parse_receipts(body), *options)
+            settlements, receipts = self._service.settlements, parse_receipts(body)
+            outcomes = await settlement.method(settlements, name, receipts, *options)
             note_settlement(self._service.consumers.of(name, client), op, len(outcomes), options)
             return result_response(*render_settled(outcomes, body.receipt is not None))
 

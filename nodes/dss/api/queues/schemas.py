@@ -42,8 +42,7 @@ from dss.core.queues.commands import (
 )
 from dss.core.queues.receipts import message_id, receipt
 from dss.core.queues.records import DEAD_HEADERS
-from dss.services.queues.base import Outcome
-from dss.services.queues.leased import Leased
+from dss.services.queues.types import Leased, Outcome
 
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
 Receipt = Annotated[str, msgspec.Meta(max_length=64)]

@@ -56,10 +56,9 @@ from dss.api.queues.stream_sends import SendBatches, SendRequest
 from dss.base.errors import Invalid, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, STREAM_OUTBOX_BYTES_MAX
 from dss.core.machine import Result
-from dss.services.queues.base import Outcome
-from dss.services.queues.leased import Leased
 from dss.services.queues.receive.consumers import Client
 from dss.services.queues.service import QueueService
+from dss.services.queues.types import Leased, Outcome
 
 PATH: Final = "/v1/queues:stream"
 HINT_INTERVAL_S: Final = 1.0
@@ -280,14 +279,15 @@ class QueueStream(StreamDispatcher):
     async def _run_settle(
         self, op: str, queue: str, options: _Options, requests: list[_Request]
     ) -> None:
-        outcomes = await SETTLEMENTS[op].method(self._service, queue, _items(requests), *options)
+        method, settlements = SETTLEMENTS[op].method, self._service.settlements
+        outcomes = await method(settlements, queue, _items(requests), *options)
         note_settlement(self._service.consumers.of(queue, self._client), op, len(outcomes), options)
         for request, own in _split_outcomes(requests, outcomes):
             self.finish(request.request_id, *self._render_settled(own, request.single))
 
     async def _run_piggybacked_ack(self, queue: str, request: _Request) -> None:
         """Execute an ack, which may wait briefly to be written to the Raft log with other work."""
-        outcomes = await self._service.ack(queue, request.items, immediate=False)
+        outcomes = await self._service.settlements.ack(queue, request.items, immediate=False)
         self._service.consumers.of(queue, self._client).settle(len(outcomes))
         self.finish(request.request_id, *self._render_settled(outcomes, request.single))
 

@@ -21,8 +21,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.core.queues.commands import Message
 from dss.core.queues.receipts import message_id, receipt
-from dss.services.queues.base import AnyMessage, Bodies
-from dss.services.queues.leased import Leased
+from dss.services.queues.types import AnyMessage, Bodies, Leased
 
 _Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode

@@ -17,8 +17,8 @@ from dss.api.queues import compact as queue_compact
 from dss.api.queues import schemas as queue_schemas
 from dss.base.errors import Invalid, Overloaded, RemoteError
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
-from dss.services.queues.base import AnyMessage, Bodies, Outcome
 from dss.services.queues.service import QueueService
+from dss.services.queues.types import AnyMessage, Bodies, Outcome
 
 
 class SendRequest(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from dss.core.payloads import Payloads
 from dss.core.queues.receipts import message_id
 from dss.core.queues.receives import with_payload
 from dss.engine.ports import Consensus
-from dss.services.queues.leased import Leased
+from dss.services.queues.types import Leased
 
 log = logging.getLogger("dss.queues")
 

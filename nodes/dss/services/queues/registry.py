@@ -29,9 +29,9 @@ from dss.core.queues.commands import Drop, QueueSettings
 from dss.engine.levels import is_too_new
 from dss.services.metadata.view import CATCH_UP_S, MetadataView
 from dss.services.queues.levels import LAYOUT_LEVEL, Levels
-from dss.services.queues.receive.receiver import as_kind, unknown_queue
 from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.replicas.reconcile import configure
+from dss.services.queues.types import as_kind, unknown_queue
 from dss.transport.ports import Transport
 from dss.transport.rpc import Method
 

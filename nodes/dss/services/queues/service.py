@@ -5,6 +5,7 @@ Acks are safe to retry: a second ack of the same receipt is reported as stale.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -14,33 +15,41 @@ from dss.core.queues.commands import Delivered, QueueSettings
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.resources import Resources
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.admin.dead_letters import Group
+from dss.services.queues.admin.dead_letters import Group, Letters
+from dss.services.queues.admin.maintenance import Maintenance
 from dss.services.queues.admin.management import Management
 from dss.services.queues.admin.peek import PeekedItem, Peeker, PeekRequest, Positions
 from dss.services.queues.admin.statistics import Statistics, Stats
-from dss.services.queues.base import AnyMessage, Outcome, count_succeeded
 from dss.services.queues.capacity import Capacity
-from dss.services.queues.leased import Leased
+from dss.services.queues.levels import Levels
 from dss.services.queues.payloads import PayloadLoader
+from dss.services.queues.polls import Polls
 from dss.services.queues.receive.consumers import NO_CLIENT, Client, Consumers
 from dss.services.queues.receive.receive_budget import ReceiveBudget
 from dss.services.queues.receive.receiver import Receiver, ReceiveRequest
 from dss.services.queues.receive.settlements import Settlements
-from dss.services.queues.registry import PRESERVED_SETTINGS
+from dss.services.queues.registry import PRESERVED_SETTINGS, Registry
 from dss.services.queues.replicas.leadership import LeaderBalancer
 from dss.services.queues.replicas.moves import Moves
 from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.replicas.placement import Placement
 from dss.services.queues.replicas.reconcile import Reconciler
+from dss.services.queues.scheduler import Scheduler
 from dss.services.queues.send.admission import Admission
 from dss.services.queues.send.queue_limits import QueueLimits
 from dss.services.queues.send.send_window import SendWindow
 from dss.services.queues.send.sender import Sender
+from dss.services.queues.types import AnyMessage, Counts, Leased, Outcome, count_succeeded
 from dss.transport.ports import Transport
 
 
-class QueueService(Settlements, Management):
-    """The entry point for all queue operations. Any queue node can serve any request."""
+class QueueService:
+    """The entry point for all queue operations. Any queue node can serve any request.
+
+    Attributes:
+        settlements: ack, nack, reject, release and extend.
+        management: withdraw, purge, and the redrive or deletion of dead letters.
+    """
 
     def __init__(
         self,
@@ -51,15 +60,32 @@ class QueueService(Settlements, Management):
         resources: Resources,
         seeds: Seeds | None = None,
     ) -> None:
-        partitions = Partitions(
+        partitions = self.partitions = Partitions(
             consensus, transport, view, config, self._became_ready, self._release_orphaned, seeds
         )
         self.capacity = Capacity(
             consensus, transport, partitions, resources, config.node_id, lambda: view.queue_nodes
         )
-        admission = Admission(self.capacity, partitions)
+        admission = self.admission = Admission(self.capacity, partitions)
         consensus.set_admission(admission)
-        super().__init__(transport, view, partitions, config, admission)
+        self.counts: defaultdict[str, Counts] = defaultdict(Counts)
+        self.polls = Polls(transport, lambda: view.queue_nodes)
+        self._scheduler = Scheduler(partitions, self.polls)
+        self._letters = Letters(transport, partitions)
+        levels = Levels(transport, view, partitions, config)
+        self._registry = Registry(transport, view, partitions, levels, config.node_id)
+        self._maintenance = Maintenance(
+            transport, partitions, view, self._registry, lambda: view.queue_nodes
+        )
+        self.management = Management(partitions, self._letters, self._maintenance)
+        self.settlements = Settlements(
+            partitions,
+            self._registry,
+            self._scheduler,
+            self.counts,
+            self._maintenance.used,
+            admission.limit_reason,
+        )
         self._statistics = Statistics(transport, partitions)
         self.consumers = Consumers(transport, view, config.node_id)
         self._leaders = LeaderBalancer(consensus, transport, view, partitions, config.node_id)
@@ -192,7 +218,7 @@ class QueueService(Settlements, Management):
         entry = await self._registry.get(queue)
         self._maintenance.used(entry)
         outcomes = await self._sender.send(entry, messages)
-        self._counts_of(queue).sent += count_succeeded(outcomes)
+        self.counts[queue].sent += count_succeeded(outcomes)
         return outcomes
 
     # --- receiving ----------------------------------------------------------------------
@@ -218,7 +244,7 @@ class QueueService(Settlements, Management):
             client: the connection to list as a consumer of the queue.
             provisional: see `Receive.provisional`.
         """
-        await self._touch(queue)
+        await self._maintenance.touch(queue)
         request = ReceiveRequest(
             queue,
             max_messages,
@@ -234,7 +260,7 @@ class QueueService(Settlements, Management):
         finally:
             consumer.end_receive(len(leased), visibility_ms)
         if leased:
-            counts = self._counts_of(queue)
+            counts = self.counts[queue]
             counts.received += len(leased)
             counts.redelivered += len([one for one in leased if one.delivered.deliveries > 1])
         return leased

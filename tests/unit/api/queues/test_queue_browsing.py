@@ -66,7 +66,7 @@ async def reject_ready(setting, queue="jobs"):
         for one in leased:
             taken = one.delivered
             text = receipt(one.partition, taken.sequence, taken.receipt_number)
-            await service.reject(queue, [text], REASONS[int(taken.body)])
+            await service.settlements.reject(queue, [text], REASONS[int(taken.body)])
 
 
 def numbers(wanted):
@@ -167,14 +167,14 @@ def test_drop_of_a_match__spares_the_letters_that_die_meanwhile(monkeypatch):
         [spared] = [one for page in await pages(setting, "jobs/dead") for one in page][12:13]
         await setting.post("jobs/dead/redrive", {"ids": [spared["id"]]})
         service, now_ms = setting.services[0], setting.world.now_ms
-        run_on_batch = service._run_on_batch
+        run_on_batch = service.management._run_on_batch
 
         async def reject_first(batch, command):
             monkeypatch.setattr(setting.world, "now_ms", lambda: now_ms() + 1)
             await reject_ready(setting)
             return await run_on_batch(batch, command)
 
-        monkeypatch.setattr(service, "_run_on_batch", reject_first)
+        monkeypatch.setattr(service.management, "_run_on_batch", reject_first)
         _, dropped = await setting.post("jobs/dead/drop", {"match": {"cause": "rejected"}})
         assert dropped == {"count": 14}
         assert await bodies(setting, "jobs/dead") == [spared["body"]]
@@ -260,7 +260,7 @@ def test_election_during_a_drop_of_spilled_letters__drops_exactly_the_matches(
         world.spills = True
         await send(setting, 15, partitions=partitions)
         await reject_ready(setting)
-        run_on_batch, turns = service._run_on_batch, itertools.count()
+        run_on_batch, turns = service.management._run_on_batch, itertools.count()
 
         def elect():
             turn = next(turns)
@@ -274,7 +274,7 @@ def test_election_during_a_drop_of_spilled_letters__drops_exactly_the_matches(
             world.loop.call_later(0.01, elect)
             return count
 
-        monkeypatch.setattr(service, "_run_on_batch", lose_leaders_afterwards)
+        monkeypatch.setattr(service.management, "_run_on_batch", lose_leaders_afterwards)
         dropped = await setting.post("jobs/dead/drop", {"match": {"contains": "order"}})
         assert dropped == (200, {"count": 9})
         elect()

@@ -24,7 +24,7 @@ from dss.base.limits import BODY_BYTES_MAX, STREAM_IN_FLIGHT_MAX
 from dss.client import Message, connect
 from dss.config.nodes import TokenSpec
 from dss.core.queues.commands import QueueSettings
-from dss.services.queues.base import SentRange
+from dss.services.queues.types import SentRange
 
 
 def json_body(value: Any) -> bytes:

@@ -17,7 +17,7 @@ from dss.core.queues import commands as c
 from dss.core.queues import index, sends, settlements
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.receipts import parse_receipt, receipt_ranges
-from dss.services.queues.leased import Leased, expand_batches
+from dss.services.queues.types import Leased, expand_batches
 
 
 def any_command(chance, machine):

@@ -48,7 +48,7 @@ async def receive(service, queue, count=1):
 async def reject_next(service, queue):
     (one,) = await service.receive(queue, 1, 0, None)
     text = receipt(one.partition, one.delivered.sequence, one.delivered.receipt_number)
-    assert (await service.reject(queue, [text], ""))[0].status == 200
+    assert (await service.settlements.reject(queue, [text], ""))[0].status == 200
 
 
 async def create_with_old_layout(world, service, name):
@@ -221,7 +221,7 @@ def test_dead_letters_from_other_partitions__are_found_oldest_first():
             3,
         ]
         assert [await receive(one, "dead") for _ in range(2)] == [[0], [1]]
-        assert await one.purge("dead") == 2
+        assert await one.management.purge("dead") == 2
 
     run_in_world(scenario)
 
@@ -238,7 +238,7 @@ def test_queue_limit__is_exact_on_nodes_with_and_without_a_replica(limit):
             assert (await service.send("jobs", [item]))[0].duplicate
             with pytest.raises(DssError, match="3 ready"):
                 await service.send("jobs", [message(4)])
-            await service.purge("jobs")
+            await service.management.purge("jobs")
 
     run_in_world(scenario, queues=5)
 

@@ -18,8 +18,6 @@ from dss.core.queues.receipts import receipt
 from dss.services.metadata import view
 from dss.services.metadata.calls import REGISTER
 from dss.services.queues import polls as queue_polls
-from dss.services.queues.base import Outcome
-from dss.services.queues.leased import Leased
 from dss.services.queues.receive import receiver as queue_receiver
 from dss.services.queues.receive.balancing import AGE_TOLERANCE_MS
 from dss.services.queues.receive.receiver import RECEIVE
@@ -29,6 +27,7 @@ from dss.services.queues.replicas import partitions as queue_partitions
 from dss.services.queues.scheduler import STALL_TIMEOUT_S, InFlightSends
 from dss.services.queues.send.sender import DRAINED_MESSAGES
 from dss.services.queues.service import QueueService
+from dss.services.queues.types import Leased, Outcome
 from dss.transport.ports import Peer
 from dss.transport.reachability import REACH
 
@@ -154,8 +153,8 @@ def test_put_on_one_node__send_and_receive_on_the_others() -> None:
         assert ok(await two.send("jobs", body(1, 2, 3)))
         leased = await three.receive("jobs", 10, 0, None)
         assert bodies(leased) == [1, 2, 3]
-        assert ok(await one.ack("jobs", receipts(leased)))
-        assert [o.status for o in await two.ack("jobs", receipts(leased))] == [409] * 3
+        assert ok(await one.settlements.ack("jobs", receipts(leased)))
+        assert [o.status for o in await two.settlements.ack("jobs", receipts(leased))] == [409] * 3
         stats = (await two.stats(["jobs"]))["jobs"]
         assert (stats["sent"], stats["acked"], stats["ready"], stats["leased"]) == (3, 3, 0, 0)
 
@@ -198,7 +197,7 @@ def test_unknown_queue__404_that_explains_how_to_create_it() -> None:
         for attempt in (
             services[0].send("nope", body(1)),
             services[1].receive("nope", 1, 0, None),
-            services[2].ack("nope", ["1-1-1"]),
+            services[2].settlements.ack("nope", ["1-1-1"]),
             services[2].delete("nope"),
         ):
             with pytest.raises(DssError, match="does not exist") as caught:
@@ -235,7 +234,7 @@ def test_consumers_keep_up__messages_without_keys_stay_in_one_partition() -> Non
             sent = await service.send("jobs", body(*range(100)))
             leased = await service.receive("jobs", 100, 0, None)
             assert len(leased) == 100
-            await service.ack("jobs", receipts(leased))
+            await service.settlements.ack("jobs", receipts(leased))
             partitions.add(sent[0].body[0])
         assert len(partitions) == 1
 
@@ -707,7 +706,7 @@ def test_fewer_replicas_than_nodes__every_node_still_serves_everything() -> None
         got: list[int] = []
         while leased := await services[len(got) % 3].receive("jobs", 4, 50, None):
             got += bodies(leased)
-            assert ok(await services[(len(got) + 1) % 3].ack("jobs", receipts(leased)))
+            assert ok(await services[(len(got) + 1) % 3].settlements.ack("jobs", receipts(leased)))
         assert sorted(got) == list(range(24))
         assert (await services[1].stats(["jobs"]))["jobs"]["acked"] == 24
 

@@ -82,7 +82,9 @@ def test_receive__returns_spilled_and_buffered_messages_in_order(node):
         assert [(one.delivered.tries, one.delivered.token) for one in leased] == [
             (1, token) for token in (1, 2, 3, 4)
         ]
-        assert {one.status for one in await services[node].ack("jobs", receipts(leased))} == {200}
+        assert {
+            one.status for one in await services[node].settlements.ack("jobs", receipts(leased))
+        } == {200}
 
     run_spilling(scenario)
 
@@ -171,7 +173,7 @@ def test_peek__shows_spilled_payloads(node):
 
 def test_peek_at_large_messages__reads_only_what_fits_into_the_response():
     async def scenario(world, services, spilled):
-        await services[0].purge("jobs")
+        await services[0].management.purge("jobs")
         for key in range(24):
             await services[0].send("jobs", [Message(bytes(MIB // 2), key=str(key))])
         consensus, sizes = world.nodes["queue-1"].consensus, []
@@ -192,7 +194,7 @@ def test_peek_at_large_messages__reads_only_what_fits_into_the_response():
 @at_any_node
 def test_dead_letters__are_paged_with_their_spilled_payloads(node):
     async def scenario(world, services, spilled):
-        await services[0].reject(
+        await services[0].settlements.reject(
             "jobs", receipts(await services[0].receive("jobs", 9, 0, None)), "r"
         )
         first, cursor = await services[node].dead_letters(PeekRequest("jobs", 2, dead=True))
@@ -208,7 +210,7 @@ def test_dead_letters__are_paged_with_their_spilled_payloads(node):
 @at_any_node
 def test_dead_letter_queue__spilled_payloads_get_the_dead_letter_headers(node):
     async def scenario(world, services, spilled):
-        await services[0].reject(
+        await services[0].settlements.reject(
             "jobs", receipts(await services[0].receive("jobs", 1, 0, None)), "r"
         )
         headers = {

@@ -96,6 +96,10 @@ class Maintenance:
     def stop(self) -> None:
         self._tasks.cancel()
 
+    async def touch(self, name: str) -> None:
+        """Reset the queue's idle timer. Raise the errors of `Registry.get` if it does not exist."""
+        self.used(await self._registry.get(name))
+
     def used(self, entry: QueueEntry) -> None:
         """Reset the queue's idle timer, because a client has used the queue."""
         if entry.settings.expires_ms is not None:

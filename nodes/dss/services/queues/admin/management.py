@@ -12,8 +12,10 @@ from dss.base.errors import RemoteError
 from dss.core.queues.commands import BulkResult, DropDead, Purge, Redrive, Withdraw, Withdrawn
 from dss.core.queues.receipts import parse_id
 from dss.core.queues.search import Filter
-from dss.services.queues.base import Outcome, QueueBase, set_outcomes
-from dss.services.queues.receive.receiver import as_kind
+from dss.services.queues.admin.dead_letters import Letters
+from dss.services.queues.admin.maintenance import Maintenance
+from dss.services.queues.replicas.partitions import Partitions
+from dss.services.queues.types import Outcome, as_kind, group_by_partition, set_outcomes
 
 Selection = Sequence[str] | Filter | None
 """Dead letters: those with the given ids, those that match a filter, or all if it is None."""
@@ -34,16 +36,21 @@ _LEASED: Final = Outcome(
 )
 
 
-class Management(QueueBase):
-    """The `QueueService` operations on messages that are not leased, and on dead letters."""
+class Management:
+    """Executes the operations on messages that are not leased, and on dead letters."""
+
+    def __init__(self, partitions: Partitions, letters: Letters, maintenance: Maintenance) -> None:
+        self._partitions = partitions
+        self._letters = letters
+        self._touch = maintenance.touch
 
     async def withdraw(self, queue: str, ids: Sequence[str]) -> list[Outcome]:
         """Delete the given messages unless they are leased. Return one outcome per id."""
         await self._touch(queue)
-        outcomes, groups = self._group_by_partition(ids, parse_id)
+        outcomes, groups = group_by_partition(ids, parse_id, self._partitions.count)
         results = await asyncio.gather(
             *(
-                self.partitions.submit(partition, Withdraw(queue, tuple(at for _, (at,) in group)))
+                self._partitions.submit(partition, Withdraw(queue, tuple(at for _, (at,) in group)))
                 for partition, group in groups.items()
             )
         )
@@ -93,7 +100,7 @@ class Management(QueueBase):
         if isinstance(letters, Filter):
             batches = self._letters.select(queue, letters)
             return sum([await self._run_on_batch(batch, command) async for batch in batches])
-        outcomes, groups = self._group_by_partition(letters, parse_id)
+        outcomes, groups = group_by_partition(letters, parse_id, self._partitions.count)
         for outcome in outcomes:
             if outcome.status >= 400:
                 raise RemoteError(outcome.status, outcome.body)
@@ -124,7 +131,7 @@ class Management(QueueBase):
                 count += result.count
             return count
 
-        return sum(await asyncio.gather(*map(drain, range(self.partitions.count))))
+        return sum(await asyncio.gather(*map(drain, range(self._partitions.count))))
 
     async def _submit_bulk(self, partition: int, command: msgspec.Struct) -> BulkResult:
         """Submit a purge, redrive or dead-letter drop to one partition, or raise RemoteError.
@@ -132,7 +139,7 @@ class Management(QueueBase):
         A failure does not roll back the same operation in other partitions, but the client can
         safely retry its whole request.
         """
-        status, body = await self.partitions.submit(partition, command)
+        status, body = await self._partitions.submit(partition, command)
         if status >= 400:
             raise RemoteError(status, body)
         if isinstance(command, Withdraw):

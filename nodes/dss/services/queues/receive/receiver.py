@@ -17,18 +17,17 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import repeat
 from random import getrandbits
-from typing import Any, Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from dss.base.errors import DssError, NotFound, Unavailable
+from dss.base.errors import DssError, Unavailable
 from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MAX
 from dss.base.tasks import TaskSet
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Delivered, Receive
-from dss.services.queues.leased import Leased, expand_batches
 from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
 from dss.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
@@ -36,6 +35,7 @@ from dss.services.queues.receive.receipt_secrets import receipt_secrets
 from dss.services.queues.receive.receive_budget import ReceiveBudget
 from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.scheduler import Scheduler
+from dss.services.queues.types import Leased, expand_batches, unknown_queue
 from dss.transport.ports import Peer, Reply, Transport
 from dss.transport.rpc import Method
 
@@ -98,18 +98,6 @@ class RegistryView(Protocol):
 
 
 RECEIVE: Final = Method[ReceiveRequest, list[Leased]]("queue.receive", CALL_TIMEOUT_MS)
-
-
-def as_kind(kind: type[Kind], body: Any) -> Kind:
-    """Return a result body as `kind`, converting it if it was decoded from a peer's response."""
-    return body if isinstance(body, kind) else msgspec.convert(body, kind)
-
-
-def unknown_queue(name: str) -> NotFound:
-    """Return the 404 error for a queue that does not exist."""
-    error = NotFound(f"queue {name!r} does not exist: create it with PUT /v1/queues/{name}")
-    error.code = "unknown_queue"
-    return error
 
 
 class Receiver:

@@ -6,11 +6,13 @@ was already settled, so all of these operations are safe to retry.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from dss.base.limits import COMPACT_BATCH_ITEMS_MIN, VISIBILITY_MS_MAX
 from dss.core.machine import Result
+from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import (
     Ack,
     AckRanges,
@@ -22,9 +24,17 @@ from dss.core.queues.commands import (
     Settled,
 )
 from dss.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
-from dss.services.queues.base import DONE, Outcome, QueueBase, count_succeeded
-from dss.services.queues.receive.receiver import as_kind
-from dss.services.queues.replicas.partitions import gather_results
+from dss.services.queues.registry import Registry
+from dss.services.queues.replicas.partitions import Partitions, gather_results
+from dss.services.queues.scheduler import Scheduler
+from dss.services.queues.types import (
+    DONE,
+    Counts,
+    Outcome,
+    as_kind,
+    count_succeeded,
+    group_by_partition,
+)
 
 Deliveries = tuple[tuple[int, int], ...]
 """The messages to settle in one partition, as (sequence number, receipt number) pairs."""
@@ -43,8 +53,30 @@ _STALE: Final = Outcome(
 )
 
 
-class Settlements(QueueBase):
-    """The `QueueService` operations on leased messages: ack, nack, reject, release and extend."""
+class Settlements:
+    """Executes the operations on leased messages: ack, nack, reject, release and extend.
+
+    Args:
+        counts: each queue's operation counts, which this object updates.
+        used: resets the idle timer of a queue.
+        limit_reason: returns the text to store as the reason of a nack or a reject.
+    """
+
+    def __init__(
+        self,
+        partitions: Partitions,
+        registry: Registry,
+        scheduler: Scheduler,
+        counts: defaultdict[str, Counts],
+        used: Callable[[QueueEntry], None],
+        limit_reason: Callable[[str], str],
+    ) -> None:
+        self._partitions = partitions
+        self._registry = registry
+        self._scheduler = scheduler
+        self._counts = counts
+        self._used = used
+        self._limit_reason = limit_reason
 
     async def ack(
         self, queue: str, receipts: Sequence[str], immediate: bool = True
@@ -56,7 +88,7 @@ class Settlements(QueueBase):
                 delayed briefly, to share the next log write. An ordered queue never delays an ack,
                 because the next message with the same key cannot be delivered before it.
         """
-        submit = self.partitions.submit
+        submit = self._partitions.submit
         piggyback = not immediate and not (await self._registry.get(queue)).settings.ordered
         ranged = self._range_ack(queue, receipts)
         outcomes = await self._settle(
@@ -66,7 +98,7 @@ class Settlements(QueueBase):
             piggyback,
             (ranged[0], ()) if ranged else None,
         )
-        self._counts_of(queue).acked += count_succeeded(outcomes)
+        self._counts[queue].acked += count_succeeded(outcomes)
         return outcomes
 
     def _range_ack(
@@ -77,10 +109,10 @@ class Settlements(QueueBase):
         if found is None:
             return None
         partition, ranges = found
-        if self.partitions.supports(partition, AckReceiptRanges):
+        if self._partitions.supports(partition, AckReceiptRanges):
             return partition, AckReceiptRanges(queue, ranges)
         runs = tuple((first, count) for first, count, number in ranges if number == 1)
-        if len(runs) == len(ranges) and self.partitions.supports(partition, AckRanges):
+        if len(runs) == len(ranges) and self._partitions.supports(partition, AckRanges):
             return partition, AckRanges(queue, runs)
         return None
 
@@ -92,39 +124,39 @@ class Settlements(QueueBase):
         A message that has no attempts left is dead-lettered instead.
         """
         plain = delay_ms <= VISIBILITY_MS_MAX
-        reason = self.admission.limit_reason(reason)
+        reason = self._limit_reason(reason)
 
         async def fail(partition: int, deliveries: Deliveries) -> Result:
             older = Nack(queue, deliveries, delay_ms) if plain else None
             if older is not None and not reason:
-                return await self.partitions.submit(partition, older)
+                return await self._partitions.submit(partition, older)
             newer = Fail(queue, deliveries, delay_ms, reason)
-            return await self.partitions.submit_with_fallback(partition, newer, older)
+            return await self._partitions.submit_with_fallback(partition, newer, older)
 
         outcomes = await self._settle(queue, receipts, fail)
-        self._counts_of(queue).nacked += count_succeeded(outcomes)
+        self._counts[queue].nacked += count_succeeded(outcomes)
         return outcomes
 
     async def reject(self, queue: str, receipts: Sequence[str], reason: str) -> list[Outcome]:
         """Dead-letter messages immediately, even if they have attempts left."""
-        reason = self.admission.limit_reason(reason)
+        reason = self._limit_reason(reason)
         outcomes = await self._submit(
             queue, receipts, lambda deliveries: Reject(queue, deliveries, reason)
         )
-        self._counts_of(queue).rejected += count_succeeded(outcomes)
+        self._counts[queue].rejected += count_succeeded(outcomes)
         return outcomes
 
     async def release(
         self, queue: str, receipts: Sequence[str], delay_ms: int = 0, interrupted: bool = False
     ) -> list[Outcome]:
         """Make unprocessed messages visible after `delay_ms`, without counting an attempt."""
-        release = self.partitions.release
+        release = self._partitions.release
         outcomes = await self._settle(
             queue,
             receipts,
             lambda p, deliveries: release(p, queue, deliveries, delay_ms, interrupted),
         )
-        self._counts_of(queue).released += count_succeeded(outcomes)
+        self._counts[queue].released += count_succeeded(outcomes)
         return outcomes
 
     async def extend(
@@ -141,13 +173,13 @@ class Settlements(QueueBase):
             receipts,
             lambda deliveries: Extend(queue, deliveries, visibility_ms, started, final_delivery),
         )
-        self._counts_of(queue).extended += count_succeeded(outcomes)
+        self._counts[queue].extended += count_succeeded(outcomes)
         return outcomes
 
     async def _submit(
         self, queue: str, receipts: Sequence[str], command: Callable[[Deliveries], Extend | Reject]
     ) -> list[Outcome]:
-        submit = self.partitions.submit
+        submit = self._partitions.submit
         return await self._settle(
             queue, receipts, lambda p, deliveries: submit(p, command(deliveries))
         )
@@ -165,7 +197,7 @@ class Settlements(QueueBase):
         `settle` submits the command, such as an ack or a nack. If the caller knows that all
         receipts belong to one partition, `parsed` gives the arguments for `settle`.
         """
-        await self._touch(queue)
+        self._used(await self._registry.get(queue))
         outcomes, shares = self._split_by_partition(receipts, parsed or parse_receipts(receipts))
         if piggyback:
             await self._scheduler.delay_ack(shares)
@@ -189,9 +221,9 @@ class Settlements(QueueBase):
         A malformed receipt's outcome is an error; all others start as successes. If all receipts
         belong to one partition, the caller may pass them already parsed in `parsed`.
         """
-        if parsed is not None and parsed[0] < self.partitions.count:
+        if parsed is not None and parsed[0] < self._partitions.count:
             return [DONE] * len(receipts), {parsed[0]: (parsed[1], range(len(receipts)))}
-        outcomes, groups = self._group_by_partition(receipts, parse_receipt)
+        outcomes, groups = group_by_partition(receipts, parse_receipt, self._partitions.count)
         return outcomes, {
             partition: ([(one[0], one[1]) for _, one in group], [place for place, _ in group])
             for partition, group in groups.items()

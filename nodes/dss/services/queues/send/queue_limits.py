@@ -19,8 +19,8 @@ from dss.core.metadata.commands import QueueEntry
 from dss.core.queues import views
 from dss.core.queues.commands import MessageWithOptions
 from dss.core.queues.sizes import payload_bytes
-from dss.services.queues.base import AnyMessage, Bodies, partition_key
 from dss.services.queues.replicas.partitions import Partitions
+from dss.services.queues.types import AnyMessage, Bodies, partition_key
 from dss.transport.ports import Transport
 from dss.transport.rpc import Method
 

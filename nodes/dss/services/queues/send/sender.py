@@ -32,14 +32,13 @@ from dss.core.queues.commands import (
     SentWithOptions,
 )
 from dss.core.queues.sizes import bodies_memory, messages_memory
-from dss.services.queues.base import AnyMessage, Bodies, Outcome, SentRange, partition_key
-from dss.services.queues.receive.receiver import as_kind
 from dss.services.queues.registry import Registry
 from dss.services.queues.replicas.partitions import Partitions, gather_results
 from dss.services.queues.replicas.reconcile import configure
 from dss.services.queues.scheduler import AnySend, Scheduler
 from dss.services.queues.send.queue_limits import QueueLimits
 from dss.services.queues.send.send_window import SendWindow
+from dss.services.queues.types import AnyMessage, Bodies, Outcome, SentRange, as_kind, partition_key
 
 STICKY_MESSAGES: Final = 100
 """Messages without a key all go to one "sticky" partition. After this many, the sender may switch

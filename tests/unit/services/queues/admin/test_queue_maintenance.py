@@ -61,7 +61,7 @@ def test_minority_is_down__excess_dead_letters_are_dropped(queues):
         await service.send("jobs", [Message(b"x", key=str(n)) for n in range(40)])
         while leased := await service.receive("jobs", 40, 0, None):
             ids = [(t.partition, t.delivered.sequence, t.delivered.receipt_number) for t in leased]
-            await service.reject("jobs", [receipt(*each) for each in ids], "")
+            await service.settlements.reject("jobs", [receipt(*each) for each in ids], "")
 
         def dead():
             groups = [world.groups[number] for number in world.queue_groups()]

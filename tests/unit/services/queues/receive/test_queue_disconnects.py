@@ -12,9 +12,9 @@ from waiting import until
 
 from dss.core.queues.commands import Message, QueueSettings
 from dss.services.queues import polls as queue_polls
-from dss.services.queues.leased import Leased
 from dss.services.queues.receive import receiver as queue_receiver
 from dss.services.queues.receive.receiver import RECEIVE
+from dss.services.queues.types import Leased
 
 ONE_ATTEMPT = QueueSettings(visibility_ms=LONG_MS, max_deliveries=1)
 

@@ -131,7 +131,9 @@ def test_partitions_move__receipts_stay_valid() -> None:
             if "queue-4" in row:
                 world.lead(partition_group(partition), "queue-4")
         taken = [(one.partition, one.delivered.sequence, one.delivered.secret) for one in leased]
-        outcomes = await world.nodes["queue-4"].queues.ack("jobs", [receipt(*one) for one in taken])
+        outcomes = await world.nodes["queue-4"].queues.settlements.ack(
+            "jobs", [receipt(*one) for one in taken]
+        )
         assert [one.status for one in outcomes] == [200] * 32
 
     run_with_filled_queue(scenario)

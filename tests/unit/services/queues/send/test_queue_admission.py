@@ -131,7 +131,9 @@ def test_full_queue__other_queues_work_and_draining_frees_capacity():
         for key in map(str, range(16)):
             assert (await send(one, "other", Message(b"1", key=key))).status == 200
         leased = await one.receive("jobs", 2, 0, None)
-        assert [outcome.status for outcome in await one.ack("jobs", receipts(leased))] == [200] * 2
+        assert [
+            outcome.status for outcome in await one.settlements.ack("jobs", receipts(leased))
+        ] == [200] * 2
         assert (await send(one, "jobs", LARGE)).status == 200
 
     run_with_limit(scenario)
@@ -153,7 +155,7 @@ def test_headers_and_dedup_ids__count_although_the_bodies_are_empty():
         headers = {f"h{at}": "v" * 1_000 for at in range(32)}
         await send(one, "jobs", Message(b"", headers=headers))
         await one.send("other", [MessageWithOptions(SMALL, dedup_id=str(at)) for at in range(100)])
-        await one.purge("other")
+        await one.management.purge("other")
         await asyncio.sleep(1)
         assert one.capacity.own().memory.used - before > 32_000 + 100 * 100
 
@@ -241,7 +243,7 @@ def test_node_is_out_of_memory__a_reject_succeeds_and_its_reason_is_omitted():
             services[1].capacity.resources.resident = resident
             await asyncio.sleep(1)
             leased = await one.receive("jobs", 1, 0, None)
-            await one.reject("jobs", receipts(leased), "é" + "x" * 999)
+            await one.settlements.reject("jobs", receipts(leased), "é" + "x" * 999)
         letters, _ = await one.dead_letters(PeekRequest("jobs", 10, dead=True))
         assert {letter.reason for letter in letters} == {"é" + "x" * 999, OMITTED_REASON}
 

@@ -1,27 +1,17 @@
-"""The types and state shared by the parts of the queue service."""
+"""The types that the parts of the queue service and the API share, and their helpers."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
-from typing import Any, Final, overload
+from typing import Any, Final, TypeVar, overload
 
 import msgspec
 
-from dss.base.errors import Invalid
-from dss.config.nodes import NodeConfig
-from dss.core.queues.commands import Message, MessageWithOptions
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.admin.dead_letters import Letters
-from dss.services.queues.admin.maintenance import Maintenance
-from dss.services.queues.levels import Levels
-from dss.services.queues.polls import Polls
-from dss.services.queues.registry import Registry
-from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.scheduler import Scheduler
-from dss.services.queues.send.admission import Admission
-from dss.transport.ports import Transport
+from dss.base.errors import Invalid, NotFound
+from dss.core.queues.commands import Delivered, Message, MessageWithOptions
 
+Kind = TypeVar("Kind")
 AnyMessage = Message | MessageWithOptions
 
 
@@ -117,65 +107,26 @@ class Counts:
         self.acked = self.nacked = self.rejected = self.released = self.extended = 0
 
 
-class QueueBase:
-    """The state and helpers shared by `QueueService` and its mixins."""
+def group_by_partition(
+    names: Sequence[str], parse: Callable[[str], tuple[int, ...]], count: int
+) -> tuple[list[Outcome], dict[int, PartitionItems]]:
+    """Parse message ids or receipts, and group them by the cluster's `count` partitions.
 
-    def __init__(
-        self,
-        transport: Transport,
-        view: MetadataView,
-        partitions: Partitions,
-        config: NodeConfig,
-        admission: Admission,
-    ) -> None:
-        self.admission = admission
-        self.partitions = partitions
-        self.counts: dict[str, Counts] = {}
-        self.polls = Polls(transport, lambda: view.queue_nodes)
-        self._scheduler = Scheduler(partitions, self.polls)
-        self._letters = Letters(transport, partitions)
-        levels = Levels(transport, view, partitions, config)
-        self._registry = Registry(transport, view, partitions, levels, config.node_id)
-        self._maintenance = Maintenance(
-            transport, partitions, view, self._registry, lambda: view.queue_nodes
-        )
-
-    async def _touch(self, name: str) -> None:
-        """Check that the queue exists, and reset the idle timer that `expires_ms` depends on.
-
-        Raises the same errors as `Registry.get`.
-        """
-        self._maintenance.used(await self._registry.get(name))
-
-    def _counts_of(self, queue: str) -> Counts:
-        counts = self.counts.get(queue)
-        if counts is None:
-            counts = self.counts[queue] = Counts()
-        return counts
-
-    def _group_by_partition(
-        self, names: Sequence[str], parse: Callable[[str], tuple[int, ...]]
-    ) -> tuple[list[Outcome], dict[int, PartitionItems]]:
-        """Parse message ids or receipts, and group them by partition.
-
-        Return (outcomes, groups). `outcomes` has an error for each malformed item, and a
-        provisional success for every other item.
-        """
-        outcomes = [DONE] * len(names)
-        groups: dict[int, PartitionItems] = {}
-        count = self.partitions.count
-        for position, text in enumerate(names):
-            try:
-                partition, *numbers = parse(text)
-                if partition >= count:
-                    raise Invalid(
-                        f"{text!r} is not from this cluster, which has {count} partitions"
-                    )
-            except Invalid as error:
-                outcomes[position] = Outcome(error.status, error.body())
-                continue
-            groups.setdefault(partition, []).append((position, tuple(numbers)))
-        return outcomes, groups
+    Return (outcomes, groups). `outcomes` has an error for each malformed item, and a provisional
+    success for every other item.
+    """
+    outcomes = [DONE] * len(names)
+    groups: dict[int, PartitionItems] = {}
+    for position, text in enumerate(names):
+        try:
+            partition, *numbers = parse(text)
+            if partition >= count:
+                raise Invalid(f"{text!r} is not from this cluster, which has {count} partitions")
+        except Invalid as error:
+            outcomes[position] = Outcome(error.status, error.body())
+            continue
+        groups.setdefault(partition, []).append((position, tuple(numbers)))
+    return outcomes, groups
 
 
 def set_outcomes(outcomes: list[Outcome], group: PartitionItems, outcome: Outcome) -> None:
@@ -189,3 +140,33 @@ def count_succeeded(outcomes: Sequence[Outcome]) -> int:
     if type(outcomes) is SentRange or outcomes.count(DONE) == len(outcomes):
         return len(outcomes)
     return len([one for one in outcomes if one.status < 400 and not one.duplicate])
+
+
+class Leased(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A message that was leased from `partition`."""
+
+    partition: int
+    delivered: Delivered
+
+
+def expand_batches(leased: Iterable[Leased]) -> list[Leased]:
+    """Return one item per message, for a result in which an older node has combined messages."""
+    found: list[Leased] = []
+    for one in leased:
+        if one.delivered.more:
+            found += map(Leased, repeat(one.partition), one.delivered.expand())
+        else:
+            found.append(one)
+    return found
+
+
+def as_kind(kind: type[Kind], body: Any) -> Kind:
+    """Return a result body as `kind`, converting it if it was decoded from a peer's response."""
+    return body if isinstance(body, kind) else msgspec.convert(body, kind)
+
+
+def unknown_queue(name: str) -> NotFound:
+    """Return the 404 error for a queue that does not exist."""
+    error = NotFound(f"queue {name!r} does not exist: create it with PUT /v1/queues/{name}")
+    error.code = "unknown_queue"
+    return error
