@@ -10,7 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
-from dss.api.common.problem import check_utf8
+from dss.api.common.requests import check_utf8
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
 from dss.base.names import has_dot_segment, size_if_too_long

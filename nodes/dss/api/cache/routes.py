@@ -25,14 +25,8 @@ from dss.api.cache.stream import stream_route
 from dss.api.common import permissions
 from dss.api.common.callers import caller_of
 from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import (
-    check_utf8,
-    field_error,
-    is_disconnected,
-    read_body,
-    read_json,
-    result_response,
-)
+from dss.api.common.problem import result_response
+from dss.api.common.requests import check_utf8, field_error, is_disconnected, read_body, read_json
 from dss.api.common.routes import Handler, Route
 from dss.base import limits
 from dss.base.errors import Invalid

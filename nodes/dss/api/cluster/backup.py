@@ -10,7 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
-from dss.api.common.problem import path_name
+from dss.api.common.requests import path_name
 from dss.api.common.routes import Route
 from dss.base.errors import Invalid, NotFound, Overloaded
 from dss.base.limits import BACKUP_IDLE_MS_MAX, BACKUP_READERS_MAX, SNAPSHOT_CHUNK_BYTES

@@ -19,7 +19,8 @@ from dss.api.cluster.tls_status import NodeTls
 from dss.api.common.auth import Token
 from dss.api.common.callers import caller_of
 from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import query_number, result_response
+from dss.api.common.problem import result_response
+from dss.api.common.requests import query_number
 from dss.api.common.routes import Route
 from dss.base import node_problems
 from dss.base.ids import LOCK_GROUP

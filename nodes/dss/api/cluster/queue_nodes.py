@@ -8,7 +8,8 @@ import msgspec
 from aiohttp import web
 
 from dss.api.common.callers import caller_of
-from dss.api.common.problem import path_name, read_json, result_response
+from dss.api.common.problem import result_response
+from dss.api.common.requests import path_name, read_json
 from dss.api.common.routes import Route
 from dss.base.limits import NAME_BYTES_MAX
 from dss.services.metadata.queue_nodes import Plan, QueueNodes, QueueNodeView

@@ -10,7 +10,8 @@ from aiohttp import web
 
 from dss.api.common.callers import caller_of
 from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import path_name, query_number, read_json, result_response
+from dss.api.common.problem import result_response
+from dss.api.common.requests import path_name, query_number, read_json
 from dss.api.common.routes import Route
 from dss.base.errors import WrongRole
 from dss.base.levels import BASE_LEVEL

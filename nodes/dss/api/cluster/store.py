@@ -12,7 +12,8 @@ from aiohttp import web
 
 from dss.api.common.callers import caller_of
 from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import read_json, result_response
+from dss.api.common.problem import result_response
+from dss.api.common.requests import read_json
 from dss.api.common.routes import Route
 from dss.backing_store.ports import Memory
 from dss.base.errors import Conflict

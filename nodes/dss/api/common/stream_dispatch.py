@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, TypeVar
 import msgspec
 
 from dss.api.common.permissions import Permission
-from dss.api.common.problem import field_error
+from dss.api.common.requests import field_error
 from dss.api.common.stream import StreamConnection
 from dss.base.errors import DssError, Forbidden, Invalid, Overloaded, Unauthenticated
 from dss.base.limits import STREAM_IN_FLIGHT_BYTES_MAX, STREAM_IN_FLIGHT_MAX

@@ -17,7 +17,8 @@ from aiohttp import web
 from dss.api.common import permissions
 from dss.api.common.callers import caller_of
 from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import is_disconnected, path_name, result_response
+from dss.api.common.problem import result_response
+from dss.api.common.requests import is_disconnected, path_name
 from dss.api.common.routes import Route
 from dss.api.common.stream import session_handler
 from dss.api.locks import events as lock_events

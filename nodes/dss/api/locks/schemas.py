@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from dss.api.common.problem import field_error, path_name, read_json
+from dss.api.common.requests import field_error, path_name, read_json
 from dss.core.locks.commands import (
     Acquire,
     AcquireMany,

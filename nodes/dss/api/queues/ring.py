@@ -16,7 +16,8 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 
 from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import read_query, reject_cursor, result_response
+from dss.api.common.problem import result_response
+from dss.api.common.requests import read_query, reject_cursor
 from dss.api.common.routes import Route
 from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES, fraction, node_points
 from dss.services.queues.replicas.placement import PartitionView

@@ -17,13 +17,8 @@ from aiohttp import web
 
 from dss.api.common import permissions
 from dss.api.common.callers import caller_of
-from dss.api.common.problem import (
-    is_disconnected,
-    path_name,
-    read_json,
-    read_query,
-    result_response,
-)
+from dss.api.common.problem import result_response
+from dss.api.common.requests import is_disconnected, path_name, read_json, read_query
 from dss.api.common.routes import Handler, Route
 from dss.api.queues import operations as queue_operations
 from dss.api.queues import ring as queue_ring

@@ -14,7 +14,7 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-from dss.api.common.problem import field_error
+from dss.api.common.requests import field_error
 from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,

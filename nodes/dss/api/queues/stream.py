@@ -33,7 +33,7 @@ import msgspec
 
 from dss.api.common import permissions
 from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import check_name, field_error
+from dss.api.common.requests import check_name, field_error
 from dss.api.common.routes import Route
 from dss.api.common.stream import StreamConnection, session_handler
 from dss.api.common.stream_dispatch import Op, StreamDispatcher

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from dss.api.common.problem import check_name
+from dss.api.common.requests import check_name
 from dss.api.common.stream_dispatch import StreamDispatcher
 from dss.api.queues import compact as queue_compact
 from dss.api.queues import schemas as queue_schemas

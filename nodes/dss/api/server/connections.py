@@ -4,7 +4,7 @@ A connection is in one of three states: serving a request, idle between requests
 request head (the request line and headers). At the connection limit, the connection that has
 awaited its head longest is closed first, and then the one that has been idle longest. A connection
 that is serving a request (a long poll, an event stream, a WebSocket, a slow upload) is never
-evicted. The timeouts for request bodies are in problem.py.
+evicted. The timeouts for request bodies are in common/requests.py.
 
 The buffers of a TLS connection grow with its largest read and response, and never shrink. Idle
 connections with grown buffers therefore share a memory budget as well.

@@ -16,7 +16,7 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from dss.api.cluster.routes import ClusterLookup
-from dss.api.common.problem import read_body
+from dss.api.common.requests import read_body
 from dss.base.errors import Indeterminate, Invalid, NotFound, Overloaded, Unavailable
 from dss.base.limits import CONSOLE_READ_MS_MAX, CONSOLE_REQUESTS_MAX, KIB, SWEEP_WAIT_MS
 from dss.base.trust import describe_tls_error

@@ -1,4 +1,4 @@
-"""api/common/problem.py on a real server: names, bodies and errors as a client sees them."""
+"""problem.py and requests.py on a real server: names, bodies and errors as a client sees them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ import pytest
 from aiohttp import ClientSession, web
 from yarl import URL
 
-from dss.api.common.problem import path_name, problem_response, read_json, result_response
+from dss.api.common.problem import problem_response, result_response
+from dss.api.common.requests import path_name, read_json
 from dss.base.errors import Conflict, DssError, NoQuorum
 from dss.base.limits import BODY_BYTES_MAX, NAME_BYTES_MAX
 

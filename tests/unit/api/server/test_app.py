@@ -14,7 +14,8 @@ from yarl import URL
 
 from dss.api.cluster.routes import cluster_view
 from dss.api.cluster.routes import routes as cluster_routes
-from dss.api.common.problem import path_name, read_json, result_response
+from dss.api.common.problem import result_response
+from dss.api.common.requests import path_name, read_json
 from dss.api.common.routes import Route
 from dss.api.server.app import build_app, serve
 from dss.base.errors import Conflict

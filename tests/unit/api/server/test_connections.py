@@ -12,8 +12,9 @@ import pytest
 from aiohttp import ClientSession, web
 from waiting import run
 
-from dss.api.common import problem
-from dss.api.common.problem import read_body, result_response
+from dss.api.common import requests
+from dss.api.common.problem import result_response
+from dss.api.common.requests import read_body
 from dss.api.common.routes import Route
 from dss.api.server import connections
 from dss.api.server.app import build_app, serve
@@ -127,7 +128,7 @@ def test_long_poll_slow_upload_and_idle_client__outlive_the_deadline_of_a_head(
 
 
 def test_body_stalls__408(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(problem, "BODY_IDLE_MS_MAX", 300)
+    monkeypatch.setattr(requests, "BODY_IDLE_MS_MAX", 300)
 
     async def scenario(port: int) -> None:
         answer = await say(port, post(100, b"Connection: close\r\n"), b"x")
