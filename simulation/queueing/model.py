@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL, PROVISIONAL_LEVEL
+from dss.base.levels import BASE_LEVEL, PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, QUEUES_LEVEL
 from dss.base.limits import (
     DUE_ITEMS_MAX,
     DUE_TIMES_MAX,
@@ -52,7 +52,7 @@ from dss.core.queues.commands import (
     decode_payload,
     encode_payloads,
 )
-from dss.core.queues.records import BACKLOG_LEVEL, QUEUES_LEVEL, with_dead_headers
+from dss.core.queues.records import with_dead_headers
 from simulation.queueing.queue_model import (
     ModelDeadLetter,
     ModelMessage,
@@ -116,7 +116,7 @@ class PartitionModel:
     def is_payload_of(self, sequence: int, payload: bytes | None) -> bool:
         """Return True if `payload` is what was sent, apart from any dead-letter headers.
 
-        A replica stores those in the payload if it restores a snapshot below BACKLOG_LEVEL.
+        A replica stores those in the payload if it restores a snapshot below PAYLOAD_FILES_LEVEL.
         """
         if payload is None or payload == self.sent[sequence]:
             return payload is not None
@@ -157,7 +157,7 @@ class PartitionModel:
     def _fire_timers(self) -> None:
         """Fire a limited number of due timers, in order of time and then of sequence number.
 
-        Below BACKLOG_LEVEL, the timers of one millisecond fire together, even beyond the limit.
+        Below PAYLOAD_FILES_LEVEL, one millisecond's timers fire together, even beyond the limit.
         """
         left, times = self._due_items_max, 0
         queues, wall_ms = self.queues.values(), self.now_ms + self._wall_offset_ms
@@ -167,11 +167,13 @@ class PartitionModel:
             if not due:
                 return
             times += 1
-            if left <= 0 or (times > DUE_TIMES_MAX and self._level >= BACKLOG_LEVEL):
+            if left <= 0 or (times > DUE_TIMES_MAX and self._level >= PAYLOAD_FILES_LEVEL):
                 self.counts["timers_postponed"] += 1
                 return
             batch = [one for one in due if one[0] == due[0][0]]
-            for when, sequence, name in batch[: left if self._level >= BACKLOG_LEVEL else None]:
+            for when, sequence, name in batch[
+                : left if self._level >= PAYLOAD_FILES_LEVEL else None
+            ]:
                 left -= 1
                 queue = self.queues[name]
                 message = queue.messages[sequence]
@@ -205,11 +207,11 @@ class PartitionModel:
 
     def _sweep_order(self, sequences: Iterable[int]) -> list[int]:
         """Return `sequences`, given in order of arrival, in the order that a sweep takes them."""
-        return sorted(sequences) if self._level >= BACKLOG_LEVEL else list(sequences)
+        return sorted(sequences) if self._level >= PAYLOAD_FILES_LEVEL else list(sequences)
 
     def _expire(self, queue: QueueModel, sequence: int) -> None:
         """Remove a message whose TTL has passed. Dead-letter it if a delivery had failed before."""
-        if queue.messages[sequence].failed and self._level >= BACKLOG_LEVEL:
+        if queue.messages[sequence].failed and self._level >= PAYLOAD_FILES_LEVEL:
             self._dead_letter(queue, sequence, "ttl", "expired after a failed attempt")
         else:
             self._discard(queue, sequence)
@@ -333,14 +335,14 @@ class PartitionModel:
             # The message's TTL timer has not fired yet. Expiring it unblocks its key.
             if 0 < message.expires_ms <= self.now_ms:
                 at_limit = self._expired_by_receives >= self._due_items_max
-                if at_limit and self._level >= BACKLOG_LEVEL:
+                if at_limit and self._level >= PAYLOAD_FILES_LEVEL:
                     break
                 self._expired_by_receives += 1
                 self._expire(queue, sequence)
                 continue
             message.leased, message.until_ms = True, self.now_ms + visibility_ms
             message.deliveries += 1
-            message.secret = command.secret if self._level >= BACKLOG_LEVEL else 0
+            message.secret = command.secret if self._level >= PAYLOAD_FILES_LEVEL else 0
             message.unstarted = command.provisional and self._level >= PROVISIONAL_LEVEL
             message.final_delivery = False
             self._token += self._level >= QUEUES_LEVEL

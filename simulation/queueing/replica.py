@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
+from dss.base.levels import QUEUES_LEVEL
 from dss.core.machine import Result, SnapshotData
 from dss.core.payloads import LivePayloads, PayloadBuffer
 from dss.core.queues.commands import Delivered
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.receives import with_payload
-from dss.core.queues.records import QUEUES_LEVEL, Record
+from dss.core.queues.records import Record
 from simulation.witness import ObservedInPieces, Witness
 
 

@@ -9,6 +9,7 @@ from unittest import mock
 
 import msgspec
 
+from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.core.machine import Result
 from dss.core.queues import blocks, receives, settlements
 from dss.core.queues.blocks import Block
@@ -17,7 +18,7 @@ from dss.core.queues.index import MessageIndex, Span
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.queue import Queue
 from dss.core.queues.receipts import SECRET_MIN
-from dss.core.queues.records import BACKLOG_LEVEL, LEASED, NO_FAILURE, READY, Record
+from dss.core.queues.records import LEASED, NO_FAILURE, READY, Record
 from dss.core.queues.settlements import AnyAck
 from dss.core.queues.timers import TimerHeap
 
@@ -399,7 +400,7 @@ def secret_lost_in_a_snapshot() -> Iterator[None]:
 @contextlib.contextmanager
 def secret_is_used_below_level_4() -> Iterator[None]:
     """Planted bug: store a secret while replicas of an older release may ignore it."""
-    with mock.patch.object(receives, "BACKLOG_LEVEL", 0):
+    with mock.patch.object(receives, "PAYLOAD_FILES_LEVEL", 0):
         yield
 
 
@@ -410,7 +411,7 @@ def older_receipts_end_at_level_4() -> Iterator[None]:
 
     def broken(self: QueueMachine, index: int, log_ms: int, level: int) -> None:
         original(self, index, log_ms, level)
-        for queue in self._queues.values() if level >= BACKLOG_LEVEL else ():
+        for queue in self._queues.values() if level >= PAYLOAD_FILES_LEVEL else ():
             for record in [each for each in queue.messages.records() if each.state == LEASED]:
                 span = queue.messages.row(record.sequence)
                 span.block.set(blocks.RECEIPT, span.start, SECRET_MIN)

@@ -18,8 +18,45 @@ FEATURE_LEVEL: Final = 5
 
 CACHE_HAND_OVER_LEVEL: Final = 3
 """The lowest feature level at which a stopping cache node passes its keys to another node."""
+QUEUES_LEVEL: Final = 3
+"""The feature level that adds attempt counts, fencing tokens, and the time and cause of
+dead-lettering. Snapshots below this level cannot store them.
+"""
+RESTORED_LEVEL: Final = 3
+"""The minimum feature level of a Raft group that is restored from a backup.
+
+Below this feature level, a queue partition does not store fencing tokens. A restored partition must
+store them even if its backup has a lower feature level. The old cluster may have been upgraded
+after the backup was taken, and its partitions may then have issued fencing tokens.
+"""
+CHECKED_CURSORS_LEVEL: Final = 3
+"""The feature level from which the pagination cursors of lock listings are checksummed.
+
+Below it, a cursor is a plain lock name, because a node of an older release may serve the next page.
+"""
+MISSING_REPLICAS_LEVEL: Final = 3
+"""The lowest feature level at which queue nodes report their partitions' missing replicas."""
+MEMBERSHIP_LEVEL: Final = 3
+"""The lowest feature level at which nodes support membership changes at run time."""
+
 CACHE_WATCH_LEVEL: Final = 4
 """The lowest feature level at which a cache node supports watches on keys, and request ids."""
+PAYLOAD_FILES_LEVEL: Final = 4
+"""The feature level from which payloads are stored in files. It also changes these rules:
+
+* A partition has no fixed limits. Admission control checks the nodes' memory and disk instead.
+* A message whose TTL expires after a failed attempt becomes a dead letter.
+* A log entry fires at most DUE_ITEMS_MAX timers, even if more are due in the same millisecond,
+  with at most DUE_TIMES_MAX different deadlines. Its receives expire at most DUE_ITEMS_MAX further
+  messages.
+* A purge, redrive or drop proceeds in sequence order, instead of in order of arrival.
+* A new lease's receipt number is the secret of its receive command, instead of the delivery count.
+"""
+TLS_LEVEL: Final = 4
+"""The feature level of the first release with TLS. TLS also works if `featureLevelMax` is lower."""
+VIEWER_LEVEL: Final = 4
+"""The feature level of the first release whose nodes support viewers, `allow` and `until`."""
+
 TIMERS_LEVEL: Final = 5
 """The lowest feature level at which delays follow the wall clock, and a leader change does not
 restart the TTLs of lock sessions.
@@ -28,6 +65,8 @@ PROVISIONAL_LEVEL: Final = 5
 """The lowest feature level at which a message's lease can be provisional, and its release can have
 a delay.
 """
+PAIR_LEVEL: Final = 5
+"""The lowest feature level at which the lock nodes record the roles of a Redis pair."""
 
 LEVELS: Final[dict[int, str]] = {
     1: "the basic behaviour of locks, queues and the cache",

@@ -22,13 +22,14 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import ConfigProblem, DssError
+from dss.base.levels import RESTORED_LEVEL
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.config.nodes import NodeConfig
 from dss.consensus.host import Host
 from dss.core.machine import Machine, PreparedMachine
 from dss.core.metadata.commands import Origin
 from dss.core.raft.messages import Configuration
-from dss.core.restoring import RESTORED_LEVEL, initial_state, machine_from
+from dss.core.restoring import initial_state, machine_from
 from dss.storage.manifest import Manifest
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotMeta, SnapshotStore

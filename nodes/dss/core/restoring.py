@@ -9,23 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Final
 
 from dss.base.ids import LOCK_GROUP, META_GROUP, GroupId, group_partition
+from dss.base.levels import RESTORED_LEVEL
 from dss.core.locks.machine import LockMachine
 from dss.core.metadata.commands import Origin
 from dss.core.metadata.machine import MetaMachine
 from dss.core.queues.machine import QueueMachine
 
 AnyMachine = MetaMachine | LockMachine | QueueMachine
-
-RESTORED_LEVEL: Final = 3
-"""The minimum feature level of a Raft group that is restored from a backup.
-
-Below this feature level, a queue partition does not store fencing tokens. A restored partition must
-store them even if its backup has a lower feature level. The old cluster may have been upgraded
-after the backup was taken, and its partitions may then have issued fencing tokens.
-"""
 
 
 def machine_from(group: int, data: bytes) -> AnyMachine:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Final
 
+from dss.base.levels import MEMBERSHIP_LEVEL
 from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.machines import (
@@ -21,7 +22,6 @@ from dss_operator.changes.machines import (
     taint_advice,
 )
 from dss_operator.changes.rollout import pods_of, tolerated_failures
-from dss_operator.changes.scaling import MEMBERSHIP_LEVEL
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import PODS, PVCS, Kube
 from dss_operator.observe.members import groups_of, replicas_of, unschedulable

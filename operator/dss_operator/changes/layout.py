@@ -15,9 +15,9 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
+from dss.base.levels import MEMBERSHIP_LEVEL
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.replacer import QUEUE_NODES
-from dss_operator.changes.scaling import MEMBERSHIP_LEVEL
 from dss_operator.clients.node_client import NodeClient, NodeError
 from dss_operator.observe.members import groups_of
 from dss_operator.plan.last_applied import Stage

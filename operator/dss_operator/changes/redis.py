@@ -18,8 +18,8 @@ are two servers. rollout.py restarts the pods within each stage.
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Final
 
+from dss.base.levels import PAIR_LEVEL
 from dss.deploy.kube.names import REDIS_SERVERS, RedisStage, service_host
 from dss.deploy.kube.nodes import uses_pair_url
 from dss.deploy.kube.redis import has_pair_settings
@@ -41,9 +41,6 @@ from dss_operator.observe.redis_pair import (
 from dss_operator.plan.last_applied import last_applied_of
 from dss_operator.plan.pvcs import is_bound
 from dss_operator.state import Object, Observed, Resource, ever_ready
-
-PAIR_LEVEL: Final = 5
-"""The lowest feature level at which the lock nodes record the roles of a pair."""
 
 
 def current_stage(resource: Resource, observed: Observed) -> RedisStage:

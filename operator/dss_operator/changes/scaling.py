@@ -15,10 +15,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 from msgspec.structs import replace
 
+from dss.base.levels import MEMBERSHIP_LEVEL
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.replacer import LOCK_NODES, QUEUE_NODES
 from dss_operator.changes.rollout import tolerated_failures
@@ -26,9 +27,6 @@ from dss_operator.clients.events import Event
 from dss_operator.clients.node_client import MemberStatus, NodeClient, NodeError
 from dss_operator.observe.members import groups_of
 from dss_operator.plan.last_applied import Stage
-
-MEMBERSHIP_LEVEL: Final = 3
-"""The lowest feature level at which nodes support membership changes at run time."""
 
 
 async def scale(

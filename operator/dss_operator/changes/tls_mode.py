@@ -20,8 +20,6 @@ from dss_operator.observe.members import is_idle, pods_by_member, replicas_of
 from dss_operator.state import Observed
 
 MODES: Final = ("off", "allow", "require")
-TLS_LEVEL: Final = 4
-"""The feature level of the first release with TLS. TLS also works if `featureLevelMax` is lower."""
 
 Reports = Mapping[str, dict[str, Any] | NodeError]
 """Each member's response to `GET /v1/node`, or the error."""

@@ -17,6 +17,7 @@ import msgspec
 
 from dss.base.bearer import require_single_line
 from dss.base.errors import Invalid
+from dss.base.levels import VIEWER_LEVEL
 from dss.base.limits import AUTH_TOKENS_MAX, KIB, SETTING_FILE_BYTES_MAX
 from dss.config.nodes import TokenSpec
 from dss.config.scopes import Rule, rules_problem
@@ -43,8 +44,6 @@ It is half of what the nodes can hold, so that old and new tokens both fit durin
 """
 CAPACITY_BYTES: Final = SETTING_FILE_BYTES_MAX - KIB
 """The part of the token file that the generated tokens leave for the user-provided ones."""
-VIEWER_LEVEL: Final = 4
-"""The feature level of the first release whose nodes support viewers, `allow` and `until`."""
 _USER_TOKEN_NAME: Final = re.compile(r"own\.|gone-(\d+)\.")
 
 

@@ -13,10 +13,11 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from dss.base.levels import TLS_LEVEL
 from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.changes.rollout import generation_unobserved, is_outdated, is_rolling
-from dss_operator.changes.tls_mode import TLS_LEVEL, pod_modes, template_modes
+from dss_operator.changes.tls_mode import pod_modes, template_modes
 from dss_operator.changes.trial import Release, end_trial, try_image
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import Kube

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, MISSING_REPLICAS_LEVEL
 from dss.cli.cluster.cache_homes import check_cache_homes
 from dss.cli.cluster.node_probes import cut_off_from, probe_cluster, reported_problems
 from dss.cli.cluster.tls_summary import tls_lines, tls_problems
@@ -24,10 +24,6 @@ from dss.cli.common.live import LiveOutput
 from dss.cli.common.output import BAD, GOOD, Output, Styled
 from dss.local.partition_summary import summarize_partitions
 
-_MISSING_REPLICAS_LEVEL: Final = 3
-"""The lowest feature level (the version of a node's feature set) at which queue nodes report the
-missing replicas of their partitions.
-"""
 _NO_LEADER: Final = "no leader among the reachable lock nodes: lock requests fail with 503"
 
 
@@ -128,7 +124,7 @@ def _collect_partitions(
     """
     if (
         max((view["supports_level"] or 0 for view in responding), default=0)
-        < _MISSING_REPLICAS_LEVEL
+        < MISSING_REPLICAS_LEVEL
     ):
         return []
 

@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dss.base.levels import PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
 from dss.base.limits import SWEEP_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queues.blocks import DUE, FAILURE
@@ -24,13 +25,11 @@ from dss.core.queues.index import MessageIndex
 from dss.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import (
-    BACKLOG_LEVEL,
     CAUSES,
     DEAD,
     DEAD_HEADERS,
     DEAD_QUEUE,
     LEASED,
-    QUEUES_LEVEL,
     TTL,
     UNKNOWN_MS,
     Failure,
@@ -74,9 +73,9 @@ class DeadLetters(Partition):
 
         The message is normally deleted. If a consumer has already failed to process it, it becomes
         a dead letter instead, so that the failure is not lost. State machine versions below
-        BACKLOG_LEVEL always delete it.
+        PAYLOAD_FILES_LEVEL always delete it.
         """
-        if record.tries and self.level >= BACKLOG_LEVEL:
+        if record.tries and self.level >= PAYLOAD_FILES_LEVEL:
             self._dead_letter(queue, record, TTL, TTL_REASON)
         else:
             queue.counters.lapsed += 1

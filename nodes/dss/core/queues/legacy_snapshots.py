@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, QUEUES_LEVEL
 from dss.base.limits import SNAPSHOT_PIECE_BYTES, SNAPSHOT_PIECE_ROWS
 from dss.core.machine import array_header
 from dss.core.payloads import PayloadBuffer, Payloads
@@ -20,7 +20,6 @@ from dss.core.queues.queue import Queue
 from dss.core.queues.records import (
     DEAD,
     LEASED,
-    QUEUES_LEVEL,
     UNKNOWN_MS,
     Counters,
     Failure,

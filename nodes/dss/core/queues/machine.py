@@ -26,6 +26,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.levels import PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
 from dss.base.limits import EXPIRY_RETRY_MS, KIB, MIB, QUEUES_MAX
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.core.payloads import LivePayloads, PayloadBuffer, Payloads
@@ -58,7 +59,7 @@ from dss.core.queues.invariants import check_queue
 from dss.core.queues.partition import DONE, NEVER_MS, problem
 from dss.core.queues.queue import Queue
 from dss.core.queues.receives import Receives
-from dss.core.queues.records import BACKLOG_LEVEL, DELAYED, LEASED, QUEUES_LEVEL, Counters, Record
+from dss.core.queues.records import DELAYED, LEASED, Counters, Record
 from dss.core.queues.sends import DEDUP_SWEEP_IDS, Sends
 from dss.core.queues.settlements import Settlements
 
@@ -131,7 +132,7 @@ class QueueMachine(Sends, Receives, Settlements):
     def set_level(self, index: int, log_ms: int, level: int) -> None:
         """Raise the feature level. See core.machine.Machine.set_level."""
         for queue in self._queues.values():
-            if level >= BACKLOG_LEVEL:
+            if level >= PAYLOAD_FILES_LEVEL:
                 queue.messages.forget_arrival()
                 queue.dead.forget_arrival()
             elif self.level < QUEUES_LEVEL <= level and queue.dead.arrival:
@@ -220,7 +221,7 @@ class QueueMachine(Sends, Receives, Settlements):
 
     @property
     def can_spill(self) -> bool:
-        return self.level >= BACKLOG_LEVEL
+        return self.level >= PAYLOAD_FILES_LEVEL
 
     @property
     def payload_bytes(self) -> int:

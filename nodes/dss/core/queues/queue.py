@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.core.queues.blocks import KEY, SEQUENCE
 from dss.core.queues.commands import QueueSettings
 from dss.core.queues.dedup import DedupIds
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.keys import KeyOrder
 from dss.core.queues.ready_clock import ReadyClock
-from dss.core.queues.records import BACKLOG_LEVEL, BEHIND, Counters
+from dss.core.queues.records import BEHIND, Counters
 from dss.core.queues.sizes import Totals
 from dss.core.queues.timers import Timers
 
@@ -48,8 +49,10 @@ class Queue:
         self.version = version
         self.settings = settings
         self.counters = Counters()
-        self.messages = MessageIndex(name, partition, timers, track_arrival=level < BACKLOG_LEVEL)
-        self.dead = MessageIndex(name, partition, None, track_arrival=level < BACKLOG_LEVEL)
+        self.messages = MessageIndex(
+            name, partition, timers, track_arrival=level < PAYLOAD_FILES_LEVEL
+        )
+        self.dead = MessageIndex(name, partition, None, track_arrival=level < PAYLOAD_FILES_LEVEL)
         self.keys = KeyOrder(partition) if settings.ordered else None
         self.dedup_ids = DedupIds(partition)
         self.ready_clock = ReadyClock(self.messages)

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from dss.base.levels import PROVISIONAL_LEVEL
+from dss.base.levels import PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, QUEUES_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queues import blocks
@@ -26,13 +26,7 @@ from dss.core.queues.dead_letters import DeadLetters
 from dss.core.queues.index import Span
 from dss.core.queues.partition import ROW_EFFORT, unknown_queue
 from dss.core.queues.queue import Queue
-from dss.core.queues.records import (
-    BACKLOG_LEVEL,
-    COUNTED,
-    PROVISIONAL,
-    QUEUES_LEVEL,
-    with_dead_headers,
-)
+from dss.core.queues.records import COUNTED, PROVISIONAL, with_dead_headers
 
 ABANDONED_MAX: Final = 1_000
 """The maximum number of timed-out or cancelled receive commands that a node tracks, in order to
@@ -66,7 +60,7 @@ class Receives(DeadLetters):
         if queue.settings.paused:
             return 200, delivered
         until_ms = self._log_ms + (command.visibility_ms or queue.settings.visibility_ms)
-        secret = command.secret if self.level >= BACKLOG_LEVEL else 0
+        secret = command.secret if self.level >= PAYLOAD_FILES_LEVEL else 0
         kind = PROVISIONAL if command.provisional and self.level >= PROVISIONAL_LEVEL else COUNTED
         bytes_left = command.bytes_max
         while len(delivered) < command.max:
@@ -91,7 +85,7 @@ class Receives(DeadLetters):
         """Return up to `limit` adjacent messages that are next in delivery order, or None.
 
         Along the way, expire the messages whose TTL has passed but whose timer has not fired yet.
-        From BACKLOG_LEVEL, return None once this log entry has expired DUE_ITEMS_MAX of them.
+        From PAYLOAD_FILES_LEVEL, return None once this log entry has expired DUE_ITEMS_MAX of them.
         """
         while (span := queue.messages.next_ready(limit)) is not None:
             if not span.has(blocks.EXPIRES):
@@ -99,7 +93,7 @@ class Receives(DeadLetters):
             expired = [0 < due_ms <= self._log_ms for due_ms in span.values(blocks.DUE)]
             if not expired[0]:
                 return span.head(expired.index(True)) if True in expired else span
-            if self._expired_early >= DUE_ITEMS_MAX and self.level >= BACKLOG_LEVEL:
+            if self._expired_early >= DUE_ITEMS_MAX and self.level >= PAYLOAD_FILES_LEVEL:
                 self._became_ready[queue.name] = None  # A waiting consumer must try again.
                 return None
             self._expired_early += 1

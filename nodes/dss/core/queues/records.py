@@ -9,22 +9,6 @@ import msgspec
 from dss.base.slots import point
 from dss.core.queues.commands import DeadHeaders, Message
 
-QUEUES_LEVEL: Final = 3
-"""The feature level that adds attempt counts, fencing tokens, and the time and cause of
-dead-lettering. Snapshots below this level cannot store them.
-"""
-BACKLOG_LEVEL: Final = 4
-"""The feature level from which payloads are stored in files. It also changes these rules:
-
-* A partition has no fixed limits. Admission control checks the nodes' memory and disk instead.
-* A message whose TTL expires after a failed attempt becomes a dead letter.
-* A log entry fires at most DUE_ITEMS_MAX timers, even if more are due in the same millisecond,
-  with at most DUE_TIMES_MAX different deadlines. Its receives expire at most DUE_ITEMS_MAX further
-  messages.
-* A purge, redrive or drop proceeds in sequence order, instead of in order of arrival.
-* A new lease's receipt number is the secret of its receive command, instead of the delivery count.
-"""
-
 READY: Final = 0
 LEASED: Final = 1
 DELAYED: Final = 2

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import islice, repeat
 from typing import Final
 
+from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.base.limits import (
     DEDUP_IDS_MAX,
     DEDUP_SWEEP_MS_MAX,
@@ -32,15 +33,7 @@ from dss.core.queues.commands import (
 )
 from dss.core.queues.partition import NEVER_MS, ROW_EFFORT, Partition, problem, unknown_queue
 from dss.core.queues.queue import Queue
-from dss.core.queues.records import (
-    BACKLOG_LEVEL,
-    DEAD_HEADERS,
-    LEASED,
-    Failure,
-    Record,
-    dead_headers_of,
-    key_hash,
-)
+from dss.core.queues.records import DEAD_HEADERS, LEASED, Failure, Record, dead_headers_of, key_hash
 from dss.core.queues.sizes import metadata_size
 
 DEDUP_SWEEP_IDS: Final = 5_000
@@ -204,7 +197,7 @@ class Sends(Partition):
     # --- the limits of a partition below feature level 4 ---------------------------------
 
     def _has_capacity(self, messages: Sequence[Message]) -> bool:
-        return self.level >= BACKLOG_LEVEL or (
+        return self.level >= PAYLOAD_FILES_LEVEL or (
             self._totals.messages + len(messages) <= PARTITION_MESSAGES_MAX
             and self._totals.bytes + sum(len(each.body) for each in messages) <= PARTITION_BYTES_MAX
         )
@@ -221,7 +214,7 @@ class Sends(Partition):
         )
 
     def _has_dedup_capacity(self, count: int) -> bool:
-        if self.level >= BACKLOG_LEVEL:
+        if self.level >= PAYLOAD_FILES_LEVEL:
             return True
         if self._totals.dedup_ids + count > DEDUP_IDS_MAX:
             self._expire_ids(None)
@@ -296,7 +289,9 @@ class Sends(Partition):
         if queue is None:
             return unknown_queue(command.queue)
         through = self._sequence if command.through is None else command.through
-        sweep = self._purge_by_arrival if self.level < BACKLOG_LEVEL else self._purge_by_sequence
+        sweep = (
+            self._purge_by_arrival if self.level < PAYLOAD_FILES_LEVEL else self._purge_by_sequence
+        )
         count, more = sweep(queue, through)
         queue.counters.withdrawn += count
         return 200, BulkResult(count, more, through)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from dss.base.levels import PROVISIONAL_LEVEL
+from dss.base.levels import PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
 from dss.core.machine import Result
 from dss.core.queues.blocks import RECEIPT, SEQUENCE
@@ -37,7 +37,6 @@ from dss.core.queues.partition import DONE, ROW_EFFORT, unknown_queue
 from dss.core.queues.queue import Queue
 from dss.core.queues.receipts import ReceiptRange
 from dss.core.queues.records import (
-    BACKLOG_LEVEL,
     BEHIND,
     COUNTED,
     EXPIRED,
@@ -168,8 +167,8 @@ class Settlements(DeadLetters):
         in log time fire before those on the wall clock.
         """
         fired = times = 0
-        while fired < DUE_ITEMS_MAX and (times < DUE_TIMES_MAX or self.level < BACKLOG_LEVEL):
-            limit = DUE_ITEMS_MAX - fired if self.level >= BACKLOG_LEVEL else None
+        while fired < DUE_ITEMS_MAX and (times < DUE_TIMES_MAX or self.level < PAYLOAD_FILES_LEVEL):
+            limit = DUE_ITEMS_MAX - fired if self.level >= PAYLOAD_FILES_LEVEL else None
             due_ms, messages = self._timers.log.first_due(self._log_ms, limit)
             on_wall_clock = not messages
             if on_wall_clock:

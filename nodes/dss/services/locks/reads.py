@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, NoQuorum, Unavailable
 from dss.base.ids import LOCK_GROUP
+from dss.base.levels import CHECKED_CURSORS_LEVEL
 from dss.base.limits import FORWARDED_READ_RETRY_MS
 from dss.base.session_ids import short_id
 from dss.base.tasks import TaskSet
@@ -43,12 +44,6 @@ READ: Final = Method[bytes, list[Result]]("locks.read")
 """The request holds the reads in the clients' encoding. The caller sets the timeout."""
 TIME_SLICE_S: Final = 0.002
 """How long reads may run before they yield to the event loop."""
-
-CHECKED_CURSORS_LEVEL: Final = 3
-"""The feature level from which the pagination cursors of lock listings are checksummed.
-
-Below it, a cursor is a plain lock name, because a node of an older release may serve the next page.
-"""
 
 
 def lock_machine(consensus: Consensus) -> LockMachine | None:

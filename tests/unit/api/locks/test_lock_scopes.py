@@ -16,9 +16,9 @@ from waiting import run, until
 
 from dss.api.common import permissions
 from dss.api.common.auth import Guard
+from dss.base.levels import CHECKED_CURSORS_LEVEL
 from dss.client import Forbidden, connect
 from dss.core.locks.commands import SessionEnd
-from dss.services.locks.reads import CHECKED_CURSORS_LEVEL
 
 OPS = token_spec("ops", role="admin")
 TEAM = token_spec("team", "a-", "c-")

@@ -9,13 +9,13 @@ import pytest
 from machine_bench import Bench, deliveries_of, restored, spill
 from marks import slow_after
 
+from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, SWEEP_ITEMS_MAX
 from dss.core.queues import commands as c
 from dss.core.queues import dead_letters, dedup, index, keys, receives, sends, settlements
 from dss.core.queues.blocks import Block, PackedBlock
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.receives import with_payload
-from dss.core.queues.records import BACKLOG_LEVEL
 
 QUEUES = ("plain", "ordered", "failed")
 BACKLOG = 100_000
@@ -87,7 +87,7 @@ def test_replica_that_spills_and_restarts__agrees_with_one_that_does_neither(see
     for step in range(400):
         if step in (0, 50):
             for machine in (steady, other):
-                machine.set_level(0, now_ms, BACKLOG_LEVEL if step else 3)
+                machine.set_level(0, now_ms, PAYLOAD_FILES_LEVEL if step else 3)
         now_ms += rng.choice([0, 0, 1, 5, 40])
         commands = [any_command(rng, steady, step + 1) for _ in range(rng.randint(1, 2))]
         results = other.apply(1, now_ms, commands)
@@ -111,7 +111,7 @@ def test_replica_that_spills_and_restarts__agrees_with_one_that_does_neither(see
 
 
 def test_snapshot__has_the_buffered_payloads_and_not_the_spilled_ones():
-    bench = Bench(BACKLOG_LEVEL)
+    bench = Bench(PAYLOAD_FILES_LEVEL)
     bench.send(b"spilled")
     spill(bench.machine)
     bench.send(b"buffered")
@@ -122,7 +122,7 @@ def test_snapshot__has_the_buffered_payloads_and_not_the_spilled_ones():
 
 
 def test_dead_letter_headers__are_added_to_a_spilled_payload_and_removed_by_a_redrive():
-    bench = Bench(BACKLOG_LEVEL, dead_letter_queue="failed")
+    bench = Bench(PAYLOAD_FILES_LEVEL, dead_letter_queue="failed")
     bench.do(c.Configure("failed", 2, 2, c.QueueSettings()))
     bench.send(b"1", headers={"trace": "t"})
     payload = spill(bench.machine)[1]
@@ -142,7 +142,7 @@ def test_dead_letter_headers__are_added_to_a_spilled_payload_and_removed_by_a_re
 
 def backlog(count=BACKLOG, **options):
     """Return a machine that has just restarted with `count` spilled messages, sent at time 1."""
-    machine = Bench(BACKLOG_LEVEL).machine
+    machine = Bench(PAYLOAD_FILES_LEVEL).machine
     send = c.SendWithOptions("jobs", 1, (c.MessageWithOptions(c.Message(b""), **options),) * 1_000)
     machine.apply(1, 1, [send] * (count // 1_000))
     spill(machine)
@@ -215,7 +215,7 @@ def test_page_of_many_dead_letters__reads_only_the_blocks_of_that_page(work):
 
 
 def test_few_dead_letters_among_many_messages__a_redrive_reads_only_their_rows(work):
-    machine = Bench(BACKLOG_LEVEL, dead_letter_queue="failed").machine
+    machine = Bench(PAYLOAD_FILES_LEVEL, dead_letter_queue="failed").machine
     machine.apply(1, 1, [c.Configure("failed", 2, 2, c.QueueSettings())])
     mixed = [c.SendBodies("jobs", 1, [b"job"]), c.SendBodies("failed", 2, [b""] * 1_000)] * 10
     *_, (_, leased) = machine.apply(1, 1, [*mixed, c.Receive("jobs", 10)])
@@ -242,7 +242,7 @@ def test_payload_of_a_replica_that_restored_before_a_redrive__has_no_dead_letter
     first = restored(first)  # A snapshot of format 3 puts the headers into the payload.
     first.apply(2, 2, [c.Redrive("failed")])
     second = restored(first)
-    second.set_level(3, 3, BACKLOG_LEVEL)
+    second.set_level(3, 3, PAYLOAD_FILES_LEVEL)
     second.payloads.evict(1)
     [(_, [delivered])] = second.apply(4, 4, [c.Receive("jobs")])
     assert with_payload(delivered, first.payloads.get([1])[0]).headers is None
