@@ -504,7 +504,7 @@ class Node:
     def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api.cache import routes as cache_api
         from dss.api.cluster import store as store_api
-        from dss.backing_store import StoreChanged, open_memory, update_credentials
+        from dss.backing_store import StoreChanged, open_store, update_credentials
         from dss.services.cache import metrics
         from dss.services.cache.backups import Importer
         from dss.services.cache.service import CacheService
@@ -515,7 +515,7 @@ class Node:
         roles = StoreRolesClient(
             links, lambda: self._peer_lists.applied_to(config, links).raft_peers
         )
-        memory = open_memory(config.memory_url, config.cluster_id, roles)
+        memory = open_store(config.memory_url, config.cluster_id, roles)
         if config.memory_url_file:
             url = config.memory_url
 

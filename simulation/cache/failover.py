@@ -55,8 +55,8 @@ def apply_heartbeat(
     Return the store's new rows, the result to deliver to the node, and the version number of the
     write if the store acknowledged it.
     """
-    done = memory.apply(rows, stamp, fx.FenceMemory("", 0, effect.slot, effect.version))
-    lost = type(done.result) is fx.MemoryFailed
+    done = memory.apply(rows, stamp, fx.FenceStore("", 0, effect.slot, effect.version))
+    lost = type(done.result) is fx.StoreFailed
     return done.rows, fx.HeartbeatResult(effect.sent_ms, lost), done.acknowledged
 
 

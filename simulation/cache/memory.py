@@ -19,7 +19,7 @@ from dss.backing_store.sqlite import tables
 from dss.core.mesi import effects as fx
 from dss.core.mesi.messages import Record
 
-Operation = fx.ReadMemory | fx.WriteMemory | fx.DeleteMemory | fx.FenceMemory
+Operation = fx.ReadStore | fx.WriteStore | fx.DeleteStore | fx.FenceStore
 Rows = tuple[tuple[tuple[Any, ...], ...], ...]
 """The backing store's contents: the rows of its three SQL tables.
 
@@ -35,7 +35,7 @@ class Outcome(msgspec.Struct, frozen=True):
     """The backing store's rows after one operation, and the result to deliver to the cache node."""
 
     rows: Rows
-    result: fx.MemoryRead | fx.MemoryWritten | fx.MemoryFailed
+    result: fx.StoreRead | fx.StoreWritten | fx.StoreFailed
     acknowledged: int = 0
     """The write version that the store has acknowledged. The node records it with the result."""
     written: bool = False
@@ -83,29 +83,29 @@ class BackingStore:
 
     def _execute(self, stamp: Stamp, operation: Operation) -> Outcome:
         database, key, txn = self._database, operation.key, operation.txn
-        version = 0 if type(operation) is fx.ReadMemory else operation.version  # type: ignore[union-attr]
+        version = 0 if type(operation) is fx.ReadStore else operation.version  # type: ignore[union-attr]
         found: Any
-        if type(operation) is fx.ReadMemory:
+        if type(operation) is fx.ReadStore:
             status, _, found = tables.read(database, stamp, key)
             if status == batching.DATA_LOST:
                 status, _, found = tables.fence(database, stamp, key, 0)
-        elif type(operation) is fx.FenceMemory:
+        elif type(operation) is fx.FenceStore:
             status, _, found = tables.fence(database, stamp, key, version)
-        elif type(operation) is fx.DeleteMemory:
+        elif type(operation) is fx.DeleteStore:
             status, _, found = tables.delete(database, stamp, key, version)
         else:
-            assert type(operation) is fx.WriteMemory
+            assert type(operation) is fx.WriteStore
             stored = Stored(operation.value, version, operation.content_type, 0)
             status, _, found = tables.write(database, stamp, key, stored)
         rows = self._rows()
         if status != batching.OK:
             lost = status == batching.NOT_OWNER
             reason = "another owner" if lost else "overtaken"
-            return Outcome(rows, fx.MemoryFailed(key, txn, False, reason, lost))
-        if type(operation) in (fx.ReadMemory, fx.FenceMemory):
+            return Outcome(rows, fx.StoreFailed(key, txn, False, reason, lost))
+        if type(operation) in (fx.ReadStore, fx.FenceStore):
             record = Record(*astuple(found)) if found else None
-            return Outcome(rows, fx.MemoryRead(key, txn, record), version)
-        return Outcome(rows, fx.MemoryWritten(key, txn, found), version, written=True)
+            return Outcome(rows, fx.StoreRead(key, txn, record), version)
+        return Outcome(rows, fx.StoreWritten(key, txn, found), version, written=True)
 
     def _put(self, rows: Rows) -> None:
         for name, columns, here in zip(_TABLES, _COLUMNS, rows, strict=True):

@@ -165,7 +165,7 @@ _WITHOUT_STAMP: Final = (
     Copy,
 )
 _RECOVERIES: Final = (Restart, StoreReconnect, Link)
-_WRITES: Final = (fx.WriteMemory, fx.DeleteMemory)
+_WRITES: Final = (fx.WriteStore, fx.DeleteStore)
 Delivery = tuple[int, fx.Event, int]
 """An event to deliver without delay: (node, event, version acknowledged by the store)."""
 Step = tuple[str, int | None]
@@ -456,11 +456,11 @@ class Model:
         key, txn = request.operation.key, request.operation.txn
         self.steps_taken.append(("is refused", number))
         without = _without(world, number)
-        yield self._feed(without, request.node, fx.MemoryFailed(key, txn, False, "refused"))
+        yield self._feed(without, request.node, fx.StoreFailed(key, txn, False, "refused"))
         if type(request.operation) in _WRITES:
             self.steps_taken.append(("times out", number))
             timed_out = self._send(without, StoreRequest(-1, request.stamp, request.operation))
-            yield self._feed(timed_out, request.node, fx.MemoryFailed(key, txn, True, "timed out"))
+            yield self._feed(timed_out, request.node, fx.StoreFailed(key, txn, True, "timed out"))
 
     def _end(self, world: World, node: int) -> World:
         """End a node's process. Messages to it are lost, but those it has sent stay in flight."""
@@ -524,7 +524,7 @@ class Model:
                     _without(world, number), StoreRequest(-1, request.stamp, request.operation)
                 )
                 key, txn = request.operation.key, request.operation.txn
-                world = self._feed(world, HOME, fx.MemoryFailed(key, txn, True, "timed out"))
+                world = self._feed(world, HOME, fx.StoreFailed(key, txn, True, "timed out"))
         world = self._send(self._send(world, Link(HOME, SUCCESSOR)), StoreReconnect(HOME))
         world = self._feed(world, HOME, fx.LinkDown(NAMES[SUCCESSOR]))
         return self._feed(world, SUCCESSOR, fx.LinkDown(NAMES[HOME]))

@@ -9,7 +9,7 @@ from pathlib import Path
 from free_ports import free_port
 from waiting import until
 
-from dss.backing_store import open_memory
+from dss.backing_store import open_store
 from dss.config.nodes import NodeConfig, NodeSpec
 from dss.core.ring.ring import Ring
 from dss.services.cache.service import CacheService
@@ -33,7 +33,7 @@ class Node:
             feature_level=config.feature_level_max, role="cache", cache_list=cache_list,
         )  # fmt: skip
         self.links = Links(identity, config.me, "127.0.0.1", config.peers)
-        self.memory = open_memory(config.memory_url, "test")
+        self.memory = open_store(config.memory_url, "test")
         self.service = CacheService(self.links, self.memory, config, boot, cache_list)
 
     async def start(self) -> None:

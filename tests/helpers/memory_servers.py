@@ -23,8 +23,8 @@ from controlled_clock import external_server
 from free_ports import free_port
 from waiting import run
 
-from dss.backing_store import open_memory
-from dss.backing_store.ports import Memory
+from dss.backing_store import open_store
+from dss.backing_store.ports import BackingStore
 
 VALKEY: Final = shutil.which("valkey-server")
 
@@ -155,12 +155,12 @@ def tampered(url: str) -> Iterator[RedisKeys | SqliteRows]:
         found.close()
 
 
-def run_with_memory(url: str, *scenarios: Callable[[Memory], Awaitable[None]]) -> None:
+def run_with_memory(url: str, *scenarios: Callable[[BackingStore], Awaitable[None]]) -> None:
     """Run each scenario with its own connection to the backing store at `url`."""
 
     async def main() -> None:
         for scenario in scenarios:
-            memory = open_memory(url, "test")
+            memory = open_store(url, "test")
             await memory.start()
             try:
                 await scenario(memory)

@@ -90,7 +90,7 @@ def unknown_write_is_treated_as_not_applied(patch: pytest.MonkeyPatch) -> None:
     def buggy(self: Directory, entry: Entry, txn: Txn, event: Any, *args: Any) -> None:
         self._finish_not_applied(entry, txn, event, args[-1])
 
-    patch.setitem(directory.TABLE, (Phase.WRITING, directory.MemoryFailed), buggy)
+    patch.setitem(directory.TABLE, (Phase.WRITING, directory.StoreFailed), buggy)
 
 
 def restarted_home_serves_at_once(patch: pytest.MonkeyPatch) -> None:

@@ -1,25 +1,25 @@
-"""The cache's backing store, in Redis or SQLite. `open_memory` creates one from MEMORY_URL.
+"""The cache's backing store, in Redis or SQLite. `open_store` creates one from MEMORY_URL.
 
 Start reading at `ports.py`.
 """
 
 from __future__ import annotations
 
-from dss.backing_store.ports import Memory, RoleRecord
-from dss.backing_store.redis.pair.store import PairMemory
-from dss.backing_store.redis.store import RedisMemory
-from dss.backing_store.sqlite.store import EmbeddedMemory
+from dss.backing_store.ports import BackingStore, RoleRecord
+from dss.backing_store.redis.pair.store import PairStore
+from dss.backing_store.redis.store import RedisStore
+from dss.backing_store.sqlite.store import SqliteStore
 from dss.base.errors import ConfigProblem
 from dss.config.memory_url import SqliteLocation, parse_memory_url
 
-__all__ = ["Memory", "StoreChanged", "open_memory", "update_credentials"]
+__all__ = ["BackingStore", "StoreChanged", "open_store", "update_credentials"]
 
 
 class StoreChanged(Exception):
     """The new MEMORY_URL names a different backing store, which requires a restart of the node."""
 
 
-def open_memory(url: str, cluster_id: str, roles: RoleRecord | None = None) -> Memory:
+def open_store(url: str, cluster_id: str, roles: RoleRecord | None = None) -> BackingStore:
     """Create the backing store client for `url`, without connecting yet. A pair needs `roles`.
 
     Raises:
@@ -33,14 +33,14 @@ def open_memory(url: str, cluster_id: str, roles: RoleRecord | None = None) -> M
             f"found {error}. Example: MEMORY_URL=redis://redis:6379/0"
         ) from None
     if isinstance(place, SqliteLocation):
-        return EmbeddedMemory(place.path, cluster_id, max_mib=place.max_mib)
+        return SqliteStore(place.path, cluster_id, max_mib=place.max_mib)
     if place.is_pair:
         assert roles is not None
-        return PairMemory(place, credentials, cluster_id, roles)
-    return RedisMemory(place, credentials, cluster_id)
+        return PairStore(place, credentials, cluster_id, roles)
+    return RedisStore(place, credentials, cluster_id)
 
 
-def update_credentials(memory: Memory, old: str, new: str) -> bool:
+def update_credentials(memory: BackingStore, old: str, new: str) -> bool:
     """Use the credentials in URL `new` for future connections to the backing store.
 
     Return True if the credentials changed.
@@ -56,6 +56,6 @@ def update_credentials(memory: Memory, old: str, new: str) -> bool:
         raise StoreChanged
     if credentials == known:
         return False
-    assert isinstance(memory, RedisMemory), "only redis URLs have credentials"
+    assert isinstance(memory, RedisStore), "only redis URLs have credentials"
     memory.use_credentials(credentials)
     return True

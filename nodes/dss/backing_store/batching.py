@@ -17,12 +17,12 @@ from dss.backing_store.ledger import Ledger, Stamp
 from dss.backing_store.listing import KeyQuery
 from dss.backing_store.ports import (
     KeyPage,
-    MemoryUnavailable,
-    MemoryUnknown,
     Owner,
     OwnershipLost,
     Pair,
     Stored,
+    StoreUnavailable,
+    StoreUnknown,
     Usage,
 )
 from dss.base import limits
@@ -151,13 +151,13 @@ class Operation:
     def abandon(self, reason: str, *, begun: bool) -> None:
         """Fail an operation that got no reply from the backing store.
 
-        A write or delete that was already sent (`begun`) fails with MemoryUnknown, because it may
-        have been applied. Any other operation fails with MemoryUnavailable.
+        A write or delete that was already sent (`begun`) fails with StoreUnknown, because it may
+        have been applied. Any other operation fails with StoreUnavailable.
         """
         if begun and self.kind in (WRITE, DELETE):
-            self.fail(MemoryUnknown(reason))
+            self.fail(StoreUnknown(reason))
         else:
-            self.fail(MemoryUnavailable(reason))
+            self.fail(StoreUnavailable(reason))
 
 
 class OperationQueue:
@@ -224,7 +224,7 @@ class OperationQueue:
             self.requeue(operation)
         elif status == STALE:
             reason = f"a newer write overtook this one ({operation.key!r})"
-            operation.fail(MemoryUnavailable(reason))
+            operation.fail(StoreUnavailable(reason))
         else:
             operation.fail(OwnershipLost("another process has become the home of these keys"))
 
@@ -256,13 +256,13 @@ class OperationQueue:
 
     def _put(self, operation: Operation) -> asyncio.Future[Any]:
         if len(self._waiting) >= WAITING_OPS_MAX:
-            operation.fail(MemoryUnavailable("the backing store is too slow: its queue is full"))
+            operation.fail(StoreUnavailable("the backing store is too slow: its queue is full"))
         else:
             self._waiting.append(operation)
             self._wake()
         return operation.future
 
-    # --- ports.Memory -----------------------------------------------------------------------
+    # --- ports.BackingStore -----------------------------------------------------------------
 
     def acquire_slots(
         self, owner: str, epoch: int, slots: Sequence[int], predecessor: str = ""

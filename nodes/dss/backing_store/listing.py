@@ -21,7 +21,7 @@ BYTES_MAX: Final = 64 * limits.MIB
 
 
 class KeyQuery(msgspec.Struct, frozen=True, gc=False):
-    """The arguments of a `ports.Memory.keys` call."""
+    """The arguments of a `ports.BackingStore.keys` call."""
 
     prefix: str
     after: str

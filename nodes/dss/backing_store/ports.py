@@ -25,22 +25,22 @@ from dss.base.store_status import PairStatus
 from dss.core.metadata.commands import StoreRoles
 
 
-class MemoryUnavailable(Unavailable):
+class StoreUnavailable(Unavailable):
     """The operation was not applied and never will be, so it is safe to retry."""
 
     code = "memory_unavailable"
 
 
-class MemoryFull(MemoryUnavailable):
+class StoreFull(StoreUnavailable):
     """The backing store is full and is not allowed to evict keys. Reads and deletes still work."""
 
     code = "memory_full"
 
 
-class MemoryUnknown(Unavailable):
+class StoreUnknown(Unavailable):
     """The write may have been applied, or may still be applied later.
 
-    Call `Memory.fence` to rule out a late write and to read the key's actual value.
+    Call `BackingStore.fence` to rule out a late write and to read the key's actual value.
     """
 
     code = "memory_unknown"
@@ -132,7 +132,7 @@ class Pair(Protocol):
         """
 
 
-class Memory(Protocol):
+class BackingStore(Protocol):
     """The backing store of one cluster's cache."""
 
     kind: str
@@ -184,14 +184,14 @@ class Memory(Protocol):
         ...
 
     def read(self, slot: int, key: str) -> Future[Stored | None]:
-        """Return the key's value, or None. Raises MemoryUnavailable or OwnershipLost."""
+        """Return the key's value, or None. Raises StoreUnavailable or OwnershipLost."""
         ...
 
     def write(self, slot: int, key: str, stored: Stored) -> Future[bool]:
         """Store a value. Return True if the key already had one.
 
         `stored.version` must be higher than the version of every earlier write by this process to
-        `slot`, the key's hash slot. Raises MemoryUnavailable, MemoryUnknown or OwnershipLost.
+        `slot`, the key's hash slot. Raises StoreUnavailable, StoreUnknown or OwnershipLost.
         """
         ...
 
@@ -203,17 +203,17 @@ class Memory(Protocol):
         """Read a key, and atomically ensure that no earlier write can still take effect.
 
         Use this after a write with an unknown outcome. From then on, the store rejects every write
-        to the key's hash slot whose version is `version` or lower. Raises MemoryUnavailable or
+        to the key's hash slot whose version is `version` or lower. Raises StoreUnavailable or
         OwnershipLost.
         """
         ...
 
     def slot_owner(self, slot: int) -> Future[Owner]:
-        """Return the owner of any hash slot, even another node's. Raises MemoryUnavailable."""
+        """Return the owner of any hash slot, even another node's. Raises StoreUnavailable."""
         ...
 
     def usage(self) -> Future[Usage]:
-        """Return how full the store is. Raises MemoryUnavailable."""
+        """Return how full the store is. Raises StoreUnavailable."""
         ...
 
     def keys(self, prefix: str, after: str, limit: int) -> Future[KeyPage]:
@@ -224,7 +224,7 @@ class Memory(Protocol):
         is always returned. A key that is created or deleted meanwhile may or may not be returned.
 
         Raises:
-            MemoryUnavailable: the store is down, or the Redis user may not run SCAN.
+            StoreUnavailable: the store is down, or the Redis user may not run SCAN.
             Invalid: `after` is not the cursor of an earlier page.
         """
         ...

@@ -13,8 +13,8 @@ from cache_cluster import Cluster
 from memory_servers import RedisKeys, SqliteRows, redis_server, tampered
 from waiting import run
 
-from dss.backing_store import open_memory
-from dss.backing_store.ports import Memory, OwnershipLost, Stored
+from dss.backing_store import open_store
+from dss.backing_store.ports import BackingStore, OwnershipLost, Stored
 from dss.base.slots import slot_of
 from dss.core.mesi.messages import PUT
 
@@ -32,12 +32,12 @@ def stored(version: int, value: bytes) -> Stored:
     return Stored(value, version, "text/plain", 0)
 
 
-Scenario = Callable[[Memory, RedisKeys | SqliteRows], Awaitable[None]]
+Scenario = Callable[[BackingStore, RedisKeys | SqliteRows], Awaitable[None]]
 
 
 def run_with_tampering(url: str, scenario: Scenario) -> None:
     async def main() -> None:
-        memory = open_memory(url, "test")
+        memory = open_store(url, "test")
         await memory.start()
         try:
             await memory.acquire_slots("me", 1, [0, 1])
@@ -50,7 +50,7 @@ def run_with_tampering(url: str, scenario: Scenario) -> None:
 
 
 def test_flushed__empty_and_writable_at_once(url: str) -> None:
-    async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
+    async def scenario(memory: BackingStore, outside: RedisKeys | SqliteRows) -> None:
         begin = (await memory.acquire_slots("me", 1, [0, 1]))[0]
         await memory.write(0, "k", stored(begin + 1, b"v"))
         outside.flush()
@@ -65,7 +65,7 @@ def test_flushed__empty_and_writable_at_once(url: str) -> None:
 
 
 def test_slot_record_evicted__its_values_are_missing_and_others_stay(url: str) -> None:
-    async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
+    async def scenario(memory: BackingStore, outside: RedisKeys | SqliteRows) -> None:
         numbers = await memory.acquire_slots("me", 1, [0, 1])
         for slot in (0, 1):
             await memory.write(slot, f"k{slot}", stored(numbers[slot] + 1, b"v"))
@@ -79,7 +79,7 @@ def test_slot_record_evicted__its_values_are_missing_and_others_stay(url: str) -
 
 
 def test_rollback__overwritten_key_is_missing_rather_than_stale(url: str) -> None:
-    async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
+    async def scenario(memory: BackingStore, outside: RedisKeys | SqliteRows) -> None:
         begin = (await memory.acquire_slots("me", 1, [0, 1]))[0]
         await memory.write(0, "k", stored(begin + 1, b"old"))
         copy = outside.copy()
@@ -120,11 +120,11 @@ def test_rollback__older_values_stay_if_the_journal_covers_it(url, lost_writes, 
 
 
 def test_rollback_to_an_earlier_process__the_slot_is_renewed(url: str) -> None:
-    async def scenario(memory: Memory, outside: RedisKeys | SqliteRows) -> None:
+    async def scenario(memory: BackingStore, outside: RedisKeys | SqliteRows) -> None:
         begin = (await memory.acquire_slots("me", 1, [0]))[0]
         await memory.write(0, "k", stored(begin + 1, b"v"))
         copy = outside.copy()
-        after = open_memory(url, "test")
+        after = open_store(url, "test")
         await after.start()
         begin = (await after.acquire_slots("my next process", 1, [0]))[0]
         outside.restore(copy)
@@ -139,10 +139,10 @@ def test_rollback_to_an_earlier_process__the_slot_is_renewed(url: str) -> None:
 def test_slot_lost_during_a_failover__is_not_renewed(url: str) -> None:
     """The home may have returned and acquired the slot before the record was lost."""
 
-    async def scenario(home: Memory, outside: RedisKeys | SqliteRows) -> None:
+    async def scenario(home: BackingStore, outside: RedisKeys | SqliteRows) -> None:
         begin = (await home.acquire_slots("home/1", 1, [0, 1]))[0]
         home.renounce()
-        successor = open_memory(url, "test")
+        successor = open_store(url, "test")
         await successor.start()
         assert sorted(
             await successor.acquire_slots("other/1", 1, [0, 1], predecessor="home/1")
@@ -169,7 +169,7 @@ def test_flushed_while_no_home_runs__versions_keep_rising(url: str) -> None:
     async def main() -> None:
         begun = []
         for owner in ("first", "second"):
-            memory = open_memory(url, "test")
+            memory = open_store(url, "test")
             await memory.start()
             begun.append((await memory.acquire_slots(owner, 1, [0]))[0])
             for n in range(1, 101):

@@ -16,16 +16,16 @@ from unittest import mock
 import pytest
 from memory_servers import VALKEY, redis_server, run_with_memory, tampered
 
-from dss.backing_store import StoreChanged, listing, open_memory, update_credentials
-from dss.backing_store.ports import Memory, MemoryUnavailable, OwnershipLost, Stored
-from dss.backing_store.redis.store import RedisMemory
+from dss.backing_store import StoreChanged, listing, open_store, update_credentials
+from dss.backing_store.ports import BackingStore, OwnershipLost, Stored, StoreUnavailable
+from dss.backing_store.redis.store import RedisStore
 from dss.backing_store.sqlite import library as sqlite_library
-from dss.backing_store.sqlite.store import EmbeddedMemory
+from dss.backing_store.sqlite.store import SqliteStore
 from dss.base.errors import ConfigProblem
 from dss.base.slots import SLOTS, slot_of
 from dss.config.memory_url import RedisLocation, parse_memory_url
 
-Scenario = Callable[[Memory], Awaitable[None]]
+Scenario = Callable[[BackingStore], Awaitable[None]]
 
 
 @pytest.fixture(params=["sqlite", "redis", *(["valkey"] if VALKEY else [])])
@@ -43,7 +43,7 @@ def stored(version: int, value: bytes = b"x") -> Stored:
 
 
 def test_write_read_delete__kept_over_a_reopen(url: str) -> None:
-    async def first(memory: Memory) -> None:
+    async def first(memory: BackingStore) -> None:
         begin = (await memory.acquire_slots("one", 1, [3, 4]))[3]
         assert await memory.read(3, "k") is None
         assert await memory.write(3, "k", stored(begin + 1, b"\x00\xff")) is False
@@ -53,7 +53,7 @@ def test_write_read_delete__kept_over_a_reopen(url: str) -> None:
         assert await memory.delete(3, "/ü", begin + 5) is False
         written.append(begin)
 
-    async def second(memory: Memory) -> None:
+    async def second(memory: BackingStore) -> None:
         assert (await memory.acquire_slots("two", 1, [3]))[3] > written[0] + 5
         assert await memory.read(3, "k") == stored(written[0] + 2, b"")
         assert await memory.read(3, "/ü") is None
@@ -65,7 +65,7 @@ def test_write_read_delete__kept_over_a_reopen(url: str) -> None:
 
 
 def test_flush__starts_a_batch_at_once_but_never_a_second_one(url: str) -> None:
-    async def scenario(memory: Memory) -> None:
+    async def scenario(memory: BackingStore) -> None:
         begin = (await memory.acquire_slots("me", 1, [3]))[3]
         writes = []
         for number in (1, 2, 3):
@@ -82,7 +82,7 @@ def test_flush__starts_a_batch_at_once_but_never_a_second_one(url: str) -> None:
 
 
 def test_batch_in_one_iteration__all_complete_in_order(url: str) -> None:
-    async def scenario(memory: Memory) -> None:
+    async def scenario(memory: BackingStore) -> None:
         begin = max((await memory.acquire_slots("me", 1, list(range(8)))).values())
         writes = [memory.write(n % 8, f"k{n}", stored(begin + 1 + n // 8)) for n in range(1_200)]
         assert await asyncio.gather(*writes) == [False] * 1_200
@@ -96,10 +96,10 @@ def test_batch_in_one_iteration__all_complete_in_order(url: str) -> None:
 def test_another_process_acquires_the_slot__the_first_is_refused_permanently(
     url: str, epoch: int
 ) -> None:
-    async def scenario(old: Memory) -> None:
+    async def scenario(old: BackingStore) -> None:
         begin = (await old.acquire_slots("old", 1, [0]))[0]
         await old.write(0, "k", stored(begin + 1))
-        new = open_memory(url, "test")
+        new = open_store(url, "test")
         await new.start()
         after = (await new.acquire_slots("new", epoch, [0]))[0]
         for late in (
@@ -122,10 +122,10 @@ def test_another_process_acquires_the_slot__the_first_is_refused_permanently(
 
 
 def test_successor__takes_over_only_the_slots_that_its_predecessor_still_owns(url: str) -> None:
-    async def scenario(old: Memory) -> None:
+    async def scenario(old: BackingStore) -> None:
         begin = await old.acquire_slots("home/1", 1, [0, 1, 2])
         await old.write(0, "k", stored(begin[0] + 1, b"old"))
-        successor, back = open_memory(url, "test"), open_memory(url, "test")
+        successor, back = open_store(url, "test"), open_store(url, "test")
         await successor.start()
         await back.start()
         own = await successor.acquire_slots("other/1", 1, [9])
@@ -157,12 +157,12 @@ def test_successor__takes_over_only_the_slots_that_its_predecessor_still_owns(ur
 
 
 def test_fence__reads_and_stops_older_writes_only(url: str) -> None:
-    async def scenario(memory: Memory) -> None:
+    async def scenario(memory: BackingStore) -> None:
         begin = (await memory.acquire_slots("me", 1, [0]))[0]
         await memory.write(0, "k", stored(begin + 1, b"old"))
         assert await memory.fence(0, "k", begin + 5) == stored(begin + 1, b"old")
         assert await memory.fence(0, "other", begin + 4) is None
-        with pytest.raises(MemoryUnavailable):
+        with pytest.raises(StoreUnavailable):
             await memory.write(0, "k", stored(begin + 5, b"late"))
         await memory.write(0, "k", stored(begin + 6, b"new"))
         assert await memory.read(0, "k") == stored(begin + 6, b"new")
@@ -171,7 +171,7 @@ def test_fence__reads_and_stops_older_writes_only(url: str) -> None:
 
 
 def test_expired_value__counts_as_missing_for_a_write(url: str) -> None:
-    async def scenario(memory: Memory) -> None:
+    async def scenario(memory: BackingStore) -> None:
         begin = (await memory.acquire_slots("me", 1, [0]))[0]
         ended = Stored(b"x", begin + 1, "text/plain", int(time.time() * 1000) - 100)
         await memory.write(0, "k", ended)
@@ -185,13 +185,13 @@ def test_sqlite_of_another_cluster__refused(tmp_path: Path) -> None:
 
     async def main() -> None:
         for cluster in ("one", "two"):
-            memory = open_memory(path, cluster)
+            memory = open_store(path, cluster)
             await memory.start()
             try:
                 if cluster == "one":
                     await memory.acquire_slots("me", 1, [0])
                 else:
-                    with pytest.raises(MemoryUnavailable, match="belongs to cluster 'one'"):
+                    with pytest.raises(StoreUnavailable, match="belongs to cluster 'one'"):
                         await memory.acquire_slots("me", 1, [0])
             finally:
                 await memory.stop()
@@ -203,13 +203,13 @@ def test_sqlite_locked_by_another_process__write_did_not_happen(tmp_path: Path) 
     path = tmp_path / "memory.db"
 
     async def main() -> None:
-        memory = open_memory(f"sqlite://{path}", "test")
+        memory = open_store(f"sqlite://{path}", "test")
         await memory.start()
         begin = (await memory.acquire_slots("me", 1, [0]))[0]
         blocker = sqlite3.connect(path, isolation_level=None)
         blocker.execute("BEGIN IMMEDIATE")
         write = memory.write(0, "k", stored(begin + 1))
-        with pytest.raises(MemoryUnavailable, match="locked"):
+        with pytest.raises(StoreUnavailable, match="locked"):
             await write
         blocker.execute("ROLLBACK")
         blocker.close()
@@ -224,7 +224,7 @@ def test_new_sqlite_file_is_locked_by_another_node__opening_waits_for_it(tmp_pat
     path = tmp_path / "memory.db"
 
     async def main():
-        memory = EmbeddedMemory(str(path), "test", timeout_ms=60_000)
+        memory = SqliteStore(str(path), "test", timeout_ms=60_000)
         await memory.start()
         with closing(sqlite3.connect(path, isolation_level=None)) as other:
             other.execute("BEGIN IMMEDIATE")
@@ -243,7 +243,7 @@ def test_sqlite_file_is_opened_twice_in_one_process__other_programs_keep_its_log
     reader = f"import sqlite3; sqlite3.connect({str(path)!r}).execute('SELECT * FROM meta').close()"
 
     async def main():
-        stores = [EmbeddedMemory(str(path), "test", timeout_ms=60_000) for _ in range(2)]
+        stores = [SqliteStore(str(path), "test", timeout_ms=60_000) for _ in range(2)]
         for slot, memory in enumerate(stores):
             await memory.start()
             await memory.acquire_slots("me", 1, [slot])
@@ -262,7 +262,7 @@ def test_sqlite_file_is_opened_twice_in_one_process__other_programs_keep_its_log
 )  # fmt: skip
 def test_bad_url__names_variable_and_example(bad: str) -> None:
     with pytest.raises(ConfigProblem) as caught:
-        open_memory(bad, "test")
+        open_store(bad, "test")
     assert "MEMORY_URL" in caught.value.message
     assert "Example: MEMORY_URL=redis://redis:6379/0" in caught.value.message
 
@@ -271,7 +271,7 @@ def test_new_password__used_at_the_next_connection(tmp_path: Path) -> None:
     async def main() -> None:
         with redis_server(tmp_path, "--requirepass", "first") as port:
             old = f"redis://:first@127.0.0.1:{port}/0"
-            memory = open_memory(old, "test")
+            memory = open_store(old, "test")
             await memory.start()
             await memory.acquire_slots("me", 1, [0])
         new = f"redis://:sec%2Fond@127.0.0.1:{port}"
@@ -282,7 +282,7 @@ def test_new_password__used_at_the_next_connection(tmp_path: Path) -> None:
                 try:
                     assert await memory.read(0, "k") is None
                     break
-                except MemoryUnavailable:
+                except StoreUnavailable:
                     await asyncio.sleep(0.05)
             else:
                 pytest.fail("the new password was not used")
@@ -308,14 +308,14 @@ def test_dns_lookup_outlasts_a_batch__its_result_serves_the_next_batch(
             monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", slow)
             place, credentials = parse_memory_url(f"redis://demo-redis.ns.svc:{port}")
             assert isinstance(place, RedisLocation)
-            memory = RedisMemory(place, credentials, "test", timeout_ms=200)
+            memory = RedisStore(place, credentials, "test", timeout_ms=200)
             await memory.start()
             failures = []
             for _ in range(100):
                 try:
                     await memory.acquire_slots("me", 1, [0])
                     break
-                except MemoryUnavailable as error:
+                except StoreUnavailable as error:
                     failures.append(error.message)
             else:
                 pytest.fail("the slow look-up was never used")
@@ -340,7 +340,7 @@ def test_dns_lookup_outlasts_a_batch__its_result_serves_the_next_batch(
 )
 def test_url_of_another_store__is_refused(old: str, new: str) -> None:
     with pytest.raises(StoreChanged):
-        update_credentials(open_memory(old, "test"), old, new)
+        update_credentials(open_store(old, "test"), old, new)
 
 
 @pytest.mark.parametrize(
@@ -348,10 +348,10 @@ def test_url_of_another_store__is_refused(old: str, new: str) -> None:
     [("redis://:p@a", "redis://:p@a:6379/0"), ("sqlite:///a", "sqlite:///a")],
 )
 def test_same_store_and_credentials__no_change(old: str, new: str) -> None:
-    assert not update_credentials(open_memory(old, "test"), old, new)
+    assert not update_credentials(open_store(old, "test"), old, new)
 
 
-async def all_keys(memory: Memory, prefix: str, limit: int) -> list[str]:
+async def all_keys(memory: BackingStore, prefix: str, limit: int) -> list[str]:
     """Return the keys from all pages of a listing."""
     found, after, pages = [], "", 0
     while after or not pages:
@@ -363,7 +363,7 @@ async def all_keys(memory: Memory, prefix: str, limit: int) -> list[str]:
 
 
 def test_keys__every_one_with_the_prefix_and_no_other(url: str) -> None:
-    async def scenario(memory: Memory) -> None:
+    async def scenario(memory: BackingStore) -> None:
         assert await all_keys(memory, "", 10) == []
         numbers = await memory.acquire_slots("me", 1, list(range(SLOTS)))
         odd = [
@@ -410,7 +410,7 @@ def test_keys__every_one_with_the_prefix_and_no_other(url: str) -> None:
 
 
 def test_keys__omits_expired_and_lost_values(url: str) -> None:
-    async def scenario(memory: Memory) -> None:
+    async def scenario(memory: BackingStore) -> None:
         numbers = await memory.acquire_slots("me", 1, list(range(SLOTS)))
         now = memory.unix_ms()
         for key, ends in (("ended", now - 1), ("lives", now + 60_000), ("stays", 0), ("lost", 0)):
@@ -433,7 +433,7 @@ def test_sqlite_keys__a_page_ends_at_the_byte_limit(
 ) -> None:
     monkeypatch.setattr(listing, "BYTES_MAX", 1_000)
 
-    async def scenario(memory: Memory) -> None:
+    async def scenario(memory: BackingStore) -> None:
         numbers = await memory.acquire_slots("me", 1, list(range(SLOTS)))
         for n in range(5):
             slot = slot_of(f"k{n}")

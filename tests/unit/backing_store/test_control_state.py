@@ -8,7 +8,7 @@ import redis
 from memory_servers import redis_server, run_with_memory
 from waiting import until
 
-from dss.backing_store.ports import MemoryFull, Stored, Usage
+from dss.backing_store.ports import Stored, StoreFull, Usage
 from dss.backing_store.redis import store as redis_memory
 from dss.base import limits
 
@@ -73,11 +73,11 @@ def test_redis_is_full__control_state_fits_until_the_reserve_is_used_up(tmp_path
     async def scenario(memory):
         write = await writer(memory)
         client.config_set("maxmemory", 1)
-        with pytest.raises(MemoryFull):
+        with pytest.raises(StoreFull):
             await write("page")
         await write(REVOKED)
         assert memory.writes_refused == 1
-        with pytest.raises(MemoryFull):
+        with pytest.raises(StoreFull):
             await write(REVOKED, limits.MEMORY_CONTROL_RESERVE_BYTES)
         assert (await memory.read(0, REVOKED)).value == b"\0"
 

@@ -15,7 +15,7 @@ from dss.api.common.permissions import ANY_TOKEN
 from dss.api.common.problem import result_response
 from dss.api.common.requests import read_json
 from dss.api.common.routes import Route
-from dss.backing_store.ports import Memory
+from dss.backing_store.ports import BackingStore
 from dss.base.errors import Conflict
 from dss.base.limits import NAME_BYTES_MAX
 from dss.base.store_status import PairStatus, StoreStatus
@@ -32,7 +32,7 @@ class PromoteRequest(msgspec.Struct, forbid_unknown_fields=True):
     """True to promote the server even if it may lack acknowledged writes, which are then lost."""
 
 
-def routes(monitor: StoreMonitor, memory: Memory) -> list[Route]:
+def routes(monitor: StoreMonitor, memory: BackingStore) -> list[Route]:
     """Return a cache node's routes for its backing store."""
 
     async def status(request: web.Request) -> web.Response:

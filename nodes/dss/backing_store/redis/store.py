@@ -32,7 +32,7 @@ from redis.exceptions import (
 from dss.backing_store import batching, listing
 from dss.backing_store.batching import Operation, OperationQueue, retention_ms, unix_ms
 from dss.backing_store.listing import SCANNED_KEYS_MAX, ScannedLine
-from dss.backing_store.ports import KeyPage, MemoryFull, MemoryUnavailable, Owner, Stored
+from dss.backing_store.ports import KeyPage, Owner, Stored, StoreFull, StoreUnavailable
 from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, OnReplies, Pipeline
 from dss.backing_store.redis.scripts import CONTROL, RESERVE, SCRIPTS, without_flags
 from dss.backing_store.redis.sentinel import SentinelServer
@@ -68,7 +68,7 @@ _GLOB: Final = re.compile(r"[*?\[\]\\]")
 """Matches the characters that must be escaped in a SCAN pattern."""
 
 
-class RedisMemory(OperationQueue):
+class RedisStore(OperationQueue):
     """The cache's backing store in Redis 6 or newer, or in a compatible server such as Valkey.
 
     Args:
@@ -411,7 +411,7 @@ class RedisMemory(OperationQueue):
             self.requeue(operation)
         elif moved := _moved_to(error):
             self._server.redirect(moved[1], int(moved[2]))
-            operation.fail(MemoryUnavailable(self._describe(f"moved to {moved[1]}:{moved[2]}")))
+            operation.fail(StoreUnavailable(self._describe(f"moved to {moved[1]}:{moved[2]}")))
         elif is_full and operation.stored and _may_use_reserve(operation):
             operation.uses_reserve = True
             self.requeue(operation)
@@ -423,13 +423,13 @@ class RedisMemory(OperationQueue):
         elif is_full:
             self.writes_refused += 1
             operation.fail(
-                MemoryFull(
+                StoreFull(
                     f"backing store (redis at {self.address}) is full: raise its maxmemory, give "
                     "values a TTL, or let it evict (maxmemory-policy)"
                 )
             )
         else:
-            operation.fail(MemoryUnavailable(reason))
+            operation.fail(StoreUnavailable(reason))
 
 
 def _moved_to(error: ResponseError) -> re.Match[str] | None:
@@ -452,8 +452,8 @@ def _listing_error(error: ResponseError, reason: str) -> DssError:
     if "invalid cursor" in text:
         return Invalid("after: expected the `next` value of the previous page", field="after")
     if "can't run this command" in text or "no permissions" in text:
-        return MemoryUnavailable(f"{reason}. To list keys, the Redis user needs the command +scan")
-    return MemoryUnavailable(reason)
+        return StoreUnavailable(f"{reason}. To list keys, the Redis user needs the command +scan")
+    return StoreUnavailable(reason)
 
 
 def _stored(line: list[bytes | None] | None) -> Stored | None:

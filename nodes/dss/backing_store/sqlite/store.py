@@ -32,7 +32,7 @@ _BUSY_RETRY_S: Final = 0.005
 _READS: Final = (batching.READ, batching.KEYS, batching.OWNER, batching.USAGE)
 
 
-class EmbeddedMemory(OperationQueue):
+class SqliteStore(OperationQueue):
     """The cache's backing store in a SQLite file.
 
     Args:

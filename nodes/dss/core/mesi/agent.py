@@ -654,7 +654,7 @@ class Agent:
         ):
             self._forget_if_idle(line)
             return
-        if batch.ids and not self.routes.has_level_4(node):
+        if batch.ids and not self.routes.supports_watches(node):
             self._refuse(refs, 409, "feature_level", f"{describe_key(line.key)}: {ID_UNSUPPORTED}")
             self._forget_if_idle(line)
             return

@@ -60,18 +60,18 @@ from dss.core.mesi.agent import BUSY_KEY, ID_EXPIRED, LOAD_LEASE_ENDED, RETRY_AF
 from dss.core.mesi.conditions import condition_text, conditions_hold, counter_type, increment_error
 from dss.core.mesi.effects import (
     FOREVER_MS,
-    DeleteMemory,
+    DeleteStore,
     Effect,
-    FenceMemory,
+    FenceStore,
     LinkUp,
-    MemoryFailed,
-    MemoryRead,
-    MemoryWritten,
-    ReadMemory,
+    ReadStore,
     Receive,
     Send,
     SlotsAcquired,
-    WriteMemory,
+    StoreFailed,
+    StoreRead,
+    StoreWritten,
+    WriteStore,
 )
 from dss.core.mesi.entries import DedupWindow, Entry, Txn
 from dss.core.mesi.leases import PeerLeases
@@ -118,16 +118,16 @@ Handler = Callable[["Directory", Entry, Txn, Any, str, int], None]
 def _table() -> dict[tuple[Phase, type], Handler]:
     """Build the transition table, which maps (transaction phase, event type) to a handler."""
     return {
-        (Phase.READING, MemoryRead): Directory._record_read,
-        (Phase.READING, MemoryFailed): Directory._read_failed,
+        (Phase.READING, StoreRead): Directory._record_read,
+        (Phase.READING, StoreFailed): Directory._read_failed,
         (Phase.FETCHING, FetchReply): Directory._fetched,
         (Phase.INVALIDATING, InvalidateAck): Directory._acked,
-        (Phase.WRITING, MemoryWritten): Directory._written,
-        (Phase.WRITING, MemoryFailed): Directory._write_failed,
-        (Phase.EXPIRING, MemoryWritten): Directory._expired,
-        (Phase.EXPIRING, MemoryFailed): Directory._write_failed,
-        (Phase.RESOLVING, MemoryRead): Directory._resolved,
-        (Phase.RESOLVING, MemoryFailed): Directory._resolve_failed,
+        (Phase.WRITING, StoreWritten): Directory._written,
+        (Phase.WRITING, StoreFailed): Directory._write_failed,
+        (Phase.EXPIRING, StoreWritten): Directory._expired,
+        (Phase.EXPIRING, StoreFailed): Directory._write_failed,
+        (Phase.RESOLVING, StoreRead): Directory._resolved,
+        (Phase.RESOLVING, StoreFailed): Directory._resolve_failed,
         (Phase.GRANTED, GrantAck): Directory._grant_acked,
     }
 
@@ -215,7 +215,6 @@ class Directory:
         self._out: list[Effect] = []
         self.load_leases = LoadLeaseTable(
             epoch,
-            boot,
             next_number=lambda key: self._next_version(slot_of(key)),
             send=self._send,
             is_alive=lambda peer, boot: self.windows[peer].boot == boot,
@@ -387,13 +386,13 @@ class Directory:
             return
         self._handle(entry, txn, message, event.peer, now_ms)
 
-    def on_memory(self, event: MemoryRead | MemoryWritten | MemoryFailed, now_ms: int) -> None:
+    def on_memory(self, event: StoreRead | StoreWritten | StoreFailed, now_ms: int) -> None:
         """Handle the result of a backing store operation, unless the request for it has ended."""
         entry = self._entries.get(event.key)
         txn = entry.txn if entry is not None else None
         if entry is None or txn is None or txn.id != event.txn:
             return
-        if type(event) is MemoryFailed and event.lost and not self.uncached:
+        if type(event) is StoreFailed and event.lost and not self.uncached:
             self.withdraw(event.reason, now_ms)
         self._handle(entry, txn, event, self.me, now_ms)
 
@@ -595,7 +594,7 @@ class Directory:
         slot = self.slot_of(entry.key)
         txn.version = self._next_version(slot, message.count)
         if message.op == DELETE:
-            self._out.append(DeleteMemory(entry.key, txn.id, slot, txn.version))
+            self._out.append(DeleteStore(entry.key, txn.id, slot, txn.version))
             return
         value, kind = message.value, message.content_type
         expires_ms = now_ms + message.ttl_ms if message.ttl_ms else 0
@@ -614,7 +613,7 @@ class Directory:
             log = (log or self._outcomes.new_log(slot)).extended(txn.outcomes)
         txn.record = Record(value, txn.version, kind, expires_ms)
         kind = with_log(kind, log)
-        self._out.append(WriteMemory(entry.key, txn.id, slot, txn.version, value, kind, expires_ms))
+        self._out.append(WriteStore(entry.key, txn.id, slot, txn.version, value, kind, expires_ms))
 
     def _fetch(self, entry: Entry, txn: Txn, source: str, now_ms: int) -> None:
         entry.phase = Phase.FETCHING
@@ -623,7 +622,7 @@ class Directory:
 
     def _read(self, entry: Entry, txn: Txn) -> None:
         entry.phase = Phase.READING
-        self._out.append(ReadMemory(entry.key, txn.id, self.slot_of(entry.key)))
+        self._out.append(ReadStore(entry.key, txn.id, self.slot_of(entry.key)))
 
     def _expire(self, entry: Entry, txn: Txn) -> None:
         """Delete an expired value, and then continue the request as if the key were missing.
@@ -634,7 +633,7 @@ class Directory:
         entry.phase = Phase.EXPIRING
         slot = self.slot_of(entry.key)
         txn.version = self._next_version(slot)
-        self._out.append(DeleteMemory(entry.key, txn.id, slot, txn.version))
+        self._out.append(DeleteStore(entry.key, txn.id, slot, txn.version))
 
     # --- transition handlers ----------------------------------------------------------------
 
@@ -650,7 +649,7 @@ class Directory:
         handler(self, entry, txn, event, peer, now_ms)
 
     def _record_read(
-        self, entry: Entry, txn: Txn, event: MemoryRead, peer: str, now_ms: int
+        self, entry: Entry, txn: Txn, event: StoreRead, peer: str, now_ms: int
     ) -> None:
         """Continue the transaction with the record that was read from the backing store.
 
@@ -678,7 +677,7 @@ class Directory:
             self._check_and_write(entry, txn, now_ms)
 
     def _read_failed(
-        self, entry: Entry, txn: Txn, event: MemoryFailed, peer: str, now_ms: int
+        self, entry: Entry, txn: Txn, event: StoreFailed, peer: str, now_ms: int
     ) -> None:
         self._finish_not_applied(entry, txn, event, now_ms)
 
@@ -696,18 +695,14 @@ class Directory:
             self.load_leases.reply(txn.peer, txn.boot, message, reread=True)
         self._finish(entry, now_ms)
 
-    def _expired(
-        self, entry: Entry, txn: Txn, event: MemoryWritten, peer: str, now_ms: int
-    ) -> None:
+    def _expired(self, entry: Entry, txn: Txn, event: StoreWritten, peer: str, now_ms: int) -> None:
         entry.sharers.clear()
         entry.state = State.I
         self._learn(entry, None)
         txn.record = None
         self._serve(entry, txn, now_ms)
 
-    def _written(
-        self, entry: Entry, txn: Txn, event: MemoryWritten, peer: str, now_ms: int
-    ) -> None:
+    def _written(self, entry: Entry, txn: Txn, event: StoreWritten, peer: str, now_ms: int) -> None:
         """Respond to the requester now that the write is committed: WRITING -> GRANTED."""
         message = txn.message
         assert type(message) is GetExclusive, message
@@ -727,7 +722,7 @@ class Directory:
         self._grant(entry, txn, State.M, txn.record, now_ms)
 
     def _write_failed(
-        self, entry: Entry, txn: Txn, event: MemoryFailed, peer: str, now_ms: int
+        self, entry: Entry, txn: Txn, event: StoreFailed, peer: str, now_ms: int
     ) -> None:
         """Fail the request with 503 if nothing was written, or with 504 if the outcome is unknown.
 
@@ -762,7 +757,7 @@ class Directory:
         entry.phase = Phase.RESOLVING
         self._retransmit(entry, txn, now_ms)
 
-    def _resolved(self, entry: Entry, txn: Txn, event: MemoryRead, peer: str, now_ms: int) -> None:
+    def _resolved(self, entry: Entry, txn: Txn, event: StoreRead, peer: str, now_ms: int) -> None:
         """Close the transaction of a write whose outcome was unknown.
 
         The backing store has returned the key's current value, and guarantees that the write cannot
@@ -777,7 +772,7 @@ class Directory:
         self._finish(entry, now_ms)
 
     def _resolve_failed(
-        self, entry: Entry, txn: Txn, event: MemoryFailed, peer: str, now_ms: int
+        self, entry: Entry, txn: Txn, event: StoreFailed, peer: str, now_ms: int
     ) -> None:
         if event.lost:
             self._finish(entry, now_ms)
@@ -902,7 +897,7 @@ class Directory:
         self._refuse(txn.peer, txn.boot, txn.message, txn.id, status, code, reason, retry_after_ms)
         self._finish(entry, now_ms)
 
-    def _finish_not_applied(self, entry: Entry, txn: Txn, event: MemoryFailed, now_ms: int) -> None:
+    def _finish_not_applied(self, entry: Entry, txn: Txn, event: StoreFailed, now_ms: int) -> None:
         """Fail a request with 503, because its backing store operation failed without any effect.
 
         The response asks the requester to retry at another node if the key has moved. The key
@@ -1016,7 +1011,7 @@ class Directory:
         if entry.phase is Phase.RESOLVING:
             txn.retry_ms = FOREVER_MS  # set again if this fence fails
             slot = self.slot_of(entry.key)
-            self._out.append(FenceMemory(entry.key, txn.id, slot, txn.version))
+            self._out.append(FenceStore(entry.key, txn.id, slot, txn.version))
             return
         if now_ms >= txn.retry_ms:
             txn.retry_ms = now_ms + self._retry_ms

@@ -1,9 +1,9 @@
 """The input events and output effects (I/O requests) of the cache's coherence state machine.
 
 The driver, which is the asyncio code around the state machine, calls `CacheNode.step(events,
-now_ms)` and executes the returned effects. `now_ms` is CLOCK_BOOTTIME in milliseconds. ReadMemory,
-WriteMemory, DeleteMemory and FenceMemory are operations on the backing store. The driver must
-complete each of them with exactly one MemoryRead, MemoryWritten or MemoryFailed that has the same
+now_ms)` and executes the returned effects. `now_ms` is CLOCK_BOOTTIME in milliseconds. ReadStore,
+WriteStore, DeleteStore and FenceStore are operations on the backing store. The driver must
+complete each of them with exactly one StoreRead, StoreWritten or StoreFailed that has the same
 `txn`.
 """
 
@@ -39,7 +39,7 @@ class LinkUp(msgspec.Struct, frozen=True, gc=False):
     """True if both nodes are at feature level 3 or above. That level adds failover of a node's
     keys, single-flight loading (load leases) and TTL updates (TOUCH).
     """
-    has_level_4: bool = False
+    supports_watches: bool = False
     """True if both nodes are at feature level 4 or above, which adds watches and request ids."""
 
 
@@ -181,8 +181,8 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     """The time at which the backing store's response arrived."""
 
 
-class MemoryRead(msgspec.Struct, frozen=True, gc=False):
-    """The result of reading a key from the backing store (ReadMemory or FenceMemory).
+class StoreRead(msgspec.Struct, frozen=True, gc=False):
+    """The result of reading a key from the backing store (ReadStore or FenceStore).
 
     `record` is None if the key does not exist.
     """
@@ -192,7 +192,7 @@ class MemoryRead(msgspec.Struct, frozen=True, gc=False):
     record: Record | None
 
 
-class MemoryWritten(msgspec.Struct, frozen=True, gc=False):
+class StoreWritten(msgspec.Struct, frozen=True, gc=False):
     """The result of a write or delete in the backing store.
 
     `existed` is True if the key had a value before the operation.
@@ -203,7 +203,7 @@ class MemoryWritten(msgspec.Struct, frozen=True, gc=False):
     existed: bool = False
 
 
-class MemoryFailed(msgspec.Struct, frozen=True, gc=False):
+class StoreFailed(msgspec.Struct, frozen=True, gc=False):
     """An operation on the backing store failed.
 
     Attributes:
@@ -235,9 +235,9 @@ Event = (
     | SlotTakeoverFailed
     | HeartbeatResult
     | ProbeResult
-    | MemoryRead
-    | MemoryWritten
-    | MemoryFailed
+    | StoreRead
+    | StoreWritten
+    | StoreFailed
 )
 
 # --- effects ------------------------------------------------------------------------------
@@ -248,13 +248,13 @@ class Send(msgspec.Struct, frozen=True, gc=False):
     message: CacheMessage
 
 
-class ReadMemory(msgspec.Struct, frozen=True, gc=False):
+class ReadStore(msgspec.Struct, frozen=True, gc=False):
     key: str
     txn: int
     slot: int
 
 
-class WriteMemory(msgspec.Struct, frozen=True, gc=False):
+class WriteStore(msgspec.Struct, frozen=True, gc=False):
     key: str
     txn: int
     slot: int
@@ -264,14 +264,14 @@ class WriteMemory(msgspec.Struct, frozen=True, gc=False):
     expires_ms: int
 
 
-class DeleteMemory(msgspec.Struct, frozen=True, gc=False):
+class DeleteStore(msgspec.Struct, frozen=True, gc=False):
     key: str
     txn: int
     slot: int
     version: int
 
 
-class FenceMemory(msgspec.Struct, frozen=True, gc=False):
+class FenceStore(msgspec.Struct, frozen=True, gc=False):
     """Prevent a write whose outcome is unknown from taking effect later, and read the key.
 
     The backing store does both atomically. From then on, it rejects every write to hash slot `slot`
@@ -365,10 +365,10 @@ class InvalidateNearCopy(msgspec.Struct, frozen=True, gc=False):
 
 Effect = (
     Send
-    | ReadMemory
-    | WriteMemory
-    | DeleteMemory
-    | FenceMemory
+    | ReadStore
+    | WriteStore
+    | DeleteStore
+    | FenceStore
     | AcquireSlots
     | TakeOverSlots
     | Heartbeat

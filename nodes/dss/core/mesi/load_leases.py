@@ -45,7 +45,6 @@ class LoadLeaseTable:
     That exclusive right is a *load lease*. Other clients wait for the load (single-flight loading).
 
     Args:
-        boot: this process's boot id.
         next_number: allocates a lease token, from the sequence that also numbers the key's
             versions.
         send: sends a reply to a node.
@@ -56,7 +55,6 @@ class LoadLeaseTable:
     def __init__(
         self,
         epoch: int,
-        boot: str,
         *,
         next_number: Callable[[str], int],
         send: Callable[[str, LoadLeaseReply], None],
@@ -71,7 +69,6 @@ class LoadLeaseTable:
             lambda watch: self.reply(watch.peer, watch.boot, watch.message, reread=True)
         )
         self._epoch = epoch
-        self._boot = boot
         self._next_number = next_number
         self._send = send
         self._is_alive = is_alive

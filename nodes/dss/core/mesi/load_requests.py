@@ -115,7 +115,7 @@ class LoadRequester:
 
     def on_watch(self, op: Watch, now_ms: int) -> None:
         node = self._node_of(op.key)
-        if not self._agent.routes.has_level_4(node):
+        if not self._agent.routes.supports_watches(node):
             self._agent.emit(CacheResult(op.ref, 204))
             return
         request = self._send_request(node, op.key, op.version, 0, op.wait_ms)

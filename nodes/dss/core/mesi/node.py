@@ -24,9 +24,6 @@ from dss.core.mesi.effects import (
     Leave,
     LinkDown,
     LinkUp,
-    MemoryFailed,
-    MemoryRead,
-    MemoryWritten,
     ProbeResult,
     Read,
     ReadOrLoad,
@@ -36,6 +33,9 @@ from dss.core.mesi.effects import (
     SlotsAcquired,
     SlotsTakenOver,
     SlotTakeoverFailed,
+    StoreFailed,
+    StoreRead,
+    StoreWritten,
     Tick,
     Watch,
     Write,
@@ -237,7 +237,7 @@ class CacheNode:
                 self.directory.on_message(event, now_ms)
             else:
                 self.handover.directory_of(event.message.key).on_message(event, now_ms)
-        elif kind in (MemoryRead, MemoryWritten, MemoryFailed):
+        elif kind in (StoreRead, StoreWritten, StoreFailed):
             directory = (
                 self.directory if self._handover_idle else self.handover.directory_of(event.key)
             )

@@ -69,7 +69,8 @@ class Routes:
         """
         return node not in self._level_3_nodes
 
-    def has_level_4(self, node: str) -> bool:
+    def supports_watches(self, node: str) -> bool:
+        """Return True if `node` supports watches and request ids, which share a feature level."""
         return node in self._level_4_nodes
 
     def has_left(self, home: str) -> bool:
@@ -82,7 +83,7 @@ class Routes:
             self._level_3_nodes[event.peer] = None
         else:
             self._level_3_nodes.pop(event.peer, None)
-        if event.has_level_4:
+        if event.supports_watches:
             self._level_4_nodes[event.peer] = None
         else:
             self._level_4_nodes.pop(event.peer, None)

@@ -15,12 +15,12 @@ from typing import Any, Final
 
 from dss.backing_store.batching import unix_ms
 from dss.backing_store.ports import (
-    Memory,
-    MemoryUnavailable,
-    MemoryUnknown,
+    BackingStore,
     Owner,
     OwnershipLost,
     Stored,
+    StoreUnavailable,
+    StoreUnknown,
 )
 from dss.base import limits
 from dss.base.errors import DssError
@@ -28,22 +28,22 @@ from dss.base.slots import SLOTS
 from dss.base.tasks import TaskSet
 from dss.core.mesi.effects import (
     AcquireSlots,
-    DeleteMemory,
+    DeleteStore,
     Event,
-    FenceMemory,
+    FenceStore,
     Heartbeat,
     HeartbeatResult,
-    MemoryFailed,
-    MemoryRead,
-    MemoryWritten,
     ProbeResult,
     ProbeSlot,
-    ReadMemory,
+    ReadStore,
     SlotsAcquired,
     SlotsTakenOver,
     SlotTakeoverFailed,
+    StoreFailed,
+    StoreRead,
+    StoreWritten,
     TakeOverSlots,
-    WriteMemory,
+    WriteStore,
 )
 from dss.core.mesi.messages import Record
 from dss.core.ring.ring import Ring
@@ -72,7 +72,7 @@ class BackingStoreDriver:
 
     def __init__(
         self,
-        memory: Memory,
+        memory: BackingStore,
         ring: Ring,
         node_id: str,
         boot_id: str,
@@ -128,17 +128,17 @@ class BackingStoreDriver:
             self._probe_owner(effect)
             return
         memory, key, slot = self._memory, effect.key, effect.slot
-        if kind is ReadMemory:
+        if kind is ReadStore:
             memory.read(slot, key).add_done_callback(partial(self._on_read, effect))
             return
-        if kind is FenceMemory:
+        if kind is FenceStore:
             fenced = memory.fence(slot, key, effect.version)
             fenced.add_done_callback(partial(self._on_read, effect))
             return
-        if kind is DeleteMemory:
+        if kind is DeleteStore:
             future = memory.delete(slot, key, effect.version)
         else:
-            assert kind is WriteMemory, effect
+            assert kind is WriteStore, effect
             expires = effect.expires_ms
             if expires:
                 expires += memory.unix_ms() - now_ms
@@ -269,7 +269,7 @@ class BackingStoreDriver:
         self._memory.slot_owner(slots[0]).add_done_callback(done)
 
     def _on_read(
-        self, effect: ReadMemory | FenceMemory, future: asyncio.Future[Stored | None]
+        self, effect: ReadStore | FenceStore, future: asyncio.Future[Stored | None]
     ) -> None:
         if future.cancelled():
             return
@@ -285,23 +285,23 @@ class BackingStoreDriver:
                 # Use at least 1, because 0 would mean "never expires".
                 expires = max(1, expires - self._memory.unix_ms() + self._clock_ms())
             record = Record(stored.value, stored.version, stored.content_type, expires)
-        self._emit(MemoryRead(effect.key, effect.txn, record))
+        self._emit(StoreRead(effect.key, effect.txn, record))
 
-    def _on_written(self, effect: WriteMemory | DeleteMemory, future: asyncio.Future[bool]) -> None:
+    def _on_written(self, effect: WriteStore | DeleteStore, future: asyncio.Future[bool]) -> None:
         if future.cancelled():
             return
         error = future.exception()
         if error is not None:
             self._on_failure(effect.key, effect.txn, error)
         else:
-            self._emit(MemoryWritten(effect.key, effect.txn, future.result()))
+            self._emit(StoreWritten(effect.key, effect.txn, future.result()))
 
     def _on_failure(self, key: str, txn: int, error: BaseException) -> None:
         reason = error.message if isinstance(error, DssError) else str(error)
         lost = isinstance(error, OwnershipLost)
-        unknown = isinstance(error, MemoryUnknown) or not isinstance(error, DssError)
-        code = error.code if isinstance(error, MemoryUnavailable) else MemoryUnavailable.code
-        self._emit(MemoryFailed(key, txn, unknown, reason, lost, code))
+        unknown = isinstance(error, StoreUnknown) or not isinstance(error, DssError)
+        code = error.code if isinstance(error, StoreUnavailable) else StoreUnavailable.code
+        self._emit(StoreFailed(key, txn, unknown, reason, lost, code))
 
 
 def _owner_name(node_id: str, boot_id: str) -> str:

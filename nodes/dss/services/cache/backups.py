@@ -7,7 +7,7 @@ import logging
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
-from dss.backing_store.ports import MemoryFull
+from dss.backing_store.ports import StoreFull
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Overloaded
@@ -75,7 +75,7 @@ class Importer:
         for saved, error in zip(values, outcomes, strict=True):
             if isinstance(error, DssError):
                 # The queues wait for the restore, so only control state may hold it up for space.
-                if error.code != MemoryFull.code or is_control_key(saved.key):
+                if error.code != StoreFull.code or is_control_key(saved.key):
                     raise error
                 skipped += 1
             elif error is not None:

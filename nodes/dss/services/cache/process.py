@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from dss.backing_store.ports import Memory
+from dss.backing_store.ports import BackingStore
 from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
@@ -36,11 +36,11 @@ from dss.core.mesi.effects import (
     Leave,
     LinkDown,
     LinkUp,
-    MemoryRead,
-    MemoryWritten,
     Receive,
     ReleaseLoadLease,
     Send,
+    StoreRead,
+    StoreWritten,
     Tick,
 )
 from dss.core.mesi.handover import Stage
@@ -106,7 +106,7 @@ class CacheProcess:
     def __init__(
         self,
         transport: Transport,
-        memory: Memory,
+        memory: BackingStore,
         config: NodeConfig,
         boot_id: str,
         cache_list: CacheList,
@@ -420,7 +420,7 @@ class CacheProcess:
         """Handle a result of the backing store, at once if this home has no other transaction."""
         self._inbox.append(event)
         # The driver emits these two events from the callbacks of futures, so never during a cycle.
-        is_response = type(event) is MemoryWritten or type(event) is MemoryRead
+        is_response = type(event) is StoreWritten or type(event) is StoreRead
         is_alone = self.core.directory.open_transactions == 1 and not self._scheduled
         if is_response and is_alone and self._agreement.started:
             self._cycle()

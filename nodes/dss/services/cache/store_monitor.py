@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from dss.backing_store.ports import Memory, Owner, Usage
+from dss.backing_store.ports import BackingStore, Owner, Usage
 from dss.base.errors import Unavailable
 from dss.base.node_problems import (
     MESSAGES,
@@ -76,7 +76,7 @@ class StoreMonitor:
         on_isolated: called each time this node becomes isolated.
     """
 
-    def __init__(self, memory: Memory, kind: str, has_lost_peers: Callable[[], bool]) -> None:
+    def __init__(self, memory: BackingStore, kind: str, has_lost_peers: Callable[[], bool]) -> None:
         self.on_isolated: Callable[[], None] = lambda: None
         self._memory = memory
         self._has_lost_peers = has_lost_peers

@@ -13,8 +13,8 @@ from free_ports import free_port
 from memory_servers import server_program
 from waiting import until
 
-from dss.backing_store import open_memory
-from dss.backing_store.ports import MemoryUnavailable, MemoryUnknown, Stored
+from dss.backing_store import open_store
+from dss.backing_store.ports import Stored, StoreUnavailable, StoreUnknown
 from dss.base.errors import Unavailable
 from dss.core.metadata.commands import SwapStoreRoles
 from dss.core.metadata.machine import MetaMachine
@@ -81,7 +81,7 @@ class Lab:
 
     async def add_node(self, url=None):
         self.records.append(Record(self))
-        self.stores.append(open_memory(url or self.url, "test", self.records[-1]))
+        self.stores.append(open_store(url or self.url, "test", self.records[-1]))
         await self.stores[-1].start()
         return self.stores[-1]
 
@@ -120,7 +120,7 @@ class Lab:
 
 async def retry(operation):
     while True:
-        with suppress(MemoryUnavailable, MemoryUnknown):
+        with suppress(StoreUnavailable, StoreUnknown):
             return await operation()
         await asyncio.sleep(0.02)
 

@@ -15,8 +15,8 @@ from marks import linux_only
 from memory_servers import redis_server
 from waiting import run, until, wait_until
 
-from dss.backing_store import open_memory
-from dss.backing_store.ports import Memory, MemoryFull, MemoryUnavailable, MemoryUnknown, Stored
+from dss.backing_store import open_store
+from dss.backing_store.ports import BackingStore, Stored, StoreFull, StoreUnavailable, StoreUnknown
 from dss.backing_store.redis import scripts as redis_scripts
 from dss.backing_store.redis import store as redis_memory
 from dss.backing_store.redis.server import RedisServer
@@ -33,12 +33,12 @@ def stored(version: int, value: bytes = b"x", expires_unix_ms: int = 0) -> Store
 
 
 def run_with_acquired_slot(
-    port: int, scenario: Callable[[Memory, int], Awaitable[None]], user: str = ""
+    port: int, scenario: Callable[[BackingStore, int], Awaitable[None]], user: str = ""
 ) -> None:
     """Acquire slot 0, then run `scenario` with the store and the slot's sequence number."""
 
     async def main() -> None:
-        memory = open_memory(f"redis://{user}127.0.0.1:{port}/0", "test")
+        memory = open_store(f"redis://{user}127.0.0.1:{port}/0", "test")
         await memory.start()
         try:
             await scenario(memory, (await memory.acquire_slots("me", 1, [0]))[0])
@@ -55,7 +55,7 @@ def admin(port: int) -> redis.Redis:
 def test_scripts_flushed__are_reloaded_transparently(tmp_path: Path) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             await memory.write(0, "k", stored(begin + 1))
             client.script_flush()
             written = [memory.write(0, f"k{n}", stored(begin + 2 + n)) for n in range(20)]
@@ -86,7 +86,7 @@ def test_failover_by_replicaof__new_primary_found_by_its_name(
             return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (primary[0], port))]
 
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
-        memory = open_memory(f"redis://redis.example:{port}/0", "test")
+        memory = open_store(f"redis://redis.example:{port}/0", "test")
         await memory.start()
         begin = (await memory.acquire_slots("me", 1, [0]))[0]
         await memory.write(0, "k", stored(begin + 1))
@@ -97,7 +97,7 @@ def test_failover_by_replicaof__new_primary_found_by_its_name(
             new.replicaof("NO", "ONE")
             old.replicaof("127.0.0.2", port)
             primary[0] = "127.0.0.2"
-            with pytest.raises(MemoryUnavailable, match="read only replica"):
+            with pytest.raises(StoreUnavailable, match="read only replica"):
                 await memory.write(0, "k", stored(begin + 2))
             assert await memory.write(0, "k", stored(begin + 3)) is True
             assert new.hget("dss:{test}:line:k", "n") == b"%d" % (begin + 3)
@@ -140,7 +140,7 @@ def test_listing_keys__its_script_names_a_key(tmp_path: Path) -> None:
     """ElastiCache Serverless refuses scripts without keys."""
     with redis_server(tmp_path) as port, admin(port) as client:
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             client.config_set("slowlog-log-slower-than", 0)
             await memory.keys("", "", 10)
             commands = [entry["command"].split() for entry in client.slowlog_get(100)]
@@ -155,10 +155,10 @@ def test_full__writes_fail_and_other_operations_work(tmp_path: Path) -> None:
         if client.info()["redis_version"] < "7":
             pytest.skip("a full Redis 6 refuses everything except reads")
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             await memory.write(0, "k", stored(begin + 1))
             client.config_set("maxmemory", 1)
-            with pytest.raises(MemoryFull, match="full: raise its maxmemory") as caught:
+            with pytest.raises(StoreFull, match="full: raise its maxmemory") as caught:
                 await memory.write(0, "other", stored(begin + 2))
             assert (caught.value.code, caught.value.status) == ("memory_full", 503)
             assert await memory.read(0, "k") == stored(begin + 1)
@@ -180,7 +180,7 @@ def wait_for_dataset(port: int) -> None:
 def test_restarted_while_idle__the_first_write_works(tmp_path: Path) -> None:
     async def main() -> None:
         with redis_server(tmp_path) as port:
-            memory = open_memory(f"redis://127.0.0.1:{port}/0", "test")
+            memory = open_store(f"redis://127.0.0.1:{port}/0", "test")
             await memory.start()
             begin = (await memory.acquire_slots("me", 1, [0]))[0]
             await memory.write(0, "k", stored(begin + 1))
@@ -189,7 +189,7 @@ def test_restarted_while_idle__the_first_write_works(tmp_path: Path) -> None:
             wait_for_dataset(port)
             assert await memory.write(0, "k", stored(begin + 2)) is True
         await asyncio.sleep(2 * redis_memory.IDLE_S)
-        with pytest.raises(MemoryUnavailable, match="connecting"):
+        with pytest.raises(StoreUnavailable, match="connecting"):
             await memory.write(0, "k", stored(begin + 3))
         with redis_server(tmp_path, port=port):
             wait_for_dataset(port)
@@ -206,11 +206,9 @@ def test_script_fails_partway__outcome_is_unknown_until_fenced(tmp_path: Path) -
             "dss", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-pexpire"]
         )
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             later = int(time.time() * 1000) + 60_000
-            with pytest.raises(
-                MemoryUnknown, match=r"can't run this command|no permissions to run"
-            ):
+            with pytest.raises(StoreUnknown, match=r"can't run this command|no permissions to run"):
                 await memory.write(0, "k", stored(begin + 1, b"half", later))
             found = await memory.fence(0, "k", begin + 1)
             assert found == stored(begin + 1, b"half", later), "nothing undoes it"
@@ -222,9 +220,9 @@ def test_script_fails_partway__outcome_is_unknown_until_fenced(tmp_path: Path) -
 def test_malformed_record__fails_its_operation_and_not_the_next(tmp_path: Path) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             client.hset("dss:{test}:slot:1", "sequence", "not a number")
-            with pytest.raises(MemoryUnavailable, match="malformed data"):
+            with pytest.raises(StoreUnavailable, match="malformed data"):
                 await memory.slot_owner(1)
             assert await memory.write(0, "k", stored(begin + 1)) is False
 
@@ -233,9 +231,9 @@ def test_malformed_record__fails_its_operation_and_not_the_next(tmp_path: Path) 
 
 def test_wrong_password__unavailable_and_password_not_shown(tmp_path: Path) -> None:
     async def main(port: int) -> None:
-        memory = open_memory(f"redis://:wr0ng-secret@127.0.0.1:{port}/0", "test")
+        memory = open_store(f"redis://:wr0ng-secret@127.0.0.1:{port}/0", "test")
         await memory.start()
-        with pytest.raises(MemoryUnavailable) as caught:
+        with pytest.raises(StoreUnavailable) as caught:
             await memory.acquire_slots("me", 1, [0])
         await memory.stop()
         assert "wr0ng-secret" not in str(caught.value)
@@ -250,7 +248,7 @@ def test_value_with_ttl__is_kept_one_second_longer_plus_clock_drift(
 ) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             ends = int(time.time() * 1000) + ttl_ms
             await memory.write(0, "k", stored(begin + 1, b"x", ends))
             left = client.pttl("dss:{test}:line:k")
@@ -293,7 +291,7 @@ def test_user_may_not_run_time__works_with_a_warning(tmp_path: Path) -> None:
             "dss", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-time"]
         )
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             await memory.write(0, "k", stored(begin + 1))
             assert await memory.read(0, "k") == stored(begin + 1)
             assert abs(memory.unix_ms() - time.time() * 1000) < 60_000
@@ -310,7 +308,7 @@ def test_evicting__a_miss_and_never_an_error_or_an_older_value(tmp_path: Path, p
     with redis_server(tmp_path, *options) as port, admin(port) as client:
         client.config_set("maxmemory", client.info("memory")["used_memory"] + 3_000_000)
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             numbers = await memory.acquire_slots("me", 1, list(range(64)))
             newest: dict[str, Stored] = {}
             missing = 0
@@ -344,7 +342,7 @@ def test_server_without_script_flags__gets_scripts_without_them(
     monkeypatch.setattr(redis_memory, "SCRIPTS", unknown)
     with redis_server(tmp_path) as port:
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             await memory.write(0, "k", stored(begin + 1))
             assert await memory.read(0, "k") == stored(begin + 1)
             assert await memory.delete(0, "k", begin + 2) is True
@@ -392,7 +390,7 @@ def test_settings_of_a_running_server__are_checked(tmp_path: Path) -> None:
     options = ("--appendonly", "yes", "--appendfsync", "always")
     with redis_server(tmp_path, *options, "--no-appendfsync-on-rewrite", "yes") as port:
 
-        async def scenario(memory: Memory, begin: int) -> None:
+        async def scenario(memory: BackingStore, begin: int) -> None:
             (line,) = memory.warnings()
             assert "while the append-only file is rewritten" in line
 
@@ -408,12 +406,12 @@ COMMANDS = [
 def test_user_with_the_commands_of_the_manual__serves_and_without_scan_lists_nothing(
     tmp_path: Path,
 ) -> None:
-    async def scenario(memory: Memory, begin: int) -> None:
+    async def scenario(memory: BackingStore, begin: int) -> None:
         later = int(time.time() * 1000) + 60_000
         await memory.write(0, "k", stored(begin + 1, b"x", later))
         await memory.write(0, "k", stored(begin + 2))
         await memory.delete(0, "k", begin + 3)
-        with pytest.raises(MemoryUnavailable, match=r"needs the command \+scan"):
+        with pytest.raises(StoreUnavailable, match=r"needs the command \+scan"):
             await memory.keys("", "", 10)
         assert await memory.write(0, "k", stored(begin + 4)) is False, "writes still work"
         client.acl_setuser("dss", enabled=True, nopass=True, keys=["dss:*"], commands=["+scan"])
@@ -425,7 +423,7 @@ def test_user_with_the_commands_of_the_manual__serves_and_without_scan_lists_not
 
 
 def test_keys_with_an_unknown_cursor__invalid(tmp_path: Path) -> None:
-    async def scenario(memory: Memory, begin: int) -> None:
+    async def scenario(memory: BackingStore, begin: int) -> None:
         with pytest.raises(Invalid, match="`next` value of the previous page"):
             await memory.keys("", "k17", 10)
 
@@ -434,7 +432,7 @@ def test_keys_with_an_unknown_cursor__invalid(tmp_path: Path) -> None:
 
 
 def test_keys_among_many_others__bounded_work_and_none_lost(tmp_path: Path) -> None:
-    async def scenario(memory: Memory, begin: int) -> None:
+    async def scenario(memory: BackingStore, begin: int) -> None:
         with client.pipeline() as pipeline:
             for n in range(50_000):
                 pipeline.set(f"another's:{n}", "")

@@ -12,7 +12,7 @@ from openssl_ca import OpensslCa
 from pair_servers import PAIRED, SINGLE, pair_lab, retry
 from waiting import run, until
 
-from dss.backing_store.ports import MemoryUnavailable, MemoryUnknown
+from dss.backing_store.ports import StoreUnavailable, StoreUnknown
 from dss.base.errors import Conflict, Invalid
 from dss.core.metadata.commands import Origin
 
@@ -77,9 +77,9 @@ def test_no_quorum__a_healthy_pair_serves_but_an_unconfirmed_primary_does_not(tm
             lab.has_quorum = False
             await lab.write("k")
             standby.process.send_signal(signal.SIGSTOP)
-            with pytest.raises(MemoryUnknown):
+            with pytest.raises(StoreUnknown):
                 await lab.write_once("other")
-            with pytest.raises(MemoryUnavailable):
+            with pytest.raises(StoreUnavailable):
                 await lab.stores[0].read(0, "k")
             await until(lambda: "the roles cannot change: no quorum" in lab.status().advice)
             lab.has_quorum = True
@@ -101,7 +101,7 @@ def test_sole_primary_loses_its_disk__the_store_waits_for_a_forced_promotion(tmp
             standby.start()
             await until(lambda: [one.role for one in lab.status().servers] == ["idle", "idle"])
             await until(lambda: f"dss store promote {standby.name} --force" in lab.status().advice)
-            with pytest.raises(MemoryUnavailable):
+            with pytest.raises(StoreUnavailable):
                 await lab.stores[0].read(0, "old")
             with pytest.raises(Conflict, match="use --force"):
                 await lab.stores[0].pair.promote(standby.name, force=False)
@@ -228,7 +228,7 @@ def test_existing_server_is_second_in_the_url__nothing_invites_its_erasure(tmp_p
             assert "--force" not in store.pair.status().advice
             empty.client.config_set("min-replicas-to-write", 0)
             await until(lambda: store.pair.status().servers[0].role == "unconfigured")
-            with pytest.raises(MemoryUnavailable):
+            with pytest.raises(StoreUnavailable):
                 await store.acquire_slots("me", 1, [0])
 
     run(main())

@@ -10,7 +10,7 @@ from memory_servers import redis_server, run_with_memory, sentinel
 from pair_servers import retry
 from waiting import until, wait_until
 
-from dss.backing_store.ports import MemoryUnavailable, Stored
+from dss.backing_store.ports import Stored, StoreUnavailable
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ def test_newest_primary_is_down__an_outdated_one_is_not_used(start):
     wait_until("the Sentinels run", lambda: all(succeeds(one, "PING") for _, one in monitors))
 
     async def scenario(memory):
-        with pytest.raises(MemoryUnavailable):
+        with pytest.raises(StoreUnavailable):
             await memory.acquire_slots("me", 1, [0])
         assert client.dbsize() == 0
 

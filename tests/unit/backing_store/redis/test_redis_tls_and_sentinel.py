@@ -17,8 +17,8 @@ from memory_servers import redis_server, run_with_memory, sentinel
 from openssl_ca import OpensslCa
 from waiting import run, until
 
-from dss.backing_store import StoreChanged, open_memory, update_credentials
-from dss.backing_store.ports import Memory, MemoryUnavailable, Stored
+from dss.backing_store import StoreChanged, open_store, update_credentials
+from dss.backing_store.ports import BackingStore, Stored, StoreUnavailable
 from dss.backing_store.redis.sentinel import SentinelServer
 from dss.config.memory_url import Credentials, RedisLocation, parse_memory_url
 
@@ -29,18 +29,18 @@ def stored(version: int) -> Stored:
     return Stored(b"x", version, "text/plain", 0)
 
 
-async def acquire_slot(memory: Memory) -> int:
+async def acquire_slot(memory: BackingStore) -> int:
     """Acquire slot 0 and return its sequence. Retry timeouts, which a busy machine can cause."""
     for _ in range(50):
         try:
             return (await memory.acquire_slots("me", 1, [0]))[0]
-        except MemoryUnavailable as error:
+        except StoreUnavailable as error:
             if "timed out" not in error.message:
                 raise
     raise AssertionError("every attempt timed out")
 
 
-async def works(memory: Memory) -> None:
+async def works(memory: BackingStore) -> None:
     assert await acquire_slot(memory) > 0
     assert await memory.read(0, "k") is None
 
@@ -56,8 +56,8 @@ def named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asyncio.BaseEventLoop, "getaddrinfo", look_up)
 
 
-async def refused(memory: Memory) -> None:
-    with pytest.raises(MemoryUnavailable, match=r"(?i)certificate"):
+async def refused(memory: BackingStore) -> None:
+    with pytest.raises(StoreUnavailable, match=r"(?i)certificate"):
         await acquire_slot(memory)
 
 
@@ -111,7 +111,7 @@ def test_ca_in_ssl_cert_file__is_trusted_and_replaced_without_a_restart(
     bundle = OpensslCa(tmp_path / "other").bundle
     monkeypatch.setenv("SSL_CERT_FILE", str(bundle))
 
-    async def scenario(memory: Memory) -> None:
+    async def scenario(memory: BackingStore) -> None:
         await refused(memory)
         shutil.copyfile(ca.bundle, bundle)
         await works(memory)
@@ -142,8 +142,8 @@ def test_unusable_tls_file__the_error_names_the_file_and_the_problem(ca: Openssl
     }
     for query, problem in cases.items():
 
-        async def fails(memory: Memory, problem: str = problem) -> None:
-            with pytest.raises(MemoryUnavailable, match=re.escape(problem)):
+        async def fails(memory: BackingStore, problem: str = problem) -> None:
+            with pytest.raises(StoreUnavailable, match=re.escape(problem)):
                 await acquire_slot(memory)
 
         run_with_memory(f"rediss://127.0.0.1:{free_port()}/0?{query}", fails)
@@ -171,7 +171,7 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
             except redis.ConnectionError:
                 return False
 
-        async def scenario(memory: Memory) -> None:
+        async def scenario(memory: BackingStore) -> None:
             await until(lambda: replica.info("replication")["master_link_status"] == "up")
             await until(knows_the_replica)
             begin = await acquire_slot(memory)
@@ -185,7 +185,7 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
                 try:
                     await memory.write(0, "k", stored(version))
                     break
-                except MemoryUnavailable:  # the Sentinels still point to the old master
+                except StoreUnavailable:  # the Sentinels still point to the old master
                     await asyncio.sleep(0.1)
             assert replica.hget("dss:{test}:line:k", "n") == b"%d" % version
 
@@ -194,8 +194,8 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
             f"redis+sentinel://:secret@127.0.0.1:{unused},127.0.0.1:{port}/main/0", scenario
         )
 
-        async def unknown(memory: Memory) -> None:
-            with pytest.raises(MemoryUnavailable, match="does not monitor 'other'"):
+        async def unknown(memory: BackingStore) -> None:
+            with pytest.raises(StoreUnavailable, match="does not monitor 'other'"):
                 await acquire_slot(memory)
 
         run_with_memory(f"redis+sentinel://127.0.0.1:{port}/other", unknown)
@@ -261,7 +261,7 @@ def test_wrong_urls__say_what_is_wrong_and_no_password(url: str, found: str) -> 
 
 def test_another_option_or_service_name__is_another_store() -> None:
     old = "rediss+sentinel://:p@a/main"
-    memory = open_memory(old, "test")
+    memory = open_store(old, "test")
     for new in ("rediss+sentinel://:p@a/other", "redis+sentinel://:p@a/main"):
         with pytest.raises(StoreChanged):
             update_credentials(memory, old, new)

@@ -13,7 +13,7 @@ from cache_cluster import cluster
 from memory_servers import run_with_memory
 from waiting import until
 
-from dss.backing_store.ports import Memory, MemoryUnavailable, Stored
+from dss.backing_store.ports import BackingStore, Stored, StoreUnavailable
 from dss.backing_store.sqlite import tables
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
@@ -32,7 +32,7 @@ from dss.services.cache.prefixes import delete_prefix
 def test_full__evicts_the_oldest_writes_and_keeps_the_slot(
     tmp_path: Path, size: int, at_once: int
 ) -> None:
-    async def scenario(memory: Memory) -> None:
+    async def scenario(memory: BackingStore) -> None:
         first = version = (await memory.acquire_slots("me", 1, [0]))[0]
 
         def write(key: str, value: bytes) -> asyncio.Future[bool]:
@@ -49,7 +49,7 @@ def test_full__evicts_the_oldest_writes_and_keeps_the_slot(
         kept = [bool(one) for one in await asyncio.gather(*(memory.read(0, k) for k in keys))]
         assert kept == sorted(kept)
         assert 2 * MIB < sum(kept) * size < 4 * MIB
-        with pytest.raises(MemoryUnavailable, match="overtook"):
+        with pytest.raises(StoreUnavailable, match="overtook"):
             await memory.write(0, "k0", Stored(b"late", first + 2, "", 0))
         assert memory.losses_detected == 0
         assert "max_mib is 4" in memory.warnings()[-1]
@@ -64,13 +64,13 @@ def test_limit_is_lowered__the_file_shrinks_without_a_write(
     monkeypatch.setattr("dss.base.limits.MEMORY_EVICTED_MAX", 1)
     monkeypatch.setattr("dss.backing_store.sqlite.store.SWEEP_EVERY_S", 0.01)
 
-    async def fill(memory: Memory) -> None:
+    async def fill(memory: BackingStore) -> None:
         first = (await memory.acquire_slots("me", 1, [0]))[0]
         for n in range(1, 9):
             await memory.write(0, f"k{n}", Stored(bytes(MIB), first + n, "", 0))
         assert await memory.read(0, "k1"), "without a size nothing goes"
 
-    async def shrink(memory: Memory) -> None:
+    async def shrink(memory: BackingStore) -> None:
         await memory.acquire_slots("me", 1, [0])
         with closing(sqlite3.connect(tmp_path / "m.db")) as database:
             await until(lambda: not tables.excess_bytes(database, 4 * MIB))

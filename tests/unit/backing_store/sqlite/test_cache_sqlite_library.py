@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dss.backing_store import open_memory
+from dss.backing_store import open_store
 from dss.backing_store.sqlite import library as sqlite_library
 from dss.base.errors import ConfigProblem
 
@@ -21,12 +21,12 @@ def test_too_old__is_refused_in_one_line_that_says_what_to_do(
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 22, 0))
     monkeypatch.setattr(sqlite3, "sqlite_version", "3.22.0")
     with pytest.raises(ConfigProblem) as refused:
-        open_memory(f"sqlite://{tmp_path}/memory.db", "test")
+        open_store(f"sqlite://{tmp_path}/memory.db", "test")
     message = refused.value.message
     assert "needs SQLite 3.24.0 or newer, and this Python has 3.22.0" in message
     assert "MEMORY_URL=redis://" in message
     assert "\n" not in message
-    open_memory("redis://127.0.0.1:1/0", "test")
+    open_store("redis://127.0.0.1:1/0", "test")
 
 
 @pytest.mark.parametrize(
@@ -55,6 +55,6 @@ def test_reset_bug__is_warned_of_where_it_is_certain(
     monkeypatch.setattr(sqlite3, "sqlite_version_info", version)
     monkeypatch.setattr(sqlite3, "sqlite_version", name)
     monkeypatch.setattr(sqlite_library, "_source_id", lambda: source_id)
-    warnings = open_memory(f"sqlite://{tmp_path}/memory.db", "test").warnings()
+    warnings = open_store(f"sqlite://{tmp_path}/memory.db", "test").warnings()
     assert len(warnings) == has_it
     assert all(f"SQLite {name} " in warning for warning in warnings)

@@ -116,28 +116,28 @@ class SimMemory:
         added to it. Pass None if the request has already timed out at that node.
         """
         key, txn, database = effect.key, effect.txn, self.database
-        if isinstance(effect, fx.ReadMemory):
+        if isinstance(effect, fx.ReadStore):
             status, _, found = tables.read(database, stamp, key)
             if status == batching.DATA_LOST:
                 status, _, found = tables.fence(database, stamp, key, 0)
-        elif isinstance(effect, fx.FenceMemory):
+        elif isinstance(effect, fx.FenceStore):
             status, _, found = tables.fence(database, stamp, key, effect.version)
-        elif isinstance(effect, fx.DeleteMemory):
+        elif isinstance(effect, fx.DeleteStore):
             status, _, found = tables.delete(database, stamp, key, effect.version)
         else:
             stored = Stored(effect.value, effect.version, effect.content_type, effect.expires_ms)
             status, _, found = tables.write(database, stamp, key, stored)
         if status != batching.OK:
             lost = status == batching.NOT_OWNER
-            return fx.MemoryFailed(key, txn, False, "another owner" if lost else "overtaken", lost)
-        if ledger is not None and not isinstance(effect, fx.ReadMemory):
+            return fx.StoreFailed(key, txn, False, "another owner" if lost else "overtaken", lost)
+        if ledger is not None and not isinstance(effect, fx.ReadStore):
             ledger.acknowledge(effect.slot, effect.version)
-        if isinstance(effect, fx.ReadMemory | fx.FenceMemory):
-            return fx.MemoryRead(key, txn, Record(*astuple(found)) if found else None)
+        if isinstance(effect, fx.ReadStore | fx.FenceStore):
+            return fx.StoreRead(key, txn, Record(*astuple(found)) if found else None)
         self.newest[key] = effect.version
         if ledger is not None:
             self.acknowledged[key] = effect.version
-        return fx.MemoryWritten(key, txn, found)
+        return fx.StoreWritten(key, txn, found)
 
     def take_over_slots(
         self, owner: str, effect: fx.TakeOverSlots, sent_at: int, world: World
@@ -284,9 +284,9 @@ class SimNode:
 
     def renew_slots(self) -> None:
         for slot in self.world.slots_of(self.name):
-            fence = fx.FenceMemory("", 0, slot, 0)
+            fence = fx.FenceStore("", 0, slot, 0)
             event = self.world.memory.apply(self.ledger, self.ledger.stamp(slot), fence)
-            if isinstance(event, fx.MemoryRead):
+            if isinstance(event, fx.StoreRead):
                 self.world.unnoticed.pop(slot, None)
 
     def crash(self, linger_ms: int = 0) -> None:
@@ -457,7 +457,7 @@ class SimNode:
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
 
         def deliver(event: Any) -> None:
-            if isinstance(event, fx.MemoryRead) and event.record and event.record.expires_ms:
+            if isinstance(event, fx.StoreRead) and event.record and event.record.expires_ms:
                 # Convert the expiry to a distant time on this node's own clock.
                 record = replace(event.record, expires_ms=self.clock() + FAR_MS)
                 event = replace(event, record=record)
@@ -466,21 +466,21 @@ class SimNode:
 
         def sent() -> None:
             stamp = ledger.stamp(effect.slot, getattr(effect, "version", 0))
-            if isinstance(effect, fx.WriteMemory | fx.DeleteMemory):
+            if isinstance(effect, fx.WriteStore | fx.DeleteStore):
                 ledger.record_write(effect.slot, effect.key, effect.version)
             stamp = ledger.stamp_retry(stamp)  # so that a rollback is repaired key by key
             if self.is_severed():
-                deliver(fx.MemoryFailed(effect.key, effect.txn, False, "cut off"))
+                deliver(fx.StoreFailed(effect.key, effect.txn, False, "cut off"))
                 return
             if chance() < world.memory_faults:
-                unknown = isinstance(effect, fx.WriteMemory | fx.DeleteMemory) and chance() < 0.7
-                deliver(fx.MemoryFailed(effect.key, effect.txn, unknown, "simulated"))
+                unknown = isinstance(effect, fx.WriteStore | fx.DeleteStore) and chance() < 0.7
+                deliver(fx.StoreFailed(effect.key, effect.txn, unknown, "simulated"))
                 if unknown and chance() < 0.6:
                     late = world.random.randint(0, 300)
                     world.after(late, lambda: memory.apply(None, stamp, effect) and None)
                 return
             event = memory.apply(ledger, stamp, effect)
-            lost = isinstance(event, fx.MemoryFailed) and event.lost
+            lost = isinstance(event, fx.StoreFailed) and event.lost
             if self.boots == boots and self.core is not None and not lost:
                 world.unnoticed.pop(effect.slot, None)
             deliver(event)

@@ -46,6 +46,6 @@ def test_home_knows_the_copy__sends_no_reply() -> None:
     home = node("a", "c")
     home.step([received("c", ms.OwnershipAck(1, "a1", 9_000)), fx.LinkDown("b")], 9_001)
     home.step([received("c", ms.GetShared("k", 1, "a1", 1, 1, 5_000))], 9_002)
-    (grant,) = sent(home.step([fx.MemoryRead("k", 1, ms.Record(b"v", 40))], 9_003), ms.Grant)
+    (grant,) = sent(home.step([fx.StoreRead("k", 1, ms.Record(b"v", 40))], 9_003), ms.Grant)
     copies = ms.AuditRequest(1, "a1", (("k", grant.txn),))
     assert sent(home.step([received("c", copies)], 9_004), ms.AuditReply) == []

@@ -74,9 +74,9 @@ def test_illegal_transition__raises_with_the_trace() -> None:
     node.step([fx.SlotsAcquired({0: 0})], 0)
     node.trace.append("something notable")
     (effect,) = node.step([fx.Read(1, "k")], 5_000)
-    assert isinstance(effect, fx.ReadMemory)
-    with pytest.raises(IllegalTransition, match="MemoryWritten in state READING") as caught:
-        node.step([fx.MemoryWritten("k", effect.txn)], 5_001)
+    assert isinstance(effect, fx.ReadStore)
+    with pytest.raises(IllegalTransition, match="StoreWritten in state READING") as caught:
+        node.step([fx.StoreWritten("k", effect.txn)], 5_001)
     assert "something notable" in str(caught.value)
 
 
@@ -176,10 +176,10 @@ def test_requester_restarts__its_queued_requests_are_dropped_at_the_home() -> No
     home = home_node()
     home.step([fx.SlotsAcquired({0: 0}), fx.LinkUp("b", "b0")], 0)
     (read,) = home.step([fx.Read(1, "k")], 5_000)
-    assert isinstance(read, fx.ReadMemory)
+    assert isinstance(read, fx.ReadStore)
     late = ms.GetExclusive("k", 1, "a1", 1, 1, 5_000, ms.PUT, b"lost with its sender")
     assert home.step([fx.Receive("b", "b0", late), fx.LinkUp("b", "b1")], 5_001) == []
-    (result,) = home.step([fx.MemoryRead("k", read.txn, None)], 5_002)
+    (result,) = home.step([fx.StoreRead("k", read.txn, None)], 5_002)
     assert isinstance(result, fx.CacheResult), "and no write was begun"
 
 
@@ -277,22 +277,22 @@ def test_write_of_unknown_outcome__504_and_no_read_until_resolved() -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41})], 0)
     (write,) = node.step([fx.Write(1, "k", ms.PUT, b"w")], 5_000)
-    assert isinstance(write, fx.WriteMemory)
+    assert isinstance(write, fx.WriteStore)
     assert write.version == 42
-    failed = fx.MemoryFailed("k", write.txn, True, "timed out")
+    failed = fx.StoreFailed("k", write.txn, True, "timed out")
     fence, result = node.step([failed, fx.Read(2, "k")], 5_001)
     if isinstance(fence, fx.CacheResult):
         fence, result = result, fence
-    assert fence == fx.FenceMemory("k", write.txn, 0, 42)
+    assert fence == fx.FenceStore("k", write.txn, 0, 42)
     assert isinstance(result, fx.CacheResult)
     assert (result.ref, result.status, result.code) == (1, 504, "indeterminate")
     assert node.directory.view("k", 5_001)[3] is Phase.RESOLVING
-    assert node.step([fx.MemoryFailed("k", write.txn, False, "away")], 5_100) == []
+    assert node.step([fx.StoreFailed("k", write.txn, False, "away")], 5_100) == []
     assert node.next_deadline_ms() <= 5_200
     assert node.step([fx.Tick()], 5_200) == [fence]
-    (read,) = node.step([fx.MemoryRead("k", write.txn, ms.Record(b"old", 40))], 5_300)
-    assert isinstance(read, fx.ReadMemory)
-    (value,) = node.step([fx.MemoryRead("k", read.txn, ms.Record(b"old", 40))], 5_301)
+    (read,) = node.step([fx.StoreRead("k", write.txn, ms.Record(b"old", 40))], 5_300)
+    assert isinstance(read, fx.ReadStore)
+    (value,) = node.step([fx.StoreRead("k", read.txn, ms.Record(b"old", 40))], 5_301)
     assert isinstance(value, fx.CacheResult)
     assert (value.ref, value.value, value.version) == (2, b"old", 40)
 
@@ -302,8 +302,8 @@ def test_value_expires_during_its_write__grant_has_a_negative_ttl() -> None:
     node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
     put = ms.GetExclusive("k", 1, "a1", 1, 1, 5_000, ms.PUT, b"w", "", 100)
     (write,) = node.step([fx.Receive("b", "b1", put)], 5_000)
-    assert isinstance(write, fx.WriteMemory)
-    (sent_,) = node.step([fx.MemoryWritten("k", write.txn)], 5_100)
+    assert isinstance(write, fx.WriteStore)
+    (sent_,) = node.step([fx.StoreWritten("k", write.txn)], 5_100)
     assert isinstance(sent_, fx.Send)
     assert isinstance(sent_.message, ms.Grant)
     assert sent_.message.ttl_left_ms == -1
@@ -321,23 +321,23 @@ def test_invalid_increment__error_names_the_cause(value: bytes, delta: int, reas
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41})], 0)
     (read,) = node.step([fx.Write(1, "k", ms.INCR, delta=delta)], 5_000)
-    assert isinstance(read, fx.ReadMemory)
-    (effect,) = node.step([fx.MemoryRead("k", read.txn, ms.Record(value, 40))], 5_001)
+    assert isinstance(read, fx.ReadStore)
+    (effect,) = node.step([fx.StoreRead("k", read.txn, ms.Record(value, 40))], 5_001)
     if reason:
         assert isinstance(effect, fx.CacheResult)
         assert (effect.status, reason in effect.message) == (422, True)
     else:
-        assert isinstance(effect, fx.WriteMemory)
+        assert isinstance(effect, fx.WriteStore)
 
 
 def test_waited_too_long_for_a_busy_key__overloaded() -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
     (write,) = node.step([fx.Write(1, "k", ms.PUT, b"v")], 5_000)
-    assert isinstance(write, fx.WriteMemory)
+    assert isinstance(write, fx.WriteStore)
     late = ms.GetExclusive("k", 1, "a1", 1, 1, 100, ms.PUT, b"w")
     assert node.step([fx.Receive("b", "b1", late)], 5_001) == []
-    effects = node.step([fx.MemoryWritten("k", write.txn)], 5_200)
+    effects = node.step([fx.StoreWritten("k", write.txn)], 5_200)
     (refusal,) = [e.message for e in effects if isinstance(e, fx.Send)]
     assert isinstance(refusal, ms.Refuse)
     assert (refusal.status, refusal.code, refusal.retry_after_ms) == (429, "overloaded", 200)
@@ -347,12 +347,12 @@ def test_home_loses_its_slot__withdraws_and_expires_its_own_copies() -> None:
     node = home_node()
     node.step([fx.SlotsAcquired({0: 41}), fx.LinkUp("b", "b1")], 0)
     (write,) = node.step([fx.Write(1, "k", ms.PUT, b"v")], 5_000)
-    assert isinstance(write, fx.WriteMemory)
-    node.step([fx.MemoryWritten("k", write.txn)], 5_001)
+    assert isinstance(write, fx.WriteStore)
+    node.step([fx.StoreWritten("k", write.txn)], 5_001)
     assert node.agent.lookup("k", 5_002) is not None
     (read,) = node.step([fx.Read(2, "other")], 5_003)
-    assert isinstance(read, fx.ReadMemory)
-    (result,) = node.step([fx.MemoryFailed("other", read.txn, False, "replaced", True)], 5_004)
+    assert isinstance(read, fx.ReadStore)
+    (result,) = node.step([fx.StoreFailed("other", read.txn, False, "replaced", True)], 5_004)
     assert isinstance(result, fx.CacheResult)
     assert result.status == 503
     assert node.agent.lookup("k", 5_005) is None
@@ -400,8 +400,8 @@ def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: i
             kind = b"text/plain".decode()  # a distinct string object, as in a real request
             write = fx.Write(n, f"key-{n}", ms.PUT, b"%d" % n + b"v" * size, kind)
             (effect,) = node.step([write], 5_000)
-            assert isinstance(effect, fx.WriteMemory)
-            node.step([fx.MemoryWritten(effect.key, effect.txn)], 5_001)
+            assert isinstance(effect, fx.WriteStore)
+            node.step([fx.StoreWritten(effect.key, effect.txn)], 5_001)
             del write, effect, kind
         taken = allocated()
     assert node.agent.line_count == node.directory.entry_count == 4_000
@@ -414,8 +414,8 @@ def test_copies_expire__their_directory_entries_are_swept() -> None:
     for n in range(2_000):
         write = fx.Write(n, f"key-{n}", ms.PUT, b"v", ttl_ms=100)
         (effect,) = node.step([write], 5_000 + n)
-        assert isinstance(effect, fx.WriteMemory)
-        node.step([fx.MemoryWritten(effect.key, effect.txn)], 5_000 + n)
+        assert isinstance(effect, fx.WriteStore)
+        node.step([fx.StoreWritten(effect.key, effect.txn)], 5_000 + n)
         node.check_invariants()
     assert node.directory.view("key-1999", 7_000)[0] is State.M
     assert node.directory.entry_count <= 250

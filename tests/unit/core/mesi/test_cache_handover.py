@@ -66,8 +66,8 @@ def test_graceful_shutdown__requests_a_handover_once_no_copy_is_left() -> None:
     link_to(home, "b", "c")
     read = ms.GetShared("k", 1, "a1", 1, 1, 5_000)
     (read_request,) = home.step([received("c", read)], 5_000)
-    assert isinstance(read_request, fx.ReadMemory)
-    grant = home.step([fx.MemoryRead("k", read_request.txn, ms.Record(b"v", 40))], 5_001)
+    assert isinstance(read_request, fx.ReadStore)
+    grant = home.step([fx.StoreRead("k", read_request.txn, ms.Record(b"v", 40))], 5_001)
     ack = ms.GrantAck("k", 1, "a1", read_request.txn, kept=True)
     assert sent(grant)[0][1].state == 2
     home.step([received("c", ack)], 5_002)
@@ -144,7 +144,7 @@ def test_handover_times_out__the_home_serves_until_it_exits() -> None:
     home.step([fx.Tick()], 7_000)
     assert home.handover.stage is Stage.DONE
     (read,) = home.step([fx.Read(1, "k")], 7_001)
-    (result,) = home.step([fx.MemoryRead("k", read.txn, ms.Record(b"v", 40))], 7_002)
+    (result,) = home.step([fx.StoreRead("k", read.txn, ms.Record(b"v", 40))], 7_002)
     assert (result.status, result.value) == (200, b"v")
     assert home.agent.lookup("k", 7_003) is None
 
@@ -164,12 +164,12 @@ def test_graceful_shutdown__the_home_stops_trusting_its_entries() -> None:
     home = node("a")
     link_to(home, "b")
     (write,) = home.step([fx.Write(1, "k", ms.PUT, b"v")], 5_000)
-    home.step([fx.MemoryWritten("k", write.txn)], 5_001)
+    home.step([fx.StoreWritten("k", write.txn)], 5_001)
     assert home.agent.lookup("k", 5_002) is not None
     home.step([fx.Leave()], 5_003)
     assert home.agent.lookup("k", 5_004) is None
     (effect,) = home.step([fx.Write(2, "k", ms.PUT, b"w", if_match=(7,))], 5_005)
-    assert isinstance(effect, fx.ReadMemory), "its successor may have written 7"
+    assert isinstance(effect, fx.ReadStore), "its successor may have written 7"
 
 
 def test_home_has_handed_over__requests_are_redirected_without_a_client_error() -> None:
@@ -236,7 +236,7 @@ def test_home_is_back__its_failover_home_finishes_open_requests_and_ends() -> No
     successor.step(back, 5_003)
     assert successor.handover.replaced_homes == []
     ((peer, refusal),) = sent(
-        successor.step([fx.MemoryFailed("k", read.txn, False, "another owner", True)], 5_004)
+        successor.step([fx.StoreFailed("k", read.txn, False, "another owner", True)], 5_004)
     )
     assert (peer, refusal.status, refusal.should_retry) == ("c", 503, True)
     assert not successor.directory.withdrawal_reason

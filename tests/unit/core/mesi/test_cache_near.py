@@ -55,10 +55,10 @@ def run_store_effects(made: CacheNode, effects: list[Any], now_ms: int) -> list[
     """Complete the store operations in `effects`, and return the remaining effects."""
     done = []
     for effect in effects:
-        if isinstance(effect, fx.ReadMemory):
-            effects += made.step([fx.MemoryRead(effect.key, effect.txn, None)], now_ms)
-        elif isinstance(effect, fx.WriteMemory):
-            effects += made.step([fx.MemoryWritten(effect.key, effect.txn)], now_ms)
+        if isinstance(effect, fx.ReadStore):
+            effects += made.step([fx.StoreRead(effect.key, effect.txn, None)], now_ms)
+        elif isinstance(effect, fx.WriteStore):
+            effects += made.step([fx.StoreWritten(effect.key, effect.txn)], now_ms)
         else:
             done.append(effect)
     return done

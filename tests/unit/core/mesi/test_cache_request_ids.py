@@ -72,7 +72,7 @@ def count_writes(world):
     def counting(ledger, stamp, effect):
         before = world.memory.value(effect.key)
         event = apply(ledger, stamp, effect)
-        if isinstance(effect, fx.WriteMemory) and isinstance(event, fx.MemoryWritten):
+        if isinstance(effect, fx.WriteStore) and isinstance(event, fx.StoreWritten):
             if effect.key == FLAG:
                 applied[effect.value] += 1
             else:

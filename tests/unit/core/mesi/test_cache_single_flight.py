@@ -196,7 +196,6 @@ def test_link_to_a_waiter_is_lost__the_lease_skips_that_waiter() -> None:
     numbers = iter(range(1, 9))
     table = LoadLeaseTable(
         1,
-        "a1",
         next_number=lambda key: next(numbers),
         send=lambda peer, reply: given.append(reply),
         is_alive=lambda peer, boot: True,
@@ -356,10 +355,10 @@ def test_second_failover_of_a_home__revokes_the_leases_of_the_first() -> None:
 
     def claim_at(now_ms: int) -> CacheResult:
         (read,) = node.step([fx.ReadOrLoad(now_ms, "k", MINUTE_MS, 0)], now_ms)
-        assert isinstance(read, fx.ReadMemory)
-        (read,) = node.step([fx.MemoryRead("k", read.txn, None)], now_ms)
-        assert isinstance(read, fx.ReadMemory)
-        (result,) = node.step([fx.MemoryRead("k", read.txn, None)], now_ms)
+        assert isinstance(read, fx.ReadStore)
+        (read,) = node.step([fx.StoreRead("k", read.txn, None)], now_ms)
+        assert isinstance(read, fx.ReadStore)
+        (result,) = node.step([fx.StoreRead("k", read.txn, None)], now_ms)
         assert isinstance(result, CacheResult)
         return result
 
@@ -387,8 +386,8 @@ def test_waiter_restarts_as_a_legacy_node__is_sent_no_load_lease_message() -> No
 
     def replies(*events: fx.Event) -> list[fx.Effect]:
         effects = home.step(events, 5_001)
-        while effects and isinstance(effects[0], fx.ReadMemory):
-            effects = home.step([fx.MemoryRead("k", effects[0].txn, None)], 5_001)
+        while effects and isinstance(effects[0], fx.ReadStore):
+            effects = home.step([fx.StoreRead("k", effects[0].txn, None)], 5_001)
         return effects
 
     first, second = (
@@ -401,7 +400,7 @@ def test_waiter_restarts_as_a_legacy_node__is_sent_no_load_lease_message() -> No
     assert given.message.claim
     assert replies(second) == []
     (write,) = replies(fx.LinkUp("b", "b2", False), fx.Write(1, "k", PUT, b"v"))
-    assert isinstance(write, fx.WriteMemory), "and the waiter gets no reply"
+    assert isinstance(write, fx.WriteStore), "and the waiter gets no reply"
 
 
 def delete_does_not_end_the_lease(patch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ from cache_world import World
 from takeover_steps import node, received, sent, take_over
 from waiting import until
 
-from dss.backing_store.ports import MemoryUnavailable
+from dss.backing_store.ports import StoreUnavailable
 from dss.base import limits
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
@@ -35,8 +35,8 @@ BATCH = 20
 def write(home: CacheNode, now_ms: int) -> bool:
     """Write the key at the home. Return True if the home can then read its own copy."""
     effects = home.step([fx.Write(now_ms, "k", PUT, b"v")], now_ms)
-    (operation,) = [effect for effect in effects if isinstance(effect, fx.WriteMemory)]
-    home.step([fx.MemoryWritten("k", operation.txn)], now_ms)
+    (operation,) = [effect for effect in effects if isinstance(effect, fx.WriteStore)]
+    home.step([fx.StoreWritten("k", operation.txn)], now_ms)
     return home.agent.lookup("k", now_ms) is not None
 
 
@@ -56,7 +56,7 @@ def test_ownership_lease_returns_during_a_read__the_copy_is_tracked() -> None:
     home = node("a", "b")
     home.step([received("b", ms.GetShared("k", 1, "a1", 1, 1, 5_000))], 4_000)
     home.step([received("b", ms.OwnershipAck(1, "a1", 3_990))], 4_001)
-    (grant,) = sent(home.step([fx.MemoryRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
+    (grant,) = sent(home.step([fx.StoreRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
     assert grant.state == 2
     assert home.directory.view("k", 4_900)[2] == ["b"]
 
@@ -82,8 +82,8 @@ def test_ownership_lease_has_expired__only_a_heartbeat_restores_it() -> None:
     home.step([fx.LinkUp("b", "b2", True)], 9_001)
     home.step([fx.Receive("b", "b2", ms.OwnershipAck(1, "a1", 9_001))], 9_002)
     effects = home.step([fx.Write(1, "k", PUT, b"w", if_match=(77,))], 9_003)
-    (read,) = [e for e in effects if isinstance(e, fx.ReadMemory)]
-    home.step([fx.MemoryRead("k", read.txn, None), fx.HeartbeatResult(heartbeat.sent_ms)], 9_004)
+    (read,) = [e for e in effects if isinstance(e, fx.ReadStore)]
+    home.step([fx.StoreRead("k", read.txn, None), fx.HeartbeatResult(heartbeat.sent_ms)], 9_004)
     assert write(home, 9_005)
 
 
@@ -126,7 +126,7 @@ def test_home_fails__successor_serves_after_the_safety_wait(
     assert successor.handover.replaced_homes == [], "an earlier probe proves nothing"
     effects = successor.step([fx.ProbeResult("a", "a1", 0, 0, from_ms, own_sequence=60)], from_ms)
     assert successor.handover.replaced_homes == ["a"]
-    assert [e for e in effects if isinstance(e, fx.ReadMemory)], "the parked read proceeds"
+    assert [e for e in effects if isinstance(e, fx.ReadStore)], "the parked read proceeds"
 
 
 @pytest.mark.parametrize("has_failed", [True, False], ids=["takeover", "handover"])
@@ -390,7 +390,7 @@ def test_node_rejoins__its_pending_takeover_is_not_retried(
         events: list[fx.Event] = []
         work = BackingStoreDriver(memory, Ring(["a", "b"]), "b", "b1", 1, events.append, lambda: 0)
         work.execute(fx.TakeOverSlots("a", "a1"), 0)
-        claim.set_exception(MemoryUnavailable("it is away"))
+        claim.set_exception(StoreUnavailable("it is away"))
         await asyncio.sleep(0)
         work.retire()
         await asyncio.sleep(0.05)

@@ -87,7 +87,7 @@ def test_value_read_under_an_expired_ownership_lease__is_returned_but_not_cached
     home.step([received("b", ms.OwnershipAck(1, "a1", 2_000))], 2_001)
     home.step([received("b", ms.GetShared("k", 1, "a1", 1, 1, 5_000))], 2_002)
     home.step([fx.HeartbeatResult(4_000)], 4_001)
-    (grant,) = sent(home.step([fx.MemoryRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
+    (grant,) = sent(home.step([fx.StoreRead("k", 1, ms.Record(b"v", 40))], 4_002), ms.Grant)
     assert (grant.value, grant.state) == (b"v", 0)
 
 

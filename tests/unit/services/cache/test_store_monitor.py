@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from waiting import run
 
-from dss.backing_store.ports import MemoryUnavailable, Usage
+from dss.backing_store.ports import StoreUnavailable, Usage
 from dss.base.store_status import PairStatus
 from dss.services.cache.store_monitor import (
     LOSS_CHECKS,
@@ -117,7 +117,7 @@ def test_only_server_dies__advice_is_reported_and_no_recovery_is_logged(caplog):
 
     def enter(state):
         caplog.clear()
-        store.error = MemoryUnavailable("refused") if state == "no_primary" else None
+        store.error = StoreUnavailable("refused") if state == "no_primary" else None
         store.pair = SimpleNamespace(status=lambda: PairStatus(state, "a", False, 1, [], "ADVICE"))
         return store.problems_after(2 * MISSED_CHECKS_MAX)
 

@@ -14,13 +14,13 @@ from dss.backing_store.redis.pair.keeper import Keeper
 from dss.backing_store.redis.pair.probe import BARRIER, MIN_REPLICAS, observe
 from dss.backing_store.redis.pipeline import Command, OnReplies, Pipeline
 from dss.backing_store.redis.server import RedisServer
-from dss.backing_store.redis.store import RedisMemory
+from dss.backing_store.redis.store import RedisStore
 from dss.config.memory_url import Credentials, RedisLocation
 
 _READ_MODE: Final[tuple[Command, ...]] = (("CONFIG", "GET", MIN_REPLICAS),)
 
 
-class PairMemory(RedisMemory):
+class PairStore(RedisStore):
     """Releases a batch's replies once the standby has confirmed, or the primary runs alone.
 
     Reads wait too. A deposed primary could otherwise return a value that has been overwritten.
