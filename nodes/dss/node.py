@@ -540,7 +540,7 @@ class Node:
             peers = [peer.id for peer in listed if peer.id != config.node_id]
             return bool(peers) and all(map(self._heartbeats.is_silent, peers))
 
-        store = self._store = StoreMonitor(memory, config.memory_url.split(":")[0], has_lost_peers)
+        store = self._store = StoreMonitor(memory, has_lost_peers)
         metrics.register_store(self.registry, store)
         self._service_problems = lambda: list(store.problems())
         self._services += [cache, self._store, Importer(cache, links)]

@@ -137,6 +137,8 @@ class BackingStore(Protocol):
 
     kind: str
     """`redis` or `sqlite`, for status pages."""
+    scheme: str
+    """The scheme of the store's URL, such as `redis+pair`."""
     losses_detected: int
     """The number of data losses detected in the store. One loss is counted each time a hash slot's
     ownership record is found missing or rolled back, and is restored.

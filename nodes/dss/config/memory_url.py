@@ -65,6 +65,11 @@ class RedisLocation(msgspec.Struct, frozen=True):
     def is_pair(self) -> bool:
         return len(self.hosts) == 2 and not self.service
 
+    @property
+    def scheme(self) -> str:
+        mode = "+sentinel" if self.service else "+pair" if self.is_pair else ""
+        return f"redis{mode}" if self.tls is None else f"rediss{mode}"
+
 
 class Credentials(msgspec.Struct, frozen=True):
     username: str | None = None

@@ -91,6 +91,7 @@ class RedisStore(OperationQueue):
             else RedisServer(place, credentials, timeout_ms / 1000)
         )
         self.address = self._server.name
+        self.scheme = place.scheme
         self._prefix = f"dss:{{{cluster_id}}}:"
         self._expiries = f"{self._prefix}expiries"
         self._can_sweep = False

@@ -46,7 +46,7 @@ class SqliteStore(OperationQueue):
         ConfigProblem: Python's SQLite is too old.
     """
 
-    kind = "sqlite"
+    kind = scheme = "sqlite"
 
     def __init__(
         self,

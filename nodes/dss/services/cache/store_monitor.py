@@ -69,18 +69,16 @@ class StoreMonitor:
     """A node service that reads one record from the backing store every CHECK_INTERVAL_S.
 
     Args:
-        kind: the scheme of MEMORY_URL.
         has_lost_peers: returns True if there are other cache nodes, and all of them are silent.
 
     Attributes:
         on_isolated: called each time this node becomes isolated.
     """
 
-    def __init__(self, memory: BackingStore, kind: str, has_lost_peers: Callable[[], bool]) -> None:
+    def __init__(self, memory: BackingStore, has_lost_peers: Callable[[], bool]) -> None:
         self.on_isolated: Callable[[], None] = lambda: None
         self._memory = memory
         self._has_lost_peers = has_lost_peers
-        self._kind = kind
         self._missed_checks = self._checks_until_usage = 0
         self._error = self._write_error = ""
         self._usage = Usage(0, 0, evicts=False)
@@ -109,7 +107,7 @@ class StoreMonitor:
         """Return the result of the latest checks, without contacting the store."""
         reachable = self._has_responded and not (self._is_silent or self._write_error)
         return StoreStatus(
-            kind=self._kind,
+            kind=self._memory.scheme,
             reachable=reachable,
             error="" if reachable else self._error or self._write_error or "no response",
             used_bytes=self._usage.used_bytes,

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 from waiting import run
 
+from dss.backing_store import open_store
 from dss.backing_store.ports import StoreUnavailable, Usage
 from dss.base.store_status import PairStatus
 from dss.services.cache.store_monitor import (
@@ -22,11 +23,12 @@ class Store:
     """A store whose responses the test sets, with its monitor."""
 
     losses_detected = writes_refused = 0
+    scheme = "redis"
     error = pair = None
     size = Usage(0, 0, False)
 
     def __init__(self, has_lost_peers=False):
-        self.monitor = StoreMonitor(self, "redis", lambda: has_lost_peers)
+        self.monitor = StoreMonitor(self, lambda: has_lost_peers)
 
     def usage(self):
         future = asyncio.Future()
@@ -129,3 +131,24 @@ def test_only_server_dies__advice_is_reported_and_no_recovery_is_logged(caplog):
     assert caplog.messages == ["the backing store responds again"]
     assert not enter("replicated")
     assert caplog.messages == ["the backing store has a standby again"]
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "sqlite:///data/cache.db",
+        "redis://one/0",
+        "rediss://one/0",
+        "redis+sentinel://one,two/main",
+        "rediss+sentinel://one/main",
+        "redis+pair://one,two/0",
+        "rediss+pair://one,two/0",
+    ],
+)
+def test_store_opened_from_a_url__reports_that_scheme(url):
+    async def scenario():
+        roles = SimpleNamespace(known=None, problem="")
+        monitor = StoreMonitor(open_store(url, "test", roles), lambda: False)
+        assert monitor.status().kind == url.split(":")[0]
+
+    run(scenario())
