@@ -27,7 +27,7 @@ def main() -> int:
         import kopf
         import kubernetes.aio  # noqa: F401
     except ImportError as error:
-        install = f"{sys.executable} -m pip install 'dss-sync[operator]'"
+        install = f"{sys.executable} -m pip install kopf kubernetes"
         print(f"The package {error.name} is not installed. Run: {install}", file=sys.stderr)
         return EXIT_FAILED
     try:

@@ -115,7 +115,7 @@ def test_off__imports_no_opentelemetry_and_a_missing_library_names_the_extra():
         "dss.otel.instrument()"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
-    assert done.stderr.endswith("pip install 'dss-sync[otel]'\n")
+    assert done.stderr.endswith("pip install opentelemetry-api\n")
 
 
 def test_uninstrument__restores_the_methods_even_after_two_calls_of_instrument(client, name):

@@ -47,7 +47,7 @@ def open_location(text: str, environ: Mapping[str, str]) -> Location:
             from dss.backup.s3 import open_bucket
         except ModuleNotFoundError as error:
             raise ConfigProblem(
-                f"{text}: S3 requires the `s3` extra of DSS, or: pip install botocore"
+                f"{text}: S3 needs botocore, which is not installed here: pip install botocore"
             ) from error
         return open_bucket(text, environ)
     if not text or "://" in text:

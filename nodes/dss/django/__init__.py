@@ -13,7 +13,7 @@ except ModuleNotFoundError as error:
     if (error.name or "").partition(".")[0] not in ("asgiref", "django"):
         raise
     raise ModuleNotFoundError(
-        "dss.django needs Django, which is not installed here: pip install 'dss-sync[django]'",
+        "dss.django needs Django, which is not installed here: pip install django",
         name="django",
     ) from error
 

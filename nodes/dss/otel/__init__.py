@@ -36,7 +36,7 @@ def instrument(tracer_provider: TracerProvider | None = None) -> None:
             raise
         raise ModuleNotFoundError(
             "dss.otel needs OpenTelemetry, which is not installed here: "
-            "pip install 'dss-sync[otel]'",
+            "pip install opentelemetry-api",
             name="opentelemetry",
         ) from error
     patches.install(tracer_provider)

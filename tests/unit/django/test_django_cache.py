@@ -436,4 +436,4 @@ def test_location__may_separate_urls_by_semicolons(tmp_path: Path) -> None:
 def test_import_without_django__names_the_extra() -> None:
     program = "import sys; sys.modules['asgiref'] = None; import dss.django"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
-    assert "pip install 'dss-sync[django]'" in done.stderr.splitlines()[-1]
+    assert "pip install django" in done.stderr.splitlines()[-1]

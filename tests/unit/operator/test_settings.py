@@ -100,7 +100,7 @@ def test_package_missing__one_line_with_the_command_that_installs_it(package: st
     assert done.returncode == 1
     (line,) = done.stderr.splitlines()
     assert package in line
-    assert line.endswith(f"{sys.executable} -m pip install 'dss-sync[operator]'")
+    assert line.endswith(f"{sys.executable} -m pip install kopf kubernetes")
 
 
 def test_every_setting__has_its_meaning_unit_and_reason_written_down() -> None:
