@@ -7,8 +7,9 @@ PYTHON ?= python3
 HELM ?= 1
 ARGS ?=
 JOBS ?= auto
-NODE_IMAGE ?= dss-node:0.1.0
-OPERATOR_IMAGE ?= dss-operator:0.1.0
+VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"$$/\1/p' nodes/dss/__init__.py)
+NODE_IMAGE ?= dss-node:$(VERSION)
+OPERATOR_IMAGE ?= dss-operator:$(VERSION)
 
 # The tests start hundreds of Python processes. Without cached bytecode, each compiles DSS again.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
@@ -16,7 +17,7 @@ PARALLEL := -n $(JOBS) --dist loadgroup
 OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or lowest or celery_suites
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-celery test-all lint generate docs lock-files images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-celery test-all lint generate docs lock-files version images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -33,6 +34,7 @@ help:
 	@echo "make docs          build the manual as a searchable site in build/site"
 	@echo "make lock-files    update the images' pinned dependencies in docker/requirements"
 	@echo "                   (to the newest versions: make lock-files ARGS=--upgrade)"
+	@echo "make version       print the version, which is also the tag of the images"
 	@echo "make images        build the node and operator images"
 	@echo "make sbom          write an SBOM of each built image to build/sbom; needs syft"
 	@echo "make sim           run the deterministic simulation with many seeds"
@@ -115,6 +117,9 @@ docs: $(VENV)/.installed-docs
 lock-files: $(VENV)/.installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade uv
 	$(BIN)/python -m tools.lock_files $(ARGS)
+
+version:
+	@echo $(VERSION)
 
 images:
 	docker build $(ARGS) -f docker/node.Dockerfile -t $(NODE_IMAGE) .

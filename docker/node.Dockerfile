@@ -1,5 +1,5 @@
 # The image of every node (lock, queue, cache): `dss node`, all settings from the environment.
-# Build from the repository's root: docker build -f docker/node.Dockerfile -t dss-node:0.1.0 .
+# `make images` builds it, with the repository's root as the context.
 
 FROM python:3.11-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1

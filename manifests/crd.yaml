@@ -131,7 +131,7 @@ spec:
                 - rule: self.matches(r'^([A-Za-z0-9][-.A-Za-z0-9]*(:[0-9]+)?/)?([a-z0-9][-._a-z0-9/]*)?(:[A-Za-z0-9_][-.A-Za-z0-9_]*)?(@sha256:[a-f0-9]{64})?$')
                   message: 'spec.image: expected an image reference like registry.example/name:tag'
                 description: The image of all nodes. Changing it starts a rolling upgrade.
-                default: dss-node:0.1.0
+                default: dss-node:0.2.0
               featureLevelMax:
                 type: integer
                 format: int64
@@ -2473,7 +2473,7 @@ spec:
                 managed Redis, or tls.secretName for the rest'
               fieldPath: .tls.secretNames
             default:
-              image: dss-node:0.1.0
+              image: dss-node:0.2.0
               featureLevelMax: 0
               lock:
                 replicas: 3

@@ -12,4 +12,4 @@ resources:
 - keep.yaml
 images:
 - name: dss-operator
-  newTag: 0.1.0
+  newTag: 0.2.0

@@ -34,6 +34,8 @@ from pathlib import Path
 from typing import IO
 
 ROOT = Path(__file__).resolve().parent.parent
+METADATA_FILES = ("pyproject.toml", "nodes/dss/__init__.py")
+"""The files that define the package's metadata. The second one has the version."""
 FORMER_NAME = "dss"
 """The distribution's previous name, which belongs to another project on PyPI."""
 BASE = "base"
@@ -100,10 +102,10 @@ class Venv:
     def fingerprint(self) -> str:
         """Return a hash that changes when a reinstall is needed, or "" if the venv is broken.
 
-        The hash covers the Python version, pyproject.toml and, for a read-only checkout, the code.
+        The hash covers the Python version, the metadata and, for a read-only checkout, the code.
         """
         version = self.version()
-        parts = [version.encode(), (ROOT / "pyproject.toml").read_bytes()]
+        parts = [version.encode(), *((ROOT / name).read_bytes() for name in METADATA_FILES)]
         if not os.access(ROOT, os.W_OK):  # a read-only checkout is copied; see install_source()
             parts += [file.read_bytes() for file in sorted(ROOT.glob("[no]*/**/*.py"))]
         return version and hashlib.sha256(b"\0".join(parts)).hexdigest()

@@ -4,14 +4,14 @@
 image:
   # The operator's image, including your registry: `registry.example.com/dss-operator`.
   repository: dss-operator
-  # The image tag. Defaults to the chart's `appVersion`. May include a digest: `0.1.0@sha256:…`.
+  # The image tag. Defaults to the chart's `appVersion`. May include a digest: `TAG@sha256:…`.
   tag: ''
   # The image pull policy.
   pullPolicy: IfNotPresent
 
 # The default `spec.image` for new DSSClusters, including your registry. Existing clusters keep
 # their image. Requires `crds.install`.
-nodeImage: dss-node:0.1.0
+nodeImage: dss-node:0.2.0
 
 # Registry credentials, as Secrets in the release's namespace: `[{name: my-registry}]`.
 imagePullSecrets: []

@@ -255,7 +255,7 @@ spec:
         tolerationSeconds: 30
       containers:
       - name: operator
-        image: dss-operator:0.1.0
+        image: dss-operator:0.2.0
         imagePullPolicy: IfNotPresent
         env:
         - name: WATCH_NAMESPACE

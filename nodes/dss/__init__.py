@@ -9,4 +9,5 @@ PYTEST_DONT_REWRITE: without this marker, pytest warns if a program imports DSS 
 pytest, because DSS contains a plugin.
 """
 
-__version__ = "0.1.0"
+# pyproject.toml and the Makefile read this line. After changing it, run `make generate`.
+__version__ = "0.2.0"

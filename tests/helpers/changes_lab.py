@@ -118,6 +118,7 @@ def _with_partitions(spec):
 class ChangesLab(Lab):
     def __init__(self, **spec):
         off = {"enabled": False}
+        spec = {"image": OLD} | spec
         super().__init__(monitoring={"grafana": off, "prometheus": off}, **_with_partitions(spec))
         self.nodes = Members(self.api, spec.get("lock", {}).get("replicas", 3))
         self.process()
@@ -135,7 +136,7 @@ class ChangesLab(Lab):
         """Delete the DSSCluster and create another one. The PVCs and the nodes' data stay."""
         monitoring = self.resource["spec"]["monitoring"]
         self.api.remove("dssclusters", "demo")
-        self.make(monitoring=monitoring, **_with_partitions(spec))
+        self.make(monitoring=monitoring, **_with_partitions({"image": OLD} | spec))
 
     def strand(self, member, *, terminating=False):
         """Make a member's pod unschedulable or, with `terminating`, stuck in Terminating.

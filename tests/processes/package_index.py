@@ -19,7 +19,7 @@ FILES = 40
 """The number of files per package: enough to interrupt an installation in the middle of one."""
 
 BACKEND = r"""
-import pathlib, sys, tomllib
+import pathlib, runpy, sys, tomllib
 sys.path.insert(0, HELPERS)
 from package_index import wheel
 
@@ -41,7 +41,8 @@ def build(folder, files):
         metadata += [f'Requires-Dist: {each}; extra == "{extra}"' for each in needed]
     scripts = [f"{name}={what}" for name, what in project["scripts"].items()]
     files["ENTRY"] = "\n".join(["[console_scripts]", *scripts]) + "\n"
-    return wheel(pathlib.Path(folder), project["name"], project["version"], metadata, files)
+    version = runpy.run_path("nodes/dss/__init__.py")["__version__"]
+    return wheel(pathlib.Path(folder), project["name"], version, metadata, files)
 """
 
 

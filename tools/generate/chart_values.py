@@ -79,7 +79,7 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
         Value(
             path="image.tag", default="", schema=_TEXT,
             description="The image tag. Defaults to the chart's `appVersion`. May include a "
-            "digest: `0.1.0@sha256:…`.",
+            "digest: `TAG@sha256:…`.",
         ),
         Value(
             path="image.pullPolicy", default=container["imagePullPolicy"],

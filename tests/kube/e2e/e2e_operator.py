@@ -13,13 +13,15 @@ import yaml
 from e2e_kubectl import Kubectl, Object, forwarded, log, pod_ready
 from waiting import wait_until
 
+from dss import __version__
 from tools.cluster.http import http
 
 SYSTEM: Final = "dss-system"
 DEPLOYMENT: Final = "dss-operator"
-NODE_IMAGE: Final = os.environ.get("E2E_NODE_IMAGE", "dss-node:0.1.0")
-OPERATOR_IMAGE: Final = os.environ.get("E2E_OPERATOR_IMAGE", "dss-operator:0.1.0")
-DEFAULT_OPERATOR_IMAGE: Final = "dss-operator:0.1.0"
+DEFAULT_NODE_IMAGE: Final = f"dss-node:{__version__}"
+DEFAULT_OPERATOR_IMAGE: Final = f"dss-operator:{__version__}"
+NODE_IMAGE: Final = os.environ.get("E2E_NODE_IMAGE", DEFAULT_NODE_IMAGE)
+OPERATOR_IMAGE: Final = os.environ.get("E2E_OPERATOR_IMAGE", DEFAULT_OPERATOR_IMAGE)
 USER: Final = f"system:serviceaccount:{SYSTEM}:{DEPLOYMENT}"
 """The operator's user name in the audit log."""
 METRICS_PORT: Final = 8_080

@@ -8,7 +8,7 @@ import pytest
 import yaml
 from e2e_dss import HTTP_PORT, NAMESPACE, ROLES, Cluster
 from e2e_kubectl import ROOT, Kubectl, forwarded, pod_ready
-from e2e_operator import NODE_IMAGE
+from e2e_operator import DEFAULT_NODE_IMAGE, NODE_IMAGE
 from waiting import wait_until
 
 from tools.cluster.http import http
@@ -60,7 +60,7 @@ def test_demo__pods_are_ready_restricted_and_use_the_compose_image(demo: Cluster
     for name in expected:
         [container] = pods[name]["spec"]["containers"]
         assert container["image"] == NODE_IMAGE
-        if NODE_IMAGE == "dss-node:0.1.0":
+        if NODE_IMAGE == DEFAULT_NODE_IMAGE:
             assert container["image"] == compose["lock-1"]["image"]
     for name, pod in pods.items():
         assert pod["spec"].get("automountServiceAccountToken") is False, name

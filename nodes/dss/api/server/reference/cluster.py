@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from dss import __version__
 from dss.api.server.reference.model import OperationDoc, Reply
 
 _INCARNATION: Final = "522d5d5db27081b99f72a87be8682f0d"
@@ -96,7 +97,7 @@ OPERATIONS: Final = {
                 {
                     "node_id": "queue-1",
                     "role": "queue",
-                    "version": "0.1.0",
+                    "version": __version__,
                     "boot_id": _BOOT_ID,
                     "feature_level": 4,
                     "uptime_ms": 86_000,
@@ -176,7 +177,7 @@ OPERATIONS: Final = {
                     "node_id": "lock-1",
                     "boot_id": _BOOT_ID,
                     "role": "lock",
-                    "version": "0.1.0",
+                    "version": __version__,
                     "feature_level": 4,
                     "links": {"lock-2": {"up": True, "since_ms": 86_000}},
                     "groups": [
