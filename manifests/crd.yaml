@@ -121,7 +121,7 @@ spec:
             type: object
           spec:
             type: object
-            description: The desired state of the cluster. Every field has a default.
+            description: The desired state of the cluster. Every field is optional.
             properties:
               image:
                 type: string
@@ -130,8 +130,8 @@ spec:
                 x-kubernetes-validations:
                 - rule: self.matches(r'^([A-Za-z0-9][-.A-Za-z0-9]*(:[0-9]+)?/)?([a-z0-9][-._a-z0-9/]*)?(:[A-Za-z0-9_][-.A-Za-z0-9_]*)?(@sha256:[a-f0-9]{64})?$')
                   message: 'spec.image: expected an image reference like registry.example/name:tag'
-                description: The image of all nodes. Changing it starts a rolling upgrade.
-                default: dss-node:0.2.0
+                description: The image of all nodes. Changing it starts a rolling upgrade. If it is
+                  unset, a cluster keeps its image, and a new cluster gets the operator's NODE_IMAGE.
               featureLevelMax:
                 type: integer
                 format: int64
@@ -2473,7 +2473,6 @@ spec:
                 managed Redis, or tls.secretName for the rest'
               fieldPath: .tls.secretNames
             default:
-              image: dss-node:0.2.0
               featureLevelMax: 0
               lock:
                 replicas: 3

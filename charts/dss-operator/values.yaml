@@ -9,8 +9,8 @@ image:
   # The image pull policy.
   pullPolicy: IfNotPresent
 
-# The default `spec.image` for new DSSClusters, including your registry. Existing clusters keep
-# their image. Requires `crds.install`.
+# The image of a new DSSCluster without `spec.image`, including your registry. Existing clusters
+# keep their image.
 nodeImage: dss-node:0.2.0
 
 # Registry credentials, as Secrets in the release's namespace: `[{name: my-registry}]`.

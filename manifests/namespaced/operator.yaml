@@ -274,6 +274,8 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
+        - name: NODE_IMAGE
+          value: dss-node:0.2.0
         - name: LOG_FORMAT
           value: json
         ports:

@@ -58,6 +58,7 @@ from dss_operator.observe.poller import StatusPoller
 from dss_operator.observe.redis_pair import SECOND
 from dss_operator.plan.apply import Applier, Outcome
 from dss_operator.plan.last_applied import Stage, with_current_members
+from dss_operator.plan.node_image import node_image, plan_image_records
 from dss_operator.plan.plan import decoded_secret, desired_state, plan
 from dss_operator.plan.pvcs import describe_expansions, plan_expansions
 from dss_operator.settings import Settings
@@ -379,7 +380,7 @@ class ClusterReconciler:
             ("Growing", each) for each in describe_expansions(rendered, observed)
         ]
         actions = plan(desired.objects, observed, resource.uid)
-        actions += plan_expansions(rendered, observed)
+        actions += plan_expansions(rendered, observed) + plan_image_records(self.name, observed)
         if resource.paused:
             self._outcome = Outcome(skipped=len(actions))
             return
@@ -465,8 +466,9 @@ class ClusterReconciler:
                 self.name, with_current_members(resource.spec, observed), observed, wall
             ),
         )
+        image = node_image(resource, observed, self._deps.settings.node_image)
         return ReconcileContext(
-            spec=resource.spec,
+            spec=msgspec.structs.replace(resource.spec, image=image),
             ref=ref,
             observed=observed,
             status=resource.status,

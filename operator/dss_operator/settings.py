@@ -15,6 +15,8 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
+from dss.deploy.model import KUBE_DEFAULTS
+from dss.deploy.spec import Image
 
 EXIT_CONFIG: Final = 78
 
@@ -43,6 +45,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     pod_ip: str = ""
     """The pod's IP address, from the downward API. It selects IPv4 or IPv6 for the listeners."""
+
+    node_image: str = KUBE_DEFAULTS.image
+    """The image of a new cluster without `spec.image`. Existing clusters keep their image."""
 
     allow_test_mode: bool = False
     """Whether the dss.io/test-mode annotation and the DSS_TEST_* variables take effect. Off by
@@ -112,6 +117,13 @@ def _names(value: str) -> tuple[str, ...]:
     return names
 
 
+def _image(value: str) -> str:
+    try:
+        return str(msgspec.convert(value, Image))
+    except msgspec.ValidationError:
+        raise ValueError("expected an image reference like registry.example/name:tag") from None
+
+
 def _flag(value: str) -> bool:
     if value not in ("0", "1"):
         raise ValueError("expected 0 or 1")
@@ -156,6 +168,7 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
     "POD_NAMESPACE": ("pod_namespace", _text),
     "POD_ID": ("pod_id", _text),
     "POD_IP": ("pod_ip", _text),
+    "NODE_IMAGE": ("node_image", _image),
     "ALLOW_TEST_MODE": ("allow_test_mode", _flag),
     "ALLOW_POD_OVERRIDES": ("allow_pod_overrides", _flag),
     "TICK_S": ("resync_s", _number(1, 3_600)),

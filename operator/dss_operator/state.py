@@ -60,6 +60,8 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     annotations: dict[str, str]
     spec: DSSCluster | None
     """The parsed spec, or None if it cannot be parsed."""
+    image: str = ""
+    """The `spec.image` as written, or "" if it is unset. plan/node_image.py then chooses one."""
     status: dict[str, Any]
     spec_error: str = ""
     """Why the spec must not be applied, or "". Elections are still monitored if it was parsed."""
@@ -86,8 +88,9 @@ class Observed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Verb = Literal[
-    "create", "apply", "strip", "recreate", "prune", "wait", "discard", "unlabel", "grow"
-]
+    "create", "apply", "strip", "recreate", "prune", "wait", "discard", "unlabel", "grow",
+    "annotate",
+]  # fmt: skip
 """The kinds of action. They are also values of a metric label.
 
 * `create`, `apply`: server-side apply a missing object, or one that has drifted
@@ -96,6 +99,7 @@ Verb = Literal[
 * `prune`: delete an owned object that is no longer desired
 * `wait`: leave the object alone until a later reconcile
 * `discard`, `grow`: delete a pending PVC, or expand a PVC
+* `annotate`: record the node image on a PVC
 * `unlabel`: remove the instance label from a PVC, or that label and the owner from a Secret
 """
 
@@ -107,7 +111,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     name: str
     obj: Object = {}
-    """The desired object (create, apply, strip), or the merge patch to send (unlabel, grow)."""
+    """The desired object (create, apply, strip), or the merge patch (unlabel, grow, annotate)."""
     uid: str = ""
     """The live object's UID, as a precondition for deleting it (recreate, prune, discard)."""
     version: str = ""

@@ -10,6 +10,7 @@ import hashlib
 import json
 
 from fake_api import Killed
+from msgspec.structs import replace
 from operator_lab import FakeNodes, Lab
 from waiting import run
 
@@ -116,12 +117,12 @@ def _with_partitions(spec):
 
 
 class ChangesLab(Lab):
-    def __init__(self, **spec):
+    def __init__(self, default_image=NEW, **spec):
         off = {"enabled": False}
         spec = {"image": OLD} | spec
         super().__init__(monitoring={"grafana": off, "prometheus": off}, **_with_partitions(spec))
         self.nodes = Members(self.api, spec.get("lock", {}).get("replicas", 3))
-        self.process()
+        self.process(replace(self.settings, node_image=default_image))
         self.progress_messages = []
         """The message of the Progressing condition after each reconcile."""
         self.kills = 0

@@ -89,8 +89,8 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
         Value(
             path="nodeImage", default=KUBE_DEFAULTS.image,
             schema=_TEXT | {"pattern": "^[-._/:@A-Za-z0-9]+$"},
-            description="The default `spec.image` for new DSSClusters, including your registry. "
-            "Existing clusters keep their image. Requires `crds.install`.",
+            description="The image of a new DSSCluster without `spec.image`, including your "
+            "registry. Existing clusters keep their image.",
         ),
         Value(
             path="imagePullSecrets", default=[], schema={"type": "array", "items": _NAMED},

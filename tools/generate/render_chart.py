@@ -95,8 +95,6 @@ def _manifest(name: str) -> list[Object]:
 
 def _crd() -> str:
     crds = (render_crd(), render_backup_crd())
-    spec = crds[0]["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
-    spec["properties"]["image"]["default"] = spec["default"]["image"] = "{{ .Values.nodeImage }}"
     for crd in crds:
         crd["metadata"].setdefault("annotations", {})["helm.sh/resource-policy"] = "keep"
     return when(".Values.crds.install", template(*crds))
@@ -136,6 +134,7 @@ def _operator() -> str:
     pod["spec"] |= _pod_values()
     (container,) = pod["spec"]["containers"]
     own = [each for each in container["env"] if each["name"] not in (*SETTINGS, "WATCH_NAMESPACE")]
+    next(each for each in own if each["name"] == "NODE_IMAGE")["value"] = "{{ .Values.nodeImage }}"
     container |= _image() | {
         "env": ["$watch", *own, "$settings"],
         "resources": "$.Values.resources",

@@ -14,6 +14,7 @@ from dss.deploy.kube import pods, rbac
 from dss.deploy.kube.crd_protection import MANIFEST_POLICY, protection_objects
 from dss.deploy.kube.monitoring import OPERATOR_METRICS, OPERATOR_METRICS_PORT
 from dss.deploy.kube.policies import OPERATOR_LABELS
+from dss.deploy.model import KUBE_DEFAULTS
 from dss.deploy.monitoring.render_prometheus import HEADER
 from tools.generate.crd.backup import render_backup_crd
 from tools.generate.crd.cluster import render_crd
@@ -169,6 +170,7 @@ def _deployment(watch: Object) -> Object:
             # kopf needs an identity, and the container's user has no entry in /etc/passwd.
             {"name": "POD_ID", "valueFrom": own("metadata.name")},
             {"name": "POD_IP", "valueFrom": own("status.podIP")},
+            {"name": "NODE_IMAGE", "value": KUBE_DEFAULTS.image},
             {"name": "LOG_FORMAT", "value": "json"},
         ],
         "ports": [

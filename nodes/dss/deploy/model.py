@@ -75,7 +75,8 @@ class DSSCluster(SpecSection, frozen=True, kw_only=True):
         Image,
         Meta(
             min_length=1,
-            description="The image of all nodes. Changing it starts a rolling upgrade.",
+            description="The image of all nodes. Changing it starts a rolling upgrade. If it is "
+            "unset, a cluster keeps its image, and a new cluster gets the operator's NODE_IMAGE.",
         ),
     ] = f"dss-node:{__version__}"
     feature_level_max: Annotated[

@@ -276,14 +276,16 @@ class BackupController:
         """Return the cluster's spec, with `image` set to the image of a ready lock node.
 
         The backup Job needs an image that is known to work, and `spec.image` may be a broken one.
+        If no lock node is ready, any of them is used, because `spec.image` may be unset.
         """
         pods = await self._kube.list(PODS, namespace, labels=f"{CLUSTER_LABEL}={cluster.name}")
-        images = [
-            container["image"]
+        locks = [
+            (pod_ready(pod), container["image"])
             for pod in pods
             for container in pod["spec"]["containers"]
-            if container["name"] == "lock" and pod_ready(pod)
+            if container["name"] == "lock"
         ]
+        images = [image for ready, image in locks if ready] or [image for _, image in locks]
         if not images or cluster.image in images:
             return cluster
         return msgspec.structs.replace(cluster, image=images[0])

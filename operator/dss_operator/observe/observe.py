@@ -67,6 +67,7 @@ def parse_resource(obj: Object, *, allow_overrides: bool = True) -> Resource:
         resource_version=meta.get("resourceVersion", ""),
         annotations=meta.get("annotations") or {},
         spec=spec,
+        image=(obj.get("spec") or {}).get("image") or "",
         status=obj.get("status") or {},
         spec_error=spec_error,
         deleting=bool(meta.get("deletionTimestamp")),

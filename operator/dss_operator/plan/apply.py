@@ -162,7 +162,7 @@ class Applier:
             await self._create(action, namespace, uid, outcome)
         elif action.verb in ("apply", "strip"):
             await self._write(action, outcome)
-        elif action.verb in ("unlabel", "grow"):
+        elif action.verb in ("unlabel", "grow", "annotate"):
             await self._kube.merge(api, namespace, name, action.obj)
             outcome.done.append(action)
         else:

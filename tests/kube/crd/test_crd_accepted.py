@@ -70,6 +70,7 @@ SPECS: dict[str, dict[str, Any]] = {
         for path in [ROOT / f"manifests/samples/{name}.yaml"]
     },
 }  # fmt: skip
+STORED_DEFAULTS = {name: value for name, value in default_spec().items() if name != "image"}
 
 
 def name_of(case: str) -> str:
@@ -83,14 +84,14 @@ def test_resource__accepted_with_the_models_defaults(namespace: str, case: str) 
     stored = json.loads(text)
     assert cluster_of_resource(stored) == cluster_of_resource(document)
     if case == "default":
-        assert stored["spec"] == default_spec() | {"paused": True}
+        assert stored["spec"] == STORED_DEFAULTS | {"paused": True}
 
 
 def test_resource_without_a_spec__gets_every_default(namespace: str) -> None:
     document = cluster(namespace, {})
     del document["spec"]
     text = kubectl_ok("create", "--dry-run=server", "-o", "json", "-f", "-", document=document)
-    assert json.loads(text)["spec"] == default_spec()
+    assert json.loads(text)["spec"] == STORED_DEFAULTS
 
 
 @pytest.mark.parametrize("sample", ["minimal", "full", "overrides", "placement", "platform"])

@@ -1,12 +1,14 @@
 """Upgrades, scaling, volume expansion and token rotation, under a quota and with client load."""
 
 import contextlib
+import json
+import re
 import secrets
 import subprocess
 
 import pytest
 from e2e_clients import POD, clients, make_pod
-from e2e_dss import ROLES, Cluster, Ledger, small_spec
+from e2e_dss import ROLES, Cluster, Ledger, manifest, small_spec
 from e2e_faults import full, require_env
 from e2e_kubectl import ROOT, KubectlFailed, condition, log
 from e2e_operator import NODE_IMAGE
@@ -17,7 +19,7 @@ from dss.deploy.spec import REDIS_IMAGE
 
 pytestmark = pytest.mark.kube
 
-RELEASED = "5fd9fb0"
+RELEASED, UNPAIRED = "5fd9fb0", "b578516"
 
 
 @contextlib.contextmanager
@@ -48,6 +50,20 @@ def live_cluster(kubectl, operator):
 
 def uids(cluster):
     return {name: pod["metadata"]["uid"] for name, pod in cluster.pods().items()}
+
+
+def node_uids(cluster):
+    return {name: uid for name, uid in uids(cluster).items() if name.split("-")[-2] in ROLES}
+
+
+def replaced(kubectl, resource):
+    """Run `kubectl replace`. Return False if it conflicts with a write of the status."""
+    try:
+        return kubectl("replace", "-f", "-", stdin=json.dumps(resource))
+    except KubectlFailed as error:
+        if "has been modified" not in str(error):
+            raise
+        return False
 
 
 def members(cluster):
@@ -85,6 +101,34 @@ def test_released_cluster__new_operator_restarts_nothing(kubectl, operator):
                     "the new operator has reconciled", lambda: cluster.status().get("featureLevel")
                 )
             assert (uids(cluster), failures) == (before, [])
+
+
+@full
+def test_released_cluster_with_the_default_image__keeps_it_when_replaced_or_recreated(
+    kubectl, operator
+):
+    purpose = "a released cluster relies on the default image"
+    old = require_env("E2E_UNPAIRED_NODE_IMAGE", purpose)
+    crd = subprocess.check_output(["git", "show", f"{UNPAIRED}:manifests/crd.yaml"], cwd=ROOT)
+    with operator.downgraded(require_env("E2E_UNPAIRED_OPERATOR_IMAGE", purpose), "dss-e2e-kept"):
+        # That release's chart put its `nodeImage` into the CRD in the same way.
+        kubectl("apply", "-f", "-", stdin=re.sub(r"dss-node:[\d.]+", old, crd.decode()))
+        with cluster_with_data(kubectl, "kept", "limits.memory=16Gi") as cluster:
+            nodes = node_uids(cluster)
+            level, stored = cluster.status()["featureLevel"], cluster.resource()["spec"]
+            assert stored.pop("image") == old
+            unchanged = manifest(cluster.name, cluster.namespace, stored)
+            with clients(cluster, "a new operator and a replaced resource") as failures:
+                operator.install()
+                wait_until("the resource is replaced", lambda: replaced(kubectl, unchanged))
+            assert "image" not in cluster.resource()["spec"]
+            assert (node_uids(cluster), failures) == (nodes, [])
+            kubectl("-n", cluster.namespace, "delete", "dss", cluster.name)
+            wait_until("the pods are gone", lambda: not cluster.pods())
+            cluster.apply(stored)
+            cluster.wait_settled()
+            assert {member["image"] for member in members(cluster)} == {old}
+            assert wait_until("a level", lambda: cluster.status().get("featureLevel")) == level
 
 
 @full

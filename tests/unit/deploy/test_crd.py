@@ -45,12 +45,13 @@ def test_empty_resource__is_the_default_cluster_under_its_own_name() -> None:
 
 
 def test_defaults__at_every_level_the_whole_literal() -> None:
-    assert SPEC["default"] == default_spec()
+    assert SPEC["default"] | {"image": KUBE_DEFAULTS.image} == default_spec()
+    assert "image" not in SPEC["default"]
     for path, schema in below(SPEC):
         if "[]" in path or path.startswith("spec.pod.affinity."):
             continue
         assert ("default" in schema) == (
-            not path.startswith(("spec.redis.replicas", "spec.policies."))
+            not path.startswith(("spec.image", "spec.redis.replicas", "spec.policies."))
         ), path
         if path == "spec.pod.affinity":
             continue

@@ -98,7 +98,8 @@ def test_defaults__are_the_manifests() -> None:
 
 def test_node_image__is_the_default_of_new_clusters() -> None:
     text = str(rendered({"nodeImage": "registry.example/dss-node:1", "crds": {"install": True}}))
-    assert (text.count("'registry.example/dss-node:1'"), text.count("'dss-node:")) == (2, 0)
+    assert "{'name': 'NODE_IMAGE', 'value': 'registry.example/dss-node:1'}" in text
+    assert text.count("dss-node:") == 1
 
 
 def test_its_own_namespace_alone__is_the_namespaced_manifest() -> None:

@@ -27,13 +27,13 @@ def test_all_set__all_taken() -> None:
             "WATCH_NAMESPACE": "b, a", "POD_NAMESPACE": "b", "POD_ID": "c", "ALLOW_TEST_MODE": "1",
             "TICK_S": "5", "SAMPLE_S": "0.5", "LEASE_S": "9", "METRICS_PORT": "0",
             "HEALTH_PORT": "9", "PARALLEL": "2", "LOG_LEVEL": "DEBUG", "LOG_FORMAT": "json",
-            "DSS_TEST_EXIT_AT_CALL": "7",
+            "DSS_TEST_EXIT_AT_CALL": "7", "NODE_IMAGE": "registry.example/node:1",
         }
     )  # fmt: skip
     assert settings == Settings(
         watch_namespaces=("a", "b"), pod_namespace="b", pod_id="c", allow_test_mode=True,
         resync_s=5, sample_s=0.5, lease_s=9, metrics_port=0, health_port=9, parallel=2,
-        log_level="DEBUG", log_format="json", exit_at_call=7,
+        log_level="DEBUG", log_format="json", exit_at_call=7, node_image="registry.example/node:1",
     )  # fmt: skip
 
 
@@ -49,6 +49,7 @@ def test_lease__one_for_each_scope() -> None:
 BAD = [
     ("WATCH_NAMESPACE", "team_a", "comma-separated list of namespaces"),
     ("WATCH_NAMESPACE", "team-a,,team-b", "comma-separated list of namespaces"),
+    ("NODE_IMAGE", "dss node", "expected an image reference"),
     ("ALLOW_TEST_MODE", "yes", "expected 0 or 1"),
     ("TICK_S", "0", "from 1 to 3600"),
     ("TICK_S", "soon", "from 1 to 3600"),

@@ -16,8 +16,10 @@ def render_crd() -> dict[str, Any]:
     """Return the CustomResourceDefinition of DSSCluster."""
     overrides = {"pod.affinity": affinity_schema()}
     spec = schema_of(KUBE_DEFAULTS, RULES, overrides, exclude=frozenset({"name"}))
-    spec["description"] = "The desired state of the cluster. Every field has a default."
+    spec["description"] = "The desired state of the cluster. Every field is optional."
     spec["default"] = default_spec()
+    # operator/dss_operator/plan/node_image.py explains why the image has no default here.
+    del spec["default"]["image"], spec["properties"]["image"]["default"]
     head = {
         "description": "A cluster of lock, queue and cache nodes.",
         "x-kubernetes-validations": ROOT_RULES,

@@ -67,8 +67,9 @@ GRANTS: Final = (
     Grant("", "pods/eviction", ("create",), "restarts within the disruption budgets"),
     Grant(
         "", "persistentvolumeclaims", ("list", "patch", "delete"),
-        "explain Pending pods; expand volumes; remove Argo CD's label; delete PVCs on lost "
-        "machines, unbound PVCs with an outdated spec, and a removed Redis standby's PVC",
+        "explain Pending pods; expand volumes; record the node image; remove Argo CD's label; "
+        "delete PVCs on lost machines, unbound PVCs with an outdated spec, and a removed Redis "
+        "standby's PVC",
     ),
     Grant("", "events", ("create", "list"), "report changes; diagnose pods that fail to start"),
     Grant(

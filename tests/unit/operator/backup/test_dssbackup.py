@@ -152,6 +152,19 @@ def test_image_that_no_node_runs__is_not_used_for_the_backup() -> None:
     run(scenario())
 
 
+def test_image_unset_and_no_node_ready__backup_uses_the_nodes_image() -> None:
+    async def scenario() -> None:
+        lab = Lab(image="earlier:1")
+        await lab.formed()
+        lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].pop("image"))
+        lab.api.run_sets(ready=lambda pod: False)
+        await BackupLab(lab).reconcile()
+        (container,) = lab.api.get("jobs", FIRST)["spec"]["template"]["spec"]["containers"]
+        assert container["image"] == "earlier:1"
+
+    run(scenario())
+
+
 def test_cron_job_or_cluster_with_another_owner__is_left_alone() -> None:
     async def scenario() -> None:
         backup = await _backup(schedule="@daily")
