@@ -7,17 +7,18 @@ PYTHON ?= python3
 HELM ?= 1
 ARGS ?=
 JOBS ?= auto
-VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"$$/\1/p' nodes/dss/__init__.py)
+VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"$$/\1/p' nodes/dss/__init__.py)
 NODE_IMAGE ?= dss-node:$(VERSION)
 OPERATOR_IMAGE ?= dss-operator:$(VERSION)
 
 # The tests start hundreds of Python processes. Without cached bytecode, each compiles DSS again.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
+WITH_BIN := PATH="$(abspath $(BIN)):$$PATH"
 PARALLEL := -n $(JOBS) --dist loadgroup
 OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or lowest or celery_suites
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-celery test-all lint generate docs lock-files version images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-celery test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -35,6 +36,7 @@ help:
 	@echo "make lock-files    update the images' pinned dependencies in docker/requirements"
 	@echo "                   (to the newest versions: make lock-files ARGS=--upgrade)"
 	@echo "make version       print the version, which is also the tag of the images"
+	@echo "make dist          build and check the wheel, source package, chart and install.yaml in dist"
 	@echo "make images        build the node and operator images"
 	@echo "make sbom          write an SBOM of each built image to build/sbom; needs syft"
 	@echo "make sim           run the deterministic simulation with many seeds"
@@ -68,6 +70,7 @@ install: $(VENV)/.installed-load
 test: $(VENV)/.installed-dev
 	$(PYTEST) $(PARALLEL) -m "not slow and not ($(OWN_TARGET))" $(ARGS)
 
+# test_distribution.py installs into temporary environments, so it needs the package index.
 test-slow: $(VENV)/.installed-dev
 	$(PYTEST) $(PARALLEL) -m "slow and not ($(OWN_TARGET))" $(ARGS)
 
@@ -120,6 +123,16 @@ lock-files: $(VENV)/.installed
 
 version:
 	@echo $(VERSION)
+
+# `build` makes the wheel from the source package, so the check of the wheel covers both.
+dist: $(VENV)/.installed-dist $(VENV)/.installed-kube
+	rm -rf dist
+	$(BIN)/python -m build --outdir dist .
+	$(BIN)/python -m twine check --strict dist/*
+	$(WITH_BIN) helm package charts/dss-operator --destination dist
+	$(WITH_BIN) helm lint --strict dist/*.tgz
+	$(WITH_BIN) kubectl kustomize manifests --output dist/install.yaml
+	$(BIN)/python -m tools.check_dist
 
 images:
 	docker build $(ARGS) -f docker/node.Dockerfile -t $(NODE_IMAGE) .
@@ -204,7 +217,7 @@ if [ -z "$$py" ]; then \
 "$$py" tools/install.py $(VENV)
 endef
 
-.PHONY: $(VENV)/.installed $(VENV)/.installed-load $(VENV)/.installed-dev $(VENV)/.installed-docs $(VENV)/.installed-bench $(VENV)/.installed-ui $(VENV)/.installed-kube
+.PHONY: $(VENV)/.installed $(VENV)/.installed-load $(VENV)/.installed-dev $(VENV)/.installed-docs $(VENV)/.installed-dist $(VENV)/.installed-bench $(VENV)/.installed-ui $(VENV)/.installed-kube
 $(VENV)/.installed:
 	$(INSTALL)
 $(VENV)/.installed-load:
@@ -215,14 +228,16 @@ $(VENV)/.installed-ui:
 	$(INSTALL) load dev ui
 $(VENV)/.installed-docs:
 	$(INSTALL) docs
+$(VENV)/.installed-dist:
+	$(INSTALL) dist
 $(VENV)/.installed-bench:
 	$(INSTALL) load dev bench
 # If kubectl or helm is not on PATH, install it from conda-forge with micromamba.
-$(VENV)/.installed-kube:
+$(VENV)/.installed-kube: $(VENV)/.installed
 	@for each in kubectl:kubernetes-client $(if $(HELM),helm:kubernetes-helm); do \
 	  name=$${each%:*} place=$(abspath $(VENV))/conda-$${each%:*}; \
 	  command -v $$name >/dev/null || [ -x $(BIN)/$$name ] || { \
 	    micromamba create -y -q -p "$$place" -c conda-forge "$${each#*:}" && \
 	    ln -sf "$$place/bin/$$name" $(BIN)/$$name; } || { \
-	    echo "make e2e-kube needs $$name: https://kubernetes.io/docs/tasks/tools has kubectl, https://helm.sh has helm (make e2e-kube HELM= skips the chart's tests)" >&2; exit 1; }; \
+	    echo "this target needs $$name: https://kubernetes.io/docs/tasks/tools has kubectl, https://helm.sh has helm (make e2e-kube HELM= skips the chart's tests)" >&2; exit 1; }; \
 	done
