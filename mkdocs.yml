@@ -20,7 +20,7 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
 
-plugins: [search]
+plugins: [meta, search] # meta applies docs/internals/.meta.yml
 hooks: [tools/mkdocs_hooks.py]
 
 markdown_extensions:
@@ -46,19 +46,25 @@ nav:
   - Getting started:
       - start/quickstart.md
       - start/concepts.md
+      - start/installation.md
   - Developing applications:
       - guides/client.md
       - guides/locks.md
       - guides/queues.md
-      - guides/workers.md
-      - guides/celery.md
       - guides/cache.md
+      - guides/django.md
       - guides/http.md
       - guides/console.md
       - guides/tracing.md
       - guides/testing.md
       - guides/migrating-from-redis.md
       - guides/guarantees.md
+  - Background tasks:
+      - guides/tasks.md
+      - guides/workers.md
+      - guides/celery.md
+      - guides/dramatiq.md
+      - guides/recipes.md
   - Running a cluster:
       - operations/production.md
       - operations/backing-store.md
@@ -75,6 +81,10 @@ nav:
       - operations/troubleshooting.md
   - Reference:
       - Python API: reference/python.md
+      - reference/options.md
+      - reference/timeouts.md
+      - reference/tasks.md
+      - reference/spans.md
       - Command line: reference/cli.md
       - reference/http.md
       - reference/streams.md
@@ -91,6 +101,7 @@ nav:
       - reference/conditions.md
       - reference/compatibility.md
       - reference/performance.md
+      - reference/glossary.md
   - Contributing:
       - internals/architecture.md
       - internals/consensus.md

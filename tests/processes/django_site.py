@@ -1,4 +1,4 @@
-"""A one-file Django site for gunicorn, with the settings that docs/guides/client.md shows."""
+"""A one-file Django site for gunicorn, with the settings that docs/guides/django.md shows."""
 
 import os
 import re
@@ -10,12 +10,12 @@ from django.core.wsgi import get_wsgi_application
 from django.http import JsonResponse
 from django.urls import path
 
-manual = (Path(__file__).parents[2] / "docs/guides/client.md").read_text()
+manual = (Path(__file__).parents[2] / "docs/guides/django.md").read_text()
 documented = {}
-exec(re.search(r"## Django\n.*?```python\n(.*?)```", manual, re.DOTALL)[1], {}, documented)
+for example in re.findall(r"```python.*?\n(.*?)```", manual.split("## Sessions")[0], re.DOTALL):
+    exec(example, {}, documented)
 documented["CACHES"]["default"]["LOCATION"] = os.environ["DSS_ENDPOINTS"]
 settings.configure(
-    SECRET_KEY="only for tests",
     ALLOWED_HOSTS=["127.0.0.1"],
     ROOT_URLCONF=__name__,
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],

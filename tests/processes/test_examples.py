@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -36,13 +37,16 @@ class Examples:
     def __init__(self, cluster: Cluster, folder: Path) -> None:
         self.folder = folder
         self.env = environment() | {"DSS_ENDPOINTS": cluster.endpoints()}
+        self.env["NODE_EXTRA_CA_CERTS"] = self.env.get("DSS_CA_FILE", "")
         self.logs: dict[subprocess.Popen[bytes], Path] = {}
 
     def start(self, name: str, *arguments: str) -> subprocess.Popen[bytes]:
         log = self.folder / f"{name}-{len(self.logs)}.log"
+        script = next((ROOT / "examples").glob(f"{name}.*"))
+        interpreter = ["node"] if script.suffix == ".mjs" else [sys.executable, "-u"]
         with log.open("wb") as output:
             process = subprocess.Popen(
-                [sys.executable, "-u", ROOT / f"examples/{name}.py", *arguments],
+                [*interpreter, script, *arguments],
                 cwd=self.folder, env=self.env, stdout=output, stderr=output,
             )  # fmt: skip
         self.logs[process] = log
@@ -179,3 +183,37 @@ def test_catalog__instances_share_one_load_until_the_tag_is_invalidated(examples
     assert cents(f"{second}/coffee/espresso") == 900
     assert (queries("tea/green"), queries("coffee/espresso")) == (2, 1)
     assert request("GET", f"{first}/tea/unknown").status == 404
+
+
+needs_node = pytest.mark.skipif(not shutil.which("node"), reason="needs Node.js")
+
+
+@needs_node
+def test_invoices_with_an_unreachable_endpoint__writes_each_invoice_and_releases_the_lock(
+    cluster: Cluster, examples: Examples
+) -> None:
+    examples.env["DSS_ENDPOINTS"] = f"http://127.0.0.1:{free_port()},{cluster.url('cache-1')}"
+    with sync.connect(cluster.endpoints()) as client:
+        invoices = client.queue("invoices")
+        invoices.create()
+        invoices.send_many([{"order": 42}, {"order": 43}])
+        written = [line.split()[2] for line in examples.run("invoices").splitlines()]
+        assert written == ['{"order":42}', '{"order":43}']
+        assert invoices.peek() == []
+        with client.lock("ledger", wait=0) as held:
+            assert held.token > 0
+
+
+@needs_node
+def test_invoices_whose_lock_is_broken__exits_with_an_error(
+    cluster: Cluster, examples: Examples
+) -> None:
+    with sync.connect(cluster.endpoints()) as client:
+        invoices = client.queue("invoices")
+        invoices.create()
+        invoices.send({"order": 44})
+        process = examples.start("invoices", "--follow")
+        examples.wait_for(process, '{"order":44}')
+        assert request("DELETE", f"{cluster.url('lock-1')}/v1/locks/ledger").status == 200
+        assert process.wait(TIMEOUT_S) == 1
+        assert "the lock was broken" in examples.output(process)

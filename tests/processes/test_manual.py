@@ -19,17 +19,20 @@ import subprocess
 import sys
 import types
 from contextlib import ExitStack
+from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cluster_process import Cluster, environment, request
-from manual import PAGES, ROOT, RUN, Example, commands, examples
+from manual import GUIDES, PAGES, ROOT, RUN, Example, commands, examples
 
 from dss.client import connect, sync
 
 DONE = "-- done --"
 TIMEOUT_S = 60
+SETUP = ("installation", "docker", "kubernetes")
+"""The requirements of the commands that start a cluster, which may precede a first example."""
 PORTS = re.compile(r"127\.0\.0\.1:8(\d\d\d)|localhost:8(\d\d\d)")
 
 
@@ -165,6 +168,43 @@ def test_page__examples_run_and_print_what_is_shown(
             sync, "connect", lambda *args, **named: clients.enter_context(opened(*args, **named))
         )
         asyncio.run(run_page(page, cluster, tmp_path))
+
+
+def run_as_program(example: Example, cluster: Cluster, folder: Path) -> tuple[int, str]:
+    """Run an example from a file in a new process, and return its exit code and output."""
+    program = folder / (example.file or "pasted")
+    program.write_text(rewrite_ports(example.text, cluster.base_port))
+    interpreter = {"python": [sys.executable], "sh": ["bash", "-eo", "pipefail"]}[example.language]
+    ended = subprocess.run(
+        [*interpreter, program], cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_S,
+        env=environment() | {"DSS_ENDPOINTS": cluster.endpoints()},
+    )  # fmt: skip
+    return ended.returncode, ended.stdout + ended.stderr
+
+
+@pytest.mark.parametrize(
+    "page", [page for page in GUIDES if examples(page)], ids=lambda page: page.name
+)
+def test_first_example_of_a_guide__runs_when_pasted_into_a_file(
+    page: Path, cluster: Cluster, tmp_path: Path
+) -> None:
+    first, *rest = dropwhile(lambda example: example.needs in SETUP, examples(page))
+    code, output = run_as_program(first, cluster, tmp_path)
+    assert code == 0, f"{first.location} exited with {code}:\n{output}"
+    if first.file:  # It may only define tasks or settings, so the page test must use it too.
+        used = rest[0]
+        assert used.language in ("sh", "console"), used.location
+        assert not used.needs, used.location
+        assert Path(first.file).stem in used.text, f"{used.location} does not run {first.file}"
+
+
+@pytest.mark.parametrize("text", ["client.cache", "import asyncio\nawait asyncio.sleep(0)"])
+def test_example_that_relies_on_the_page_test__fails_as_a_program(
+    text: str, cluster: Cluster, tmp_path: Path
+) -> None:
+    code, output = run_as_program(Example(ROOT, 1, "python", "", "", text), cluster, tmp_path)
+    assert code == 1
+    assert re.search("NameError|SyntaxError", output)
 
 
 def test_http_page__lists_every_route(cluster: Cluster) -> None:

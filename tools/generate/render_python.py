@@ -44,9 +44,9 @@ CLIENT_SECTIONS: Final = {
 _OTHER_MODULES: Final = {
     "guards": "[fencing tokens](../guides/locks.md#fencing-tokens)",
     "celery": "[Celery](../guides/celery.md)",
-    "dramatiq": "[workers](../guides/workers.md)",
-    "django": "[Django](../guides/client.md#django)",
-    "django_tasks": "[Django tasks](../guides/workers.md#django-tasks)",
+    "dramatiq": "[Dramatiq](../guides/dramatiq.md)",
+    "django": "[Django](../guides/django.md)",
+    "django_tasks": "[Django tasks](../guides/django.md#django-tasks)",
     "otel": "[tracing](../guides/tracing.md)",
     "testing": "[testing your application](../guides/testing.md)",
 }

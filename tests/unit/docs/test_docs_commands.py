@@ -11,7 +11,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from manual import NEEDS, PAGES, READ, ROOT, RUN, Example, commands, examples
+from manual import GUIDES, NEEDS, PAGES, READ, ROOT, RUN, Example, commands, examples
 
 from dss.cli.main import build_parser
 
@@ -71,7 +71,7 @@ def check(command: list[str], available: set[str]) -> None:
     if name.endswith("dss"):
         typed = rest[: rest.index("--")] if "--" in rest else rest
         if not any("[" in word for word in typed):  # a synopsis
-            build_parser().parse_args([word for word in typed if word != "…"])
+            build_parser().parse_args([word for word in typed if not re.match("…$|2>", word)])
     for word in command[1:]:
         folder = word.split("/")[0]
         if "/" in word and folder not in ("", ".", "..") and (ROOT / folder).is_dir():
@@ -104,6 +104,20 @@ def test_examples__declare_their_language_and_requirements(page: Path) -> None:
             assert example.file in "\n".join(before), (
                 f"{example.location}: name {example.file} first"
             )
+
+
+def test_guides__have_an_example_unless_they_describe_no_api() -> None:
+    without = [page.stem for page in GUIDES if not examples(page)]
+    assert without == ["console", "guarantees", "migrating-from-redis", "tasks"]
+
+
+def test_install_commands__never_take_dss_from_pypi() -> None:
+    from_index = re.compile(
+        r"""pip install [^\n`]*(?<![/\w])dss(-sync)?(\[[\w,]+\])?(['"`\n]| [^@])"""
+    )
+    assert from_index.search("pip install 'dss-sync[otel]' opentelemetry-sdk")
+    pages = [*PAGES, ROOT / "examples/README.md"]
+    assert [page.name for page in pages if from_index.search(page.read_text())] == []
 
 
 def test_check__rejects_unknown_programs_and_options() -> None:
