@@ -14,18 +14,20 @@ import inspect
 import os
 import re
 import shlex
+import signal
 import socket
 import subprocess
 import sys
 import types
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, environment, request
+from cluster_process import Cluster, alive, environment, request
 from manual import GUIDES, PAGES, ROOT, RUN, Example, commands, examples
+from waiting import wait_until
 
 from dss.client import connect, sync
 
@@ -52,7 +54,7 @@ class Shell:
         self.base_port = cluster.base_port
         self.script = folder / ".typed"
         self.process = subprocess.Popen(
-            ["bash", "--noprofile", "--norc"], cwd=folder, text=True, bufsize=1,
+            ["bash", "--noprofile", "--norc"], cwd=folder, text=True, bufsize=1, process_group=0,
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
             env=environment() | {
                 "DSS_ENDPOINTS": cluster.endpoints(),
@@ -79,7 +81,9 @@ class Shell:
         return self.process.wait(), "".join(lines)
 
     def close(self) -> None:
-        self.process.kill()
+        """End the shell and its background jobs, which would otherwise keep its output open."""
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
         self.process.communicate()
 
 
@@ -205,6 +209,13 @@ def test_example_that_relies_on_the_page_test__fails_as_a_program(
     code, output = run_as_program(Example(ROOT, 1, "python", "", "", text), cluster, tmp_path)
     assert code == 1
     assert re.search("NameError|SyntaxError", output)
+
+
+def test_shell_with_a_background_job__close_ends_the_job(cluster: Cluster, tmp_path: Path) -> None:
+    shell = Shell(cluster, tmp_path)
+    _, job = shell.run("sleep 600 >/dev/null 2>&1 & echo $!")
+    shell.close()
+    wait_until("the job has ended", lambda: not alive(int(job)), TIMEOUT_S)
 
 
 def test_http_page__lists_every_route(cluster: Cluster) -> None:
