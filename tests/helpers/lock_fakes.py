@@ -1,4 +1,4 @@
-"""Fakes for the lock service's dependencies: consensus, the node transport and a client stream."""
+"""Fakes for the lock service's dependencies: consensus and a client stream."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 
 from dss.api.common.audit import AuditLog
 from dss.api.common.callers import Caller
-from dss.base.errors import DssError, NoQuorum, RemoteError, Unavailable
+from dss.base.errors import NoQuorum
 from dss.base.ids import LOCK_GROUP
 from dss.base.socket_reads import parse_only
 from dss.core.locks.commands import LOG_CODEC
@@ -132,40 +132,6 @@ class _Future:
         self._future.set_result((status, body))
 
     def flush(self) -> None: ...
-
-
-class FakeTransport:
-    """An in-memory transport. `call` invokes the handler registered on a transport in `nodes`."""
-
-    def __init__(self) -> None:
-        self.handlers: dict[str, Any] = {}
-        self.nodes: dict[str, FakeTransport] = {}
-        self.calls = 0
-
-    def on_call(self, method: str, handler: Any) -> None:
-        self.handlers[method] = handler
-
-    def call(
-        self, node_id: str, method: str, body: bytes, timeout_ms: int
-    ) -> asyncio.Future[bytes]:
-        self.calls += 1
-        future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        node = self.nodes.get(node_id)
-        if node is None:
-            future.set_exception(Unavailable(f"the link to {node_id} is down"))
-            return future
-
-        def reply(status: int, reply_body: bytes) -> None:
-            if status == 200:
-                future.set_result(reply_body)
-            else:
-                future.set_exception(RemoteError(status, msgspec.msgpack.decode(reply_body)))
-
-        try:
-            node.handlers[method](None, body, reply)
-        except DssError as error:
-            reply(error.status, msgspec.msgpack.encode(error.body()))
-        return future
 
 
 class ListSink:

@@ -8,7 +8,8 @@ import aiohttp
 import msgspec
 from aiohttp import WSMsgType
 from declared_statuses import check_declared_statuses
-from lock_fakes import FakeConsensus, FakeTransport
+from fake_transport import FakeTransport
+from lock_fakes import FakeConsensus
 from machine_world import sid
 from waiting import run, until
 

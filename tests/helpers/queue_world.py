@@ -11,12 +11,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
+from fake_transport import FakeTransport
 from waiting import until
 
-from dss.base.errors import DssError, NoQuorum, RemoteError, Unavailable
+from dss.base.errors import NoQuorum
 from dss.base.ids import META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import MIB
@@ -211,6 +213,11 @@ class World:
             if node_id in self.nodes:
                 self.nodes[node_id].consensus.applied(number)
 
+    def reach(self, origin: str, target: str) -> FakeTransport | None:
+        """Return the transport of `target`, or None if `origin` has no link to it."""
+        node = self.nodes.get(target)
+        return None if node is None or origin in self.cut or target in self.cut else node.transport
+
     def lead(self, number: int, leader: str | None) -> None:
         """Make `leader` the leader of the fake Raft group `number`, and notify the members."""
         group = self.groups[number]
@@ -269,7 +276,7 @@ class Node:
         disk = incarnation or f"{config.node_id}-disk"
         self.peer = Peer(config.node_id, disk, "boot", world.level, config.role)
         self.consensus = FakeConsensus(world, config.node_id)
-        self.transport = FakeTransport(world, self.peer)
+        self.transport = FakeTransport(self.peer, partial(world.reach, self.peer.node_id))
         if config.role == "lock":
             self.metadata = MetadataService(self.consensus, self.transport, config)
             self.queue_nodes = QueueNodes(self.consensus, self.transport, config)
@@ -485,84 +492,6 @@ class FakeConsensus:
 
     def group_status(self) -> list[dict[str, Any]]:
         return []
-
-
-class FakeTransport:
-    """A fake dss.transport.ports.Transport that delivers in the next event-loop iteration."""
-
-    def __init__(self, world: World, me: Peer) -> None:
-        self.world = world
-        self.me = me
-        self.calls: dict[str, Any] = {}
-        self.casts: dict[str, Any] = {}
-        self.link_listeners: list[Callable[[str, bool, str], None]] = []
-        self.called: list[tuple[str, str]] = []
-        """The (node, method) of every call made, for tests that count calls."""
-
-    def send(self, node_id: str, message: Any) -> None:
-        raise AssertionError("the services use calls and casts, not Raft messages")
-
-    def flush(self) -> None:
-        """Do nothing, because messages are not buffered."""
-
-    def _reach(self, node_id: str) -> FakeTransport | None:
-        node = self.world.nodes.get(node_id)
-        if node is None or node_id in self.world.cut or self.me.node_id in self.world.cut:
-            return None
-        return node.transport
-
-    def call(
-        self, node_id: str, method: str, body: bytes, timeout_ms: int
-    ) -> asyncio.Future[bytes]:
-        future: asyncio.Future[bytes] = self.world.loop.create_future()
-        other = self._reach(node_id)
-        self.called.append((node_id, method))
-        if other is None:
-            future.set_exception(Unavailable(f"{node_id}: link is down"))
-            return future
-
-        def reply(status: int, response: bytes) -> None:
-            if future.done():
-                return
-            if status == 200:
-                future.set_result(response)
-            else:
-                future.set_exception(RemoteError(status, msgspec.msgpack.decode(response)))
-
-        def run() -> None:
-            try:
-                if method not in other.calls:
-                    raise Unavailable(f"{method!r} is not served")
-                other.calls[method](self.me, body, reply)
-            except DssError as error:
-                reply(error.status, _encode(error.body()))
-
-        self.world.loop.call_soon(run)
-        return future
-
-    def cast(self, node_id: str, method: str, body: bytes) -> None:
-        other = self._reach(node_id)
-        if other is not None and method in other.casts:
-            self.world.loop.call_soon(other.casts[method], self.me, body)
-
-    def on_call(self, method: str, handler: Any) -> None:
-        self.calls[method] = handler
-
-    def on_cast(self, method: str, handler: Any) -> None:
-        self.casts[method] = handler
-
-    def on_link(self, listener: Callable[[str, bool, str], None]) -> None:
-        self.link_listeners.append(listener)
-
-    def peer(self, node_id: str) -> Peer | None:
-        other = self._reach(node_id)
-        return other.me if other is not None else None
-
-    def learn(self, nodes: Any) -> None:
-        """Do nothing, because all fake nodes already know each other."""
-
-    def links(self) -> dict[str, dict[str, Any]]:
-        return {}
 
 
 def _specs(role: str, count: int) -> tuple[NodeSpec, ...]:

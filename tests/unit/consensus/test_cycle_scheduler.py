@@ -1,7 +1,8 @@
 """A group commit starts at the end of a socket read only if that costs no batching."""
 
 import pytest
-from lock_fakes import FakeTransport, ListSink
+from fake_transport import FakeTransport
+from lock_fakes import ListSink
 from raft_world import GROUP, Process, Sink, specs
 from waiting import run, until
 

@@ -4,7 +4,8 @@ import asyncio
 
 import aiohttp
 import pytest
-from lock_fakes import FakeConsensus, FakeTransport, ListSink
+from fake_transport import FakeTransport
+from lock_fakes import FakeConsensus, ListSink
 from lock_server import keyed, post, server, session_of
 from machine_world import sid
 from packed_commands import acquire, create, pack

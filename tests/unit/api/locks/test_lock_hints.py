@@ -1,7 +1,8 @@
 """A follower names the leader to the clients that request hints, once for each leader."""
 
 import pytest
-from lock_fakes import FakeConsensus, FakeTransport, ListSink
+from fake_transport import FakeTransport
+from lock_fakes import FakeConsensus, ListSink
 from packed_commands import pack
 from waiting import run
 

@@ -5,7 +5,8 @@ from hashlib import sha256
 
 import msgspec
 import pytest
-from lock_fakes import FakeConsensus, FakeTransport, ListSink
+from fake_transport import FakeTransport
+from lock_fakes import FakeConsensus, ListSink
 from lock_server import get, post, server, session_of
 from machine_world import World, sid
 from packed_commands import acquire, create, pack

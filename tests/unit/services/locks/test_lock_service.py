@@ -2,7 +2,8 @@ import asyncio
 
 import msgspec
 import pytest
-from lock_fakes import FakeConsensus, FakeTransport, ListSink
+from fake_transport import FakeTransport
+from lock_fakes import FakeConsensus, ListSink
 from machine_world import sid
 from packed_commands import acquire, create, pack
 from waiting import until
@@ -138,8 +139,8 @@ def pair():
     """A leader (lock-1) and a follower that share one machine."""
     leader = FakeConsensus(leader="lock-1")
     follower = FakeConsensus(leader.lock_machine, leader="other")
-    one, two = FakeTransport(), FakeTransport()
-    two.nodes["other"] = one
+    one = FakeTransport()
+    two = FakeTransport(reach={"other": one}.get)
     return leader, follower, service(leader, one), service(follower, two), two
 
 
@@ -163,7 +164,7 @@ def test_query_that_an_older_leader_lacks__fails_without_the_rest_of_its_batch(n
     async def scenario():
         _, _, at_leader, at_follower, transport = pair()
         await at_leader.start()
-        handlers = transport.nodes["other"].handlers
+        handlers = transport.reach("other").calls
         serve = handlers[READ.name]
 
         def serve_like_level_3(peer, body, reply):
@@ -195,7 +196,7 @@ def test_read_while_the_leader_changes__succeeds_once_there_is_one():
         follower.leader = "other"  # the follower learns of the leader before it is ready
         await asyncio.sleep(0.06)
         assert not read.done()
-        assert transport.calls > 0
+        assert transport.called
         leader.leader = "lock-1"
         assert (await read)[1]["state"] == "free"
 
