@@ -6,16 +6,11 @@ import signal
 from collections.abc import Iterable, Mapping
 from itertools import permutations
 from pathlib import Path
-from typing import Any
 
-from cluster_process import request
 from fault_proxy import DROP, PASS, FaultProxy
 from node_processes import NodeProcesses
 
 from dss.config.variables import PEER_LISTS
-
-LOCK_GROUP = 1
-"""The ID of the Raft group that stores locks."""
 
 
 class FaultCluster(NodeProcesses):
@@ -27,6 +22,8 @@ class FaultCluster(NodeProcesses):
         dirs: data directories by node name. Other nodes keep their data under `data_dir`.
         env: environment variables for every node, which override the generated ones.
     """
+
+    status_timeout_s = 2.0  # a paused node never responds
 
     def __init__(
         self,
@@ -59,7 +56,7 @@ class FaultCluster(NodeProcesses):
         return 0
 
     def report(self) -> str:
-        seen = [f"{name}: {self.status(name)}" for name in self.running()]
+        seen = [f"{name}: {self.lock_group(name)}" for name in self.running()]
         return "\n".join([super().report(), *seen])
 
     # --- network faults ---
@@ -81,23 +78,3 @@ class FaultCluster(NodeProcesses):
     def heal(self) -> None:
         pairs = list(permutations(self.names(self.role), 2))
         self.proxy.change(pairs, PASS)
-
-    # --- status ---
-
-    def status(self, name: str) -> dict[str, Any] | None:
-        """Return a node's view of the Raft group that stores locks, or None if it reports none."""
-        reply = request("GET", f"{self.url(name)}/v1/raft/status", timeout=2)
-        groups = reply.body["groups"] if reply.status == 200 else []
-        return next((group for group in groups if group["group_id"] == LOCK_GROUP), None)
-
-    def leader_of(self, names: Iterable[str]) -> str | None:
-        """Return the node among `names` that claims leadership in the highest term, if any."""
-        found = [
-            (seen["term"], name)
-            for name in names
-            if (seen := self.status(name)) is not None and seen["role"] == "leader"
-        ]
-        return max(found)[1] if found else None
-
-    def lock_leader(self) -> str:
-        return self.until(lambda: self.leader_of(self.running()), "a leader of the lock group")

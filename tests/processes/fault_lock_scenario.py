@@ -90,7 +90,7 @@ def lock_scenario(cluster: FaultCluster) -> Iterator[LockScenario]:
     try:
         cluster.until(lambda: scenario.load.granted > 30, "the load runs")
         scenario.load.shares_responses = all(
-            (cluster.status(name) or {}).get("feature_level", 1) >= 2
+            (cluster.lock_group(name) or {}).get("feature_level", 1) >= 2
             for name in cluster.names("lock")
         )
         yield scenario

@@ -125,9 +125,13 @@ def test_link_between_two_of_three_cut__the_third_leads_and_all_serve(
         with scenario.fault("leader and one follower cut from each other", trio.names("lock")):
             trio.proxy.change([(leader, other), (other, leader)], DROP)
         assert trio.lock_leader() == bridge
-        terms = [seen["term"] for n in trio.names("lock") if (seen := trio.status(n)) is not None]
+        terms = [
+            seen["term"] for n in trio.names("lock") if (seen := trio.lock_group(n)) is not None
+        ]
         time.sleep(2)
-        after = [seen["term"] for n in trio.names("lock") if (seen := trio.status(n)) is not None]
+        after = [
+            seen["term"] for n in trio.names("lock") if (seen := trio.lock_group(n)) is not None
+        ]
         assert max(after) <= max(terms) + 1, "elections do not stop"
         assert trio.lock_leader() == bridge, "leadership moved again"
         scenario.heal_and_wait("two cut from each other")

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from dss.base.ids import LOCK_GROUP
 from tools.cluster.http import request
 from tools.cluster.polling import T, wait_until
 from tools.cluster.ports import free_base_port
@@ -33,6 +34,7 @@ class LocalCluster(ABC):
     """A cluster on free ports, with `counts` lock, queue and cache nodes."""
 
     tls = False
+    status_timeout_s = 5.0
     token = ""
     """The bearer token for status requests, if the nodes require one."""
 
@@ -95,22 +97,26 @@ class LocalCluster(ABC):
 
     def raft_groups(self, name: str) -> list[dict[str, Any]]:
         headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
-        reply = request("GET", f"{self.url(name)}/v1/raft/status", headers=headers, timeout=5)
+        url = f"{self.url(name)}/v1/raft/status"
+        reply = request("GET", url, headers=headers, timeout=self.status_timeout_s)
         return reply.body["groups"] if reply.status == 200 else []
 
+    def lock_group(self, name: str) -> dict[str, Any] | None:
+        """Return a node's view of the Raft group that stores locks, or None if it reports none."""
+        return next((g for g in self.raft_groups(name) if g["group_id"] == LOCK_GROUP), None)
+
+    def leader_of(self, names: Iterable[str]) -> str | None:
+        """Return the node among `names` that leads the lock group in the highest term, if any."""
+        found = [
+            (group["term"], name)
+            for name in names
+            if (group := self.lock_group(name)) and group["role"] == "leader"
+        ]
+        return max(found)[1] if found else None
+
     def lock_leader(self) -> str:
-        """Wait until a lock node leads, and return the name of the leader with the highest term."""
-
-        def find_leader() -> str | None:
-            found = [
-                (group["term"], name)
-                for name in self.names("lock")
-                for group in self.raft_groups(name)
-                if group["group_id"] == 1 and group["role"] == "leader"
-            ]
-            return max(found)[1] if found else None
-
-        return wait_until("a leader of the lock group", find_leader, 30)
+        """Wait until a lock node leads, and return its name."""
+        return self.until(lambda: self.leader_of(self.names("lock")), "a leader of the lock group")
 
     def all_ready(self) -> bool:
         return all(
