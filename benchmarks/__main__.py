@@ -6,7 +6,6 @@ HTTP only. All servers run on 127.0.0.1. The results are printed and written as 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import shutil
@@ -18,7 +17,7 @@ from typing import Any
 import uvloop
 from rich.console import Console
 
-from benchmarks import report
+from benchmarks import cli, report
 from benchmarks.cluster import (
     Cluster,
     Http,
@@ -44,18 +43,10 @@ console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument(
-        "--only", default=",".join(PARTS), help=f"benchmarks to run, from {','.join(PARTS)}"
-    )
-    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, default=3, help="measurements per workload")
-    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
+    parser = cli.new_parser("benchmarks", __doc__, seconds=3.0, rounds=3, output=RESULTS)
+    cli.add_choices(parser, "--only", PARTS, "benchmarks to run")
     arguments = parser.parse_args()
-    only = report.parse_choices(parser, "only", arguments.only, PARTS)
-    if arguments.rounds < 1 or arguments.seconds <= 0:
-        parser.error("--rounds and --seconds must be positive")
-    uvloop.run(run(only, arguments.seconds, arguments.rounds, arguments.output))
+    uvloop.run(run(arguments.only, arguments.seconds, arguments.rounds, arguments.output))
     return 0
 
 

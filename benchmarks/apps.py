@@ -8,7 +8,6 @@ change the exit code, because the results depend on the machine's load.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import shutil
 import sys
@@ -22,7 +21,7 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import goals, queue_redis, report
+from benchmarks import cli, goals, queue_redis, report
 from benchmarks.app_workloads import APPLICATIONS, AppWorkload, Servers
 from benchmarks.goals import Goal
 from benchmarks.measure import WARM_UP_S, Workload
@@ -50,20 +49,13 @@ console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.apps", description=__doc__)
-    known = ",".join(APPLICATIONS)
-    parser.add_argument("--only", default=known, help=f"applications to run, from {known}")
-    parser.add_argument("--seconds", type=float, default=0.75, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, default=11, help="measurements per workload")
-    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
+    parser = cli.new_parser("benchmarks.apps", __doc__, seconds=0.75, rounds=11, output=RESULTS)
+    cli.add_choices(parser, "--only", APPLICATIONS, "applications to run")
     arguments = parser.parse_args()
-    if min(arguments.seconds, arguments.rounds) <= 0:
-        parser.error("--seconds and --rounds must be positive")
-    only = report.parse_choices(parser, "only", arguments.only, APPLICATIONS)
     run = Run(arguments.seconds, arguments.rounds)
     try:
         with ExitStack() as stack:
-            run.measure(only, stack)
+            run.measure(arguments.only, stack)
     finally:  # report partial results after a failure
         run.report(arguments.output)
     return 0

@@ -5,7 +5,6 @@ Two clusters run side by side, and are measured in turn. All Redis servers sync 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import json
@@ -17,7 +16,7 @@ from pathlib import Path
 import uvloop
 from rich.console import Console
 
-from benchmarks import report
+from benchmarks import cli, report
 from benchmarks.caches import IN_FLIGHT, KEYS, VALUE
 from benchmarks.cluster import Http
 from benchmarks.measure import Workload, measure
@@ -93,9 +92,7 @@ async def run(seconds: float, rounds: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.cache_pair", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, default=9, help="measurements per workload")
+    parser = cli.new_parser("benchmarks.cache_pair", __doc__, seconds=2.0, rounds=9)
     arguments = parser.parse_args()
     uvloop.run(run(arguments.seconds, arguments.rounds))
 

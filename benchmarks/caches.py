@@ -21,7 +21,7 @@ import redis.asyncio as redis
 import uvloop
 from rich.console import Console
 
-from benchmarks import echo, goals, queue_redis, report
+from benchmarks import cli, echo, goals, queue_redis, report
 from benchmarks.goals import Goal
 from benchmarks.measure import Workload, measure
 from benchmarks.processes import ChildProcess
@@ -51,13 +51,8 @@ console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.caches", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, default=5, help="measurements per workload")
-    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
+    parser = cli.new_parser("benchmarks.caches", __doc__, seconds=2.0, rounds=5, output=RESULTS)
     arguments = parser.parse_args()
-    if min(arguments.seconds, arguments.rounds) <= 0:
-        parser.error("--seconds and --rounds must be positive")
     uvloop.run(run(arguments))
     return 0
 

@@ -7,7 +7,6 @@ code, because the results depend on the machine's load.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import shutil
 import sys
@@ -20,7 +19,7 @@ from typing import Any
 import uvloop
 from rich.console import Console
 
-from benchmarks import capacity, commits, failover, goals, report
+from benchmarks import capacity, cli, commits, failover, goals, report
 from benchmarks.cluster import Http, HttpLocks, SdkLocks, StreamLocks
 from benchmarks.measure import Cycle, Workload, measure, measured_elsewhere
 from dss.client import connect
@@ -58,24 +57,14 @@ QUICK = Sizes(0.5, 1, 2, 1, 10_000, 1_000, 4.0, 50_000)
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.locks", description=__doc__)
-    parser.add_argument(
-        "--only", default=",".join(PARTS), help=f"benchmarks to run, from {','.join(PARTS)}"
-    )
-    parser.add_argument(
-        "--peers", default=",".join(PEERS), help=f"systems to compare with, from {','.join(PEERS)}"
-    )
+    parser = cli.new_parser("benchmarks.locks", __doc__, seconds=None, rounds=None, output=RESULTS)
+    cli.add_choices(parser, "--only", PARTS, "benchmarks to run")
+    cli.add_choices(parser, "--peers", PEERS, "systems to compare with")
     parser.add_argument("--quick", action="store_true", help="run a short smoke test")
-    parser.add_argument("--seconds", type=float, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, help="measurements per workload")
-    parser.add_argument("--trials", type=int, help="number of DSS failovers to measure")
-    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
+    parser.add_argument("--trials", type=cli.positive(int), help="DSS failovers to measure")
     commits.add_option(parser)
     arguments = parser.parse_args()
-    only = report.parse_choices(parser, "only", arguments.only, PARTS)
-    peers = report.parse_choices(parser, "peers", arguments.peers, PEERS)
-    if arguments.sync_delay_ms:
-        peers = []
+    only, peers = arguments.only, [] if arguments.sync_delay_ms else arguments.peers
     base = QUICK if arguments.quick else FULL
     sizes = Sizes(
         **asdict(base)
@@ -85,8 +74,6 @@ def main() -> int:
             if getattr(arguments, name) is not None
         }
     )
-    if min(sizes.seconds, sizes.rounds, sizes.trials) <= 0:
-        parser.error("--seconds, --rounds and --trials must be positive")
     uvloop.run(Run(only, peers, sizes, arguments.sync_delay_ms).run(arguments.output))
     return 0
 

@@ -22,7 +22,7 @@ import uvloop
 from rich.progress import Progress
 from rich.table import Table
 
-from benchmarks import report
+from benchmarks import cli, report
 from benchmarks.processes import START_TIMEOUT_S, children, peak_rss_mib, rss_mib
 from benchmarks.queue_clients import FILL_BATCH, FILL_CONCURRENCY, Client, Load, new_client
 from benchmarks.queues import console, start_servers
@@ -46,16 +46,15 @@ Advance = Callable[[int], None]
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.queue_backlog", description=__doc__)
     parser.add_argument("--messages", type=int, default=1_000_000, help="the backlog's length")
-    parser.add_argument("--only", default=",".join(SYSTEMS), help="the systems to measure")
+    cli.add_choices(parser, "--only", SYSTEMS, "systems to measure")
     arguments = parser.parse_args()
-    systems = report.parse_choices(parser, "only", arguments.only, SYSTEMS)
     if arguments.messages <= 0 or arguments.messages % FILL_BATCH:
         parser.error(f"--messages must be a positive multiple of {FILL_BATCH}")
     report.warn_if_busy(console)
     logging.disable(logging.ERROR)  # The peers' clients log every attempt to reconnect.
     table = Table(*COLUMNS, title=f"A backlog of {arguments.messages:,} messages of 1 KB")
     try:
-        for system in systems:
+        for system in arguments.only:
             with tempfile.TemporaryDirectory(prefix="dss-bench-") as folder:
                 if row := uvloop.run(measure(system, Path(folder), arguments.messages)):
                     table.add_row(*row)

@@ -22,7 +22,7 @@ from typing import Any
 import uvloop
 from rich.console import Console
 
-from benchmarks import commits, goals, queue_goals, report
+from benchmarks import cli, commits, goals, queue_goals, report
 from benchmarks.measure import Round, Workload
 from benchmarks.processes import children, cpu_s
 from benchmarks.queue_clients import Load
@@ -62,28 +62,18 @@ def loads(backlog: int) -> dict[str, tuple[Load, int]]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.queues", description=__doc__)
-    known = list(loads(0))
+    parser = cli.new_parser("benchmarks.queues", __doc__, seconds=2.0, rounds=5, output=RESULTS)
+    cli.add_choices(parser, "--only", loads(0), "workloads to run")
+    cli.add_choices(parser, "--peers", PEERS, "systems to compare with")
     parser.add_argument(
-        "--only", default=",".join(known), help=f"workloads to run, from {','.join(known)}"
+        "--backlog", type=cli.positive(int), default=BACKLOG, help="the backlog's length"
     )
-    parser.add_argument(
-        "--peers", default=",".join(PEERS), help=f"systems to compare with, from {','.join(PEERS)}"
-    )
-    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, default=5, help="measurements per workload")
-    parser.add_argument(
-        "--backlog", type=int, default=BACKLOG, help="messages that wait in the backlog workload"
-    )
-    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
     commits.add_option(parser)
     arguments = parser.parse_args()
-    only = report.parse_choices(parser, "only", arguments.only, known)
-    peers = report.parse_choices(parser, "peers", arguments.peers, PEERS)
-    if min(arguments.seconds, arguments.rounds, arguments.backlog) <= 0:
-        parser.error("--seconds, --rounds and --backlog must be positive")
-    selected = {key: load for key, load in loads(arguments.backlog).items() if key in only}
-    uvloop.run(run(selected, [] if arguments.sync_delay_ms else peers, arguments))
+    selected = {
+        key: load for key, load in loads(arguments.backlog).items() if key in arguments.only
+    }
+    uvloop.run(run(selected, [] if arguments.sync_delay_ms else arguments.peers, arguments))
     return 0
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import platform
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -34,16 +33,6 @@ RATIOS = (
 denominator's workload, factor, goal). The ratio is multiplied by the factor. A factor of 2 converts
 lock operations to HTTP requests, because each operation is an acquire and a release.
 """
-
-
-def parse_choices(
-    parser: argparse.ArgumentParser, option: str, value: str, known: Container[str]
-) -> list[str]:
-    """Split a comma-separated option. Exit with a usage error if a value is not in `known`."""
-    named = [part.strip() for part in value.split(",") if part.strip()]
-    if unknown := [part for part in named if part not in known]:
-        parser.error(f"--{option}: unknown {', '.join(unknown)}; see --help")
-    return named
 
 
 def warn_if_busy(console: Console) -> float:

@@ -6,7 +6,6 @@ Requests are sent directly, without the overhead of the SDK's queue and cache cl
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import shutil
 import statistics
@@ -18,7 +17,7 @@ import msgspec
 import uvloop
 from rich.console import Console
 
-from benchmarks import report
+from benchmarks import cli, report
 from benchmarks.cluster import (
     CACHE_KEYS,
     CACHE_VALUE,
@@ -130,9 +129,7 @@ async def run(seconds: float, rounds: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.streams", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, default=3, help="measurements per workload")
+    parser = cli.new_parser("benchmarks.streams", __doc__, seconds=2.0, rounds=3)
     arguments = parser.parse_args()
     uvloop.run(run(arguments.seconds, arguments.rounds))
 

@@ -6,7 +6,6 @@ nodes is encrypted too.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import shutil
@@ -17,7 +16,7 @@ from pathlib import Path
 import uvloop
 from rich.console import Console
 
-from benchmarks import report
+from benchmarks import cli, report
 from benchmarks.cluster import CACHE_KEYS, CACHE_VALUE, QUEUE, Cluster, StreamLocks
 from benchmarks.measure import Workload, measure
 from benchmarks.streams import IN_FLIGHT, StreamCache, StreamQueues
@@ -69,9 +68,7 @@ async def run(seconds: float, rounds: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.tls", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, default=9, help="measurements per workload")
+    parser = cli.new_parser("benchmarks.tls", __doc__, seconds=2.0, rounds=9)
     arguments = parser.parse_args()
     uvloop.run(run(arguments.seconds, arguments.rounds))
 

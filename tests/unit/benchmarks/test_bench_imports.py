@@ -8,6 +8,7 @@ import sys
 import pytest
 
 import benchmarks
+from benchmarks import cli
 
 OPTIONAL_PACKAGES = {
     "benchmarks.console": "playwright",
@@ -29,6 +30,17 @@ def test_bench_module__imports(name: str) -> None:
     if name in OPTIONAL_PACKAGES:
         pytest.importorskip(OPTIONAL_PACKAGES[name])
     importlib.import_module(name)
+
+
+@pytest.mark.parametrize("words", ["--only a,c", "--rounds 0", "--seconds nan"])
+def test_shared_options__have_defaults_and_refuse_bad_values(words, capsys):
+    parser = cli.new_parser("benchmarks", "", seconds=2.0, rounds=3)
+    cli.add_choices(parser, "--only", ["a", "b"], "parts")
+    assert vars(parser.parse_args([])) == {"seconds": 2.0, "rounds": 3, "only": ["a", "b"]}
+    assert parser.parse_args(["--only", "b, a"]).only == ["b", "a"]
+    with pytest.raises(SystemExit):
+        parser.parse_args(words.split())
+    assert f"argument {words.split()[0]}:" in capsys.readouterr().err
 
 
 def test_locustfile__offers_the_scenarios_of_loadtest(tmp_path):
