@@ -47,7 +47,7 @@ def git_url() -> str:
     if not (ROOT / ".git").exists():
         pytest.skip("needs a Git checkout")
     commit = output("git", "-C", ROOT, "rev-parse", "HEAD").strip()
-    return f"dss-sync @ git+{ROOT.as_uri()}@{commit}"
+    return f"git+{ROOT.as_uri()}@{commit}"  # pip 23 rejects `NAME @ URL` if the URL has no host
 
 
 @pytest.mark.parametrize("requirement", [wheel, git_url])
