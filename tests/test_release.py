@@ -1,0 +1,115 @@
+"""The version, the installation commands, the check of `make dist`, and the steps of .ci/run."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dss import __version__
+from tools import check_dist
+
+ROOT = Path(__file__).parent.parent
+FOLDERS = ".ci .github charts docker docs examples loadtest manifests nodes operator tools"
+HISTORY = ("CHANGELOG.md", "docs/operations/upgrading.md")
+"""The pages that may name the files and images of earlier releases."""
+VERSIONED_NAME = re.compile(r"dss[-_](?:node|operator|sync)(?::|-|==)(\d+\.\d+\.\d+)")
+FROM_PYPI = re.compile(
+    r"(?:pipx? install|uv add|uv tool install|poetry add)(?![^\n]*--no-index)[^\n`]*?"
+    r"[ '\"]dss(?:[-_]sync)?(?:\[[\w,]+\])?+(?![-_/\w]| ?@)"
+)
+
+
+def texts() -> Iterator[tuple[str, str]]:
+    """Yield the path and text of each file that users read or run."""
+    below = (path for folder in FOLDERS.split() for path in (ROOT / folder).rglob("*"))
+    for path in (*ROOT.glob("*.md"), ROOT / "Makefile", *below):
+        if path.is_file() and path.suffix not in (".pyc", ".png"):
+            yield path.relative_to(ROOT).as_posix(), path.read_text(errors="replace")
+
+
+def test_names_of_images_and_packages__have_the_current_version():
+    found = {
+        (name, version)
+        for name, text in texts()
+        for version in VERSIONED_NAME.findall(text)
+        if name not in HISTORY
+    }
+    assert ("manifests/operator.yaml", __version__) in found
+    assert [each for each in sorted(found) if each[1] != __version__] == []
+
+
+def test_makefile__reads_the_version():
+    command = ["make", "-s", "--no-print-directory", "version"]
+    assert subprocess.check_output(command, cwd=ROOT, text=True) == f"{__version__}\n"
+
+
+@pytest.mark.parametrize(
+    ("command", "from_pypi"),
+    [
+        ("pip install dss", True),
+        ("pip install -U 'dss-sync[otel]' opentelemetry-sdk", True),
+        ("uv add dss-sync==1.0", True),
+        ("pip install 'dss-sync[django] @ git+https://example.org/dss'", False),
+        ("pip install dss_sync-1.0-py3-none-any.whl", False),
+        ("pip install --no-index --find-links dist 'dss-sync[s3]'", False),
+    ],
+)
+def test_pattern__recognizes_an_installation_from_pypi(command, from_pypi):
+    assert bool(FROM_PYPI.search(command)) == from_pypi
+
+
+def test_pages_and_messages__never_install_dss_from_pypi():
+    found = [
+        (name, match[0])
+        for name, text in texts()
+        # A shell's next command, a comment, or a warning against the command is no instruction.
+        for match in FROM_PYPI.finditer(re.sub(r"&&| # |Do not run `pip", "\n", text))
+    ]
+    assert found == []
+
+
+def test_wheel_without_the_console_or_with_a_stray_file__is_reported(tmp_path):
+    wheel = tmp_path / "a.whl"
+    with zipfile.ZipFile(wheel, "w") as archive:
+        for name in ("dss/__init__.py", "dss/stray.py", "a.dist-info/RECORD"):
+            archive.writestr(name, "")
+    found = "\n".join(check_dist.wheel_problems(wheel))
+    for expected in ("lacks dss/console/", "lacks dss/api/server/docs.html", "has dss/stray.py"):
+        assert expected in found
+    assert not re.search(r"dss/__init__\.py|RECORD|__pycache__", found)
+
+
+def run_ci(folder: Path) -> subprocess.CompletedProcess[str]:
+    """Run a copy of .ci/run on a PATH with only a shell, and stubs of make and Python."""
+    script, programs = folder / "dss/.ci/run", folder / "bin"
+    stubs = (programs / "make", programs / "python3", folder / "dss/.venv/bin/python")
+    for path in (script, *stubs):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text((ROOT / ".ci/run").read_text() if path == script else "#!/bin/sh\n")
+        path.chmod(0o755)
+    for name in ("bash", "dirname"):
+        (programs / name).symlink_to(shutil.which(name))
+    environment = {"PATH": str(programs), "HOME": str(folder)}
+    return subprocess.run([script], env=environment, capture_output=True, text=True, timeout=60)
+
+
+def test_ci_script_without_the_shared_folder__passes_and_lists_the_skipped_steps(tmp_path):
+    done = run_ci(tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "=== make test: passed" in done.stdout
+    assert "released versions  skipped, needs ../shared/released/check\n" in done.stdout
+    assert done.stdout.endswith("images, Compose, Kubernetes start, Kubernetes\n")
+
+
+def test_ci_script_with_the_shared_folder__fails_instead_of_skipping(tmp_path):
+    (tmp_path / "shared").mkdir()
+    done = run_ci(tmp_path)
+    assert done.returncode == 1
+    assert "=== released versions: FAILED" in done.stdout
+    assert "skipped" not in done.stdout
