@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from dss.cli.common.options import add_aliases, add_command, add_group, bounded_int, seconds
 
 if TYPE_CHECKING:
-    from dss.cli.common.options import Commands, add_aliases
+    from dss.cli.common.options import Commands
 
 _COMMANDS = {
     "get": ("get", "print a key's value",
@@ -31,7 +31,7 @@ _COMMANDS = {
              "and writes), and the nodes that hold it exclusively (owner) or share it (sharers)."),
     "stats": ("stats", "show each cache node's hits, misses and other counters", ""),
 }  # fmt: skip
-"""For each command: its function in `cache.py`, its summary, and further help text."""
+"""For each command: its function in `commands.py`, its summary, and further help text."""
 
 
 def add_cache(commands: Commands) -> None:

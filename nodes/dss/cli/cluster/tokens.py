@@ -11,55 +11,20 @@ import time
 from hashlib import sha256
 from io import FileIO
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dss.base.errors import ConfigProblem, Invalid
 from dss.base.limits import SETTING_FILE_BYTES_MAX
-from dss.cli.common.options import add_group, add_json, add_parser, bounded_int
-
-if TYPE_CHECKING:
-    from dss.cli.common.options import Commands
+from dss.cli.common.output import Output
+from dss.config.config import parse_watched
+from dss.config.tokens import is_empty_list, parse_time, parse_tokens
 
 _TOKEN_BYTES: Final = 32
-_DAYS_MAX: Final = 36_500
 _DAY_S: Final = 86_400
-
-
-def add_tokens(commands: Commands) -> None:
-    """Add the `dss tokens` command group."""
-    parser = add_parser(
-        add_group(commands, "tokens", "generate bearer tokens"),
-        "create", "generate a token and its entry for AUTH_TOKENS",
-        "The command contacts no node. The entry holds only the token's SHA-256, so store the "
-        "token now: it cannot be shown again.",
-    )  # fmt: skip
-    parser.add_argument("name", metavar="NAME", help="the token's name in the audit log")
-    parser.add_argument("--role", choices=("viewer", "client", "admin"), default="client",
-                        help="the token's role (default: client)")  # fmt: skip
-    parser.add_argument(
-        "--allow", action="append", default=[], metavar="ACTION,…=PREFIX",
-        help="allow these actions on the names that start with PREFIX, such as "
-        "queue.send,cache.read=shop/; can be repeated (default: all that the role allows)",
-    )  # fmt: skip
-    expiry = parser.add_mutually_exclusive_group()
-    expiry.add_argument("--days", type=lambda text: bounded_int(text, 1, _DAYS_MAX), metavar="N",
-                        help="expire after N days (default: never)")  # fmt: skip
-    expiry.add_argument("--until", metavar="TIME",
-                        help="expire at this time, such as 2030-01-31T00:00:00Z")  # fmt: skip
-    parser.add_argument(
-        "--file", type=Path,
-        help="add the entry to this AUTH_TOKENS_FILE, which is created if it is missing, and print "
-        "only the token",
-    )  # fmt: skip
-    add_json(parser)
-    parser.set_defaults(run="dss.cli.cluster.tokens:create")
 
 
 def create(args: argparse.Namespace) -> int:
     """Generate a token. Print it, and print its entry or add the entry to a file."""
-    from dss.cli.common.output import Output
-    from dss.config.tokens import parse_time
-
     token = secrets.token_hex(_TOKEN_BYTES)
     entry = {"name": args.name, "role": args.role, "sha256": sha256(token.encode()).hexdigest()}
     if args.allow:
@@ -90,8 +55,6 @@ def _rule(text: str) -> dict[str, list[str]]:
 
 def _checked_list(entries: list[Any]) -> str:
     """Return the text of a token list. Raise Invalid if a node would reject it."""
-    from dss.config.tokens import parse_tokens
-
     text = "[\n" + ",\n".join(f"  {json.dumps(entry)}" for entry in entries) + "\n]\n"
     if faults := parse_tokens(text)[1]:
         raise Invalid(f"no token was created: {faults[0].message}")
@@ -99,9 +62,6 @@ def _checked_list(entries: list[Any]) -> str:
 
 
 def _add_to_file(path: Path, entry: dict[str, Any]) -> None:
-    from dss.config.config import parse_watched
-    from dss.config.tokens import is_empty_list
-
     try:
         if not path.exists():
             path.touch()

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from dss.base.errors import EXIT_USAGE
+from dss.base.limits import NODES_PER_ROLE_MAX
 
 _OPERAND: Final = "\0"
 """A prefix that hides an operand's leading dash from argparse. Arguments cannot contain NUL."""
@@ -120,6 +121,22 @@ def add_json(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
 
+def add_wait(parser: argparse.ArgumentParser, default_s: float, text: str) -> None:
+    """Add the --wait option, with `text` as its help."""
+    parser.add_argument("--wait", type=seconds, default=default_s, metavar="SECONDS",
+                        help=f"{text} (default: {default_s:g})")  # fmt: skip
+
+
+def add_counts(parser: argparse.ArgumentParser) -> None:
+    """Add the --lock, --queue and --cache options: the number of nodes of each role."""
+    for role, default in (("lock", 3), ("queue", 3), ("cache", 2)):
+        parser.add_argument(
+            f"--{role}", type=_count, default=default, metavar="N",
+            help=f"number of {role} nodes, {'an odd number ' if role == 'lock' else ''}"
+            f"from 1 to {NODES_PER_ROLE_MAX} (default: {default})",
+        )  # fmt: skip
+
+
 def add_group(commands: Commands, name: str, summary: str) -> Commands:
     """Add a command group such as `dss lock`, and return the object that takes its subcommands."""
     return add_parser(commands, name, summary).add_subparsers(metavar="COMMAND", required=True)
@@ -150,6 +167,10 @@ def bounded_int(text: str, low: int, high: int) -> int:
             f"expected a whole number from {low} to {high}, got {text}"
         )
     return int(text)
+
+
+def _count(text: str) -> int:
+    return bounded_int(text, 1, NODES_PER_ROLE_MAX)
 
 
 def seconds(text: str) -> float:

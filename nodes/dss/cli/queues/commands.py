@@ -8,13 +8,13 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from dss.base.errors import EXIT_FAILED, Invalid
+from dss.base.errors import EXIT_FAILED
 from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.common.http import CliError, Problem
 from dss.cli.common.output import Output
 from dss.cli.common.suggestions import command
-from dss.cli.queues.input import BodyParser
-from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, announce_created, body_of
+from dss.cli.queues.input import BodyParser, check_dedup_id
+from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, announce_created, body_of, sent_line
 
 _REJECTED_STATUSES: Final = (413, 422, 429)
 """The HTTP statuses that prove a send had no effect: too large, invalid, and over a limit."""
@@ -86,18 +86,6 @@ def send(args: argparse.Namespace) -> int:
     return 0
 
 
-def check_dedup_id(args: argparse.Namespace, count: int) -> None:
-    """Raise Invalid if --dedup-id is given with more than one message.
-
-    The messages would share one id, so the queue would drop all but the first as duplicates.
-    """
-    if args.dedup_id is not None and count > 1:
-        raise Invalid(
-            "--dedup-id applies to a single message, but several were given: nothing was sent. "
-            "Send each message separately, with its own id"
-        )
-
-
 def _send_all(
     client: QueueClient, queue: str, messages: Sequence[dict[str, Any]]
 ) -> Iterator[dict[str, Any]]:
@@ -128,13 +116,6 @@ def _show_sent(args: argparse.Namespace, sent: list[Any]) -> None:
         sent[0] if len(sent) == 1 else {"results": sent},
         *map(sent_line, sent),
     )
-
-
-def sent_line(result: dict[str, Any]) -> str:
-    """Return the output line for an accepted message: its id, and whether it was a duplicate."""
-    if result.get("duplicate"):
-        return f"duplicate of {result['id']}: nothing was added"
-    return f"sent {result['id']}"
 
 
 def _send(client: QueueClient, queue: str, message: dict[str, Any]) -> Any:

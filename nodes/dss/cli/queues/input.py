@@ -94,6 +94,18 @@ class BodyParser:
         print(line, file=sys.stderr)
 
 
+def check_dedup_id(args: argparse.Namespace, count: int) -> None:
+    """Raise Invalid if --dedup-id is given with more than one message.
+
+    The messages would share one id, so the queue would drop all but the first as duplicates.
+    """
+    if args.dedup_id is not None and count > 1:
+        raise Invalid(
+            "--dedup-id applies to a single message, but several were given: nothing was sent. "
+            "Send each message separately, with its own id"
+        )
+
+
 def stdin_lines(body_format: str) -> Iterator[tuple[int, str]]:
     """Yield the line number and the text of each message on standard input.
 

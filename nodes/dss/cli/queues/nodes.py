@@ -65,6 +65,13 @@ def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:
     return f"{cause}: check the name ({check}), or create it: {create}"
 
 
+def sent_line(result: dict[str, Any]) -> str:
+    """Return the output line for an accepted message: its id, and whether it was a duplicate."""
+    if result.get("duplicate"):
+        return f"duplicate of {result['id']}: nothing was added"
+    return f"sent {result['id']}"
+
+
 def announce_created(queue: str) -> None:
     """Report on a terminal that a send created the queue, so that a mistyped name is noticed."""
     if sys.stderr.isatty():

@@ -25,7 +25,7 @@ from dss.cli.common.options import (
 )
 
 if TYPE_CHECKING:
-    from dss.cli.common.options import Commands, add_aliases
+    from dss.cli.common.options import Commands
 
 _COMMANDS = {
     "list": ("admin:list_", "list the queues and their message counts", ""),

@@ -13,9 +13,8 @@ from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.common.connect import sdk_client
 from dss.cli.common.output import Output
-from dss.cli.queues.commands import check_dedup_id, sent_line
-from dss.cli.queues.input import BodyParser, check_decoded, stdin_lines
-from dss.cli.queues.nodes import announce_created, in_commands
+from dss.cli.queues.input import BodyParser, check_decoded, check_dedup_id, stdin_lines
+from dss.cli.queues.nodes import announce_created, in_commands, sent_line
 from dss.client import NewMessage, Result, sync
 
 _PROGRESS_INTERVAL_S: Final = 1.0
