@@ -12,7 +12,7 @@ from dss.client.client import Client
 from dss.client.queues.messages import Message
 from dss.client.worker import sending
 from dss.client.worker.base import WorkerBase
-from dss.client.worker.runner import AnyTask, Run
+from dss.client.worker.runner import AnyTask, QueueRunner
 from dss.client.worker.shared_leases import LeaseKeeper
 from dss.otel import spans
 from dss.otel.messaging import MESSAGE_ID, OUTCOME, TASK_NAME, start_processing
@@ -32,12 +32,12 @@ _attempt_span: Final[ContextVar[Span]] = ContextVar("dss-task-span", default=INV
 def patches() -> Iterator[Patch]:
     """Yield the wrappers for both workers, which share one main loop."""
     yield sending, "send_task", _send_task
-    yield Run, "_process_message", _process_message
-    yield Run, "_fail", _fail
-    yield Run, "_fail_after_threads", _fail_after_threads
-    yield Run, "_dead_letter", _dead_letter
-    yield Run, "_settle", _settle
-    yield Run, "_prepare", untraced
+    yield QueueRunner, "_process_message", _process_message
+    yield QueueRunner, "_fail", _fail
+    yield QueueRunner, "_fail_after_threads", _fail_after_threads
+    yield QueueRunner, "_dead_letter", _dead_letter
+    yield QueueRunner, "_settle", _settle
+    yield QueueRunner, "_prepare", untraced
     yield LeaseKeeper, "_keep", untraced
     yield LeaseKeeper, "settle_killed", untraced
     yield LeaseKeeper, "end", untraced
@@ -60,7 +60,7 @@ def _send_task(send: Function) -> Function:
 
 
 def _process_message(process: Function) -> Function:
-    async def call(self: Run, message: Message, *args: Any) -> None:
+    async def call(self: QueueRunner, message: Message, *args: Any) -> None:
         if not is_enabled():
             await process(self, message, *args)
             return
@@ -83,7 +83,9 @@ def _open_span() -> Span:
 
 
 def _fail(fail: Function) -> Function:
-    async def call(self: Run, message: Message, task: AnyTask, error: BaseException) -> None:
+    async def call(
+        self: QueueRunner, message: Message, task: AnyTask, error: BaseException
+    ) -> None:
         spans.record_exception(_open_span(), error)
         await fail(self, message, task, error)
 
@@ -102,7 +104,7 @@ def _fail_after_threads(fail: Function) -> Function:
 
 def _dead_letter(reject: Function) -> Function:
     async def call(
-        self: Run, message: Message, reason: str, error: BaseException | None = None
+        self: QueueRunner, message: Message, reason: str, error: BaseException | None = None
     ) -> None:
         if error is None:  # the task did not run; the reason may quote its arguments
             spans.set_error(_open_span(), "not_runnable")
@@ -112,7 +114,7 @@ def _dead_letter(reject: Function) -> Function:
 
 
 def _settle(settle: Function) -> Function:
-    async def call(self: Run, outcome: str, message: Message, **more: Any) -> None:
+    async def call(self: QueueRunner, outcome: str, message: Message, **more: Any) -> None:
         span = _open_span()
         span.set_attribute(OUTCOME, _OUTCOMES[outcome])
         if "delay" in more:

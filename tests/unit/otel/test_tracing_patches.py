@@ -19,7 +19,7 @@ TRACED_ELSEWHERE = {
     "Session.end": "SessionPool.end_session",
     "Task.result": "Cache.wait_for",
     "Task.send": "send_task",
-    "Worker.run": "Run._process_message",
+    "Worker.run": "QueueRunner._process_message",
 }
 """The public calls whose spans come from another wrapper."""
 WITHOUT_SPAN = {"Client.aclose", "Held.until_lost", "Session.do", "Task.finish"}

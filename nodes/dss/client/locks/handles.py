@@ -105,22 +105,22 @@ class LockHandle(AsyncOnly):
                 self._waiting -= 1
         return await self._acquire(doer, fast)
 
-    async def _acquire(self, doer: object, attempt: FastAcquire) -> Held:
+    async def _acquire(self, caller: object, attempt: FastAcquire) -> Held:
         """Acquire the lock on the general path, after `attempt` has failed or was not made."""
         fast = attempt if attempt.is_pending and attempt.take_over() else None
         if fast is None:
             owners = self._locks.owners
             with self._locks.mutex:
-                owner = self._given_owner or owners.pick(doer, self._request, self._owner)
+                owner = self._given_owner or owners.pick(caller, self._request, self._owner)
             self._owner = ""
         else:
             owner = fast.owner
         self._waiting += 1
         try:
             if self._mutex is not None:
-                held = await self._acquire_serialized(self._mutex, doer, owner)
-            elif (outer := self._locks.owners.outer_hold(doer, self._request)) is not None:
-                early = fails_early(doer, self._request)
+                held = await self._acquire_serialized(self._mutex, caller, owner)
+            elif (outer := self._locks.owners.outer_hold(caller, self._request)) is not None:
+                early = fails_early(caller, self._request)
                 held = await acquire_nested(
                     self._locks, self._request, owner, outer, fail_early=early
                 )
@@ -130,12 +130,12 @@ class LockHandle(AsyncOnly):
             self._owner = owner
             raise
         except LockTimeout:
-            if doer is not None and not self._given_owner:
-                self._locks.owners.refuse_own(doer, self._request)
+            if caller is not None and not self._given_owner:
+                self._locks.owners.refuse_own(caller, self._request)
             raise
         finally:
             self._waiting -= 1
-        self._holds.append((doer, held))
+        self._holds.append((caller, held))
         return held
 
     async def _acquire_serialized(self, mutex: asyncio.Lock, caller: object, owner: str) -> Held:
@@ -175,41 +175,41 @@ class LockHandle(AsyncOnly):
         fast = FastRelease(self._locks)
         return self._release(self._select(doer, fast), fast)
 
-    def _select(self, doer: object, fast: FastRelease) -> Held:
-        """Move the acquisition that `doer` releases from `_holds` to `fast`. Thread-safe."""
+    def _select(self, caller: object, fast: FastRelease) -> Held:
+        """Move the acquisition that `caller` releases from `_holds` to `fast`. Thread-safe."""
         while not fast.is_selected:
             holds = self._holds[:]
-            is_only_choice = doer is not None and len(holds) == 1
-            index = 0 if is_only_choice else self._index_for(doer, holds)
-            caller, held = holds[index]
+            is_only_choice = caller is not None and len(holds) == 1
+            index = 0 if is_only_choice else self._index_for(caller, holds)
+            entrant, held = holds[index]
             with self._locks.mutex:
                 if self._holds == holds:  # otherwise another thread has changed the list
                     # After `release()` inside a `with` block, the entry stays, marked as released.
                     # The end of the block would otherwise release another task's entry.
-                    if doer is None and caller is not None:
-                        self._holds[index] = caller, None
+                    if caller is None and entrant is not None:
+                        self._holds[index] = entrant, None
                     else:
                         del self._holds[index]
                     fast.is_selected, fast.held = True, held
-                    fast.is_own = not self._given_owner and (caller is None or caller is doer)
+                    fast.is_own = not self._given_owner and (entrant is None or entrant is caller)
         if fast.held is None:
             raise self._not_held()
         return fast.held
 
-    def _index_for(self, doer: object, holds: Holds) -> int:
-        """Return the index in `holds` of the acquisition that `doer` releases.
+    def _index_for(self, caller: object, holds: Holds) -> int:
+        """Return the index in `holds` of the acquisition that `caller` releases.
 
-        That is the latest one that `doer` made through this handle. One task may also enter a block
-        that another task leaves. So if `doer` made no acquisition, it is the handle's oldest one.
+        That is the caller's latest one through this handle. One task may also enter a block that
+        another task leaves. So if `caller` made no acquisition, it is the handle's oldest one.
         A plain `release` takes the oldest that is still held, and prefers one from `acquire`.
         """
-        if doer is None:
+        if caller is None:
             held = [index for index, (_, held) in enumerate(holds) if held]
             if held:
                 return min(held, key=lambda index: holds[index][0] is not None)
         elif holds:
             index = len(holds) - 1
-            while index and holds[index][0] is not doer:
+            while index and holds[index][0] is not caller:
                 index -= 1
             return index
         raise self._not_held()

@@ -89,11 +89,11 @@ class Task(SendableTask[P, R]):
         self,
         name: str,
         function: Callable[P, R],
-        rules: RetryPolicy,
+        retry_policy: RetryPolicy,
         worker: Worker,
         **options: Any,
     ) -> None:
-        super().__init__(name, function, rules, worker, options, may_await=False)
+        super().__init__(name, function, retry_policy, worker, options, may_await=False)
         self._worker = worker
 
     def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
@@ -109,7 +109,7 @@ class Task(SendableTask[P, R]):
     def with_options(self, **options: Any) -> Task[P, R]:
         """Return a copy of the task whose `send` uses these options of `Queue.send`."""
         merged = {**self._options, **options}
-        return Task(self.name, self.function, self.rules, self._worker, **merged)
+        return Task(self.name, self.function, self.retry_policy, self._worker, **merged)
 
 
 class Worker(WorkerBase[BlockingClient]):
@@ -136,11 +136,11 @@ class Worker(WorkerBase[BlockingClient]):
         result_ttl: Duration | None = None,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:
         """Return a decorator that registers a function as the task `name`."""
-        rules = RetryPolicy.of(name, retries, pause, pause_max, timeout, convert, result_ttl)
+        retry_policy = RetryPolicy.of(name, retries, pause, pause_max, timeout, convert, result_ttl)
         options = {} if queue is None else {"queue": queue}
 
         def add(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(name, function, rules, self, **options)
+            task = Task(name, function, retry_policy, self, **options)
             self.add(task)
             return task
 

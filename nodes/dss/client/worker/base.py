@@ -28,7 +28,7 @@ from dss.client.worker.django_connections import close_before_fork
 from dss.client.worker.hooks import Hook, Hooks
 from dss.client.worker.options import WorkerOptions, check_queues
 from dss.client.worker.processes import Parent, Processes
-from dss.client.worker.runner import Shared, cut_off_reason, run_queues
+from dss.client.worker.runner import WorkerContext, cut_off_reason, run_queues
 from dss.client.worker.schedules import Schedule, Schedulers
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import LeaseKeeper, Receipt, SharedLeases, TimeLimit
@@ -111,7 +111,8 @@ class WorkerBase(Generic[C]):
                 f"task {task.name!r} is `async def`, and this is the client for code that blocks: "
                 "use `def`, or dss.client.Worker"
             )
-        if task.rules.timeout is not None and not task.is_async and not self._options.processes:
+        has_timeout = task.retry_policy.timeout is not None
+        if has_timeout and not task.is_async and not self._options.processes:
             raise Invalid(
                 f"task {task.name!r} is `def`, and a thread cannot be stopped: its timeout needs a "
                 "worker with `processes`"
@@ -220,9 +221,9 @@ class WorkerBase(Generic[C]):
             running_workers.remove(self)
             self._is_running = False
 
-    def _shared(self, client: Client, recycle: Callable[[str], None]) -> Shared:
+    def _context(self, client: Client, recycle: Callable[[str], None]) -> WorkerContext:
         capacity = Capacity(self._options, recycle)
-        return Shared(self._tasks, self._options, self._hooks, capacity, client.cache)
+        return WorkerContext(self._tasks, self._options, self._hooks, capacity, client.cache)
 
     async def _work(self, client: Client) -> None:
         """Run the tasks and the schedules in this process."""
@@ -236,7 +237,8 @@ class WorkerBase(Generic[C]):
         schedulers = Schedulers(client, self._schedules.values())
         try:
             if not self._stop_requested:
-                await run_queues(queues, self._shared(client, lambda _: None), stopping, force_stop)
+                context = self._context(client, lambda _: None)
+                await run_queues(queues, context, stopping, force_stop)
         finally:
             self._stop = None
             await schedulers.end()
@@ -280,7 +282,7 @@ class WorkerBase(Generic[C]):
             SharedLeases(client.queue(name), self._options.lease_s, parent.tables, index)
             for index, name in enumerate(self.queues)
         ]
-        await parent.run_child(partial(run_queues, queues, self._shared(client, parent.recycle)))
+        await parent.run_child(partial(run_queues, queues, self._context(client, parent.recycle)))
 
 
 def log_to_terminal() -> None:

@@ -3,10 +3,10 @@
 The worker receives only as many messages as it can start at once, so that no message waits behind a
 long task while other workers are idle.
 
-A worker has one `Run` for each of its queues, and they share the task slots of the process. They
-take turns to receive from queues that have a backlog. The `Run` of an empty queue waits for one
-message without reserving a slot, and requeues that message if no slot becomes free soon. A child
-process cancels these receives before it fills its last slot.
+A worker has one `QueueRunner` for each of its queues, and they share the task slots of the process.
+They take turns to receive from queues that have a backlog. The runner of an empty queue waits for
+one message without reserving a slot, and requeues that message if no slot becomes free soon. A
+child process cancels these receives before it fills its last slot.
 """
 
 from __future__ import annotations
@@ -80,7 +80,8 @@ def _deliveries_for(task: AnyTask) -> int:
     A task with results needs one more than its attempts. If its worker dies in the last attempt,
     another worker must receive the message to store the failure.
     """
-    return min(1 + task.rules.retries + (task.rules.result_ttl is not None), QUEUE_DELIVERIES_MAX)
+    policy = task.retry_policy
+    return min(1 + policy.retries + (policy.result_ttl is not None), QUEUE_DELIVERIES_MAX)
 
 
 def cut_off_reason(grace: float) -> str:
@@ -88,8 +89,8 @@ def cut_off_reason(grace: float) -> str:
     return f"its worker was stopped, and it did not end in {grace:g} s"
 
 
-class Shared(NamedTuple):
-    """What the `Run`s of one process share."""
+class WorkerContext(NamedTuple):
+    """The state that the queue runners of one process share."""
 
     tasks: Mapping[str, AnyTask]
     options: WorkerOptions
@@ -99,13 +100,17 @@ class Shared(NamedTuple):
 
 
 async def run_queues(
-    queues: Sequence[Leases], shared: Shared, stopping: asyncio.Event, force_stop: asyncio.Event
+    queues: Sequence[Leases],
+    context: WorkerContext,
+    stopping: asyncio.Event,
+    force_stop: asyncio.Event,
 ) -> None:
-    """Process the messages of all queues, as `Run.until` does. An error in one stops them all."""
+    """Process the messages of all queues, with one runner each. An error in one stops them all."""
 
     async def run(leases: Leases) -> None:
         try:
-            await Run(leases, shared, only_queue=len(queues) == 1).until(stopping, force_stop)
+            runner = QueueRunner(leases, context, only_queue=len(queues) == 1)
+            await runner.until(stopping, force_stop)
         finally:
             stopping.set()
 
@@ -117,12 +122,12 @@ async def run_queues(
             raise error
 
 
-class Run:
+class QueueRunner:
     """One run of a worker on one queue, from its start to the end of its graceful shutdown."""
 
-    def __init__(self, leases: Leases, shared: Shared, *, only_queue: bool) -> None:
+    def __init__(self, leases: Leases, context: WorkerContext, *, only_queue: bool) -> None:
         self._queue = leases.queue
-        self._tasks, options, self._hooks, self._capacity, self._cache = shared
+        self._tasks, options, self._hooks, self._capacity, self._cache = context
         self._concurrency = options.slots
         self._grace = options.grace_s
         self._unknown_retries = options.unknown_retries
@@ -186,7 +191,7 @@ class Run:
     async def _receive_messages(self) -> None:
         await retry_during_outage(self._queue, self._prepare)
         own_tasks = [task for task in self._tasks.values() if task.queue == self._queue.name]
-        if any(task.rules.result_ttl is not None for task in own_tasks):
+        if any(task.retry_policy.result_ttl is not None for task in own_tasks):
             await check_may_store(self._cache, self._queue.name)
         _log.info(
             "worker of queue %r: up to %d at a time of %s",
@@ -261,7 +266,7 @@ class Run:
 
     def _attempts_of(self, message: Message) -> int:
         task = self._task_of(message)
-        return 0 if task is None else 1 + task.rules.retries
+        return 0 if task is None else 1 + task.retry_policy.retries
 
     async def _finish(self, grace: float, force_stop: asyncio.Event) -> None:
         if self._jobs and grace:
@@ -396,12 +401,12 @@ class Run:
 
         The timeout of an `async def` task excludes its hooks, so its `Attempt` gets the context.
         """
-        if task.rules.timeout is None:
+        if task.retry_policy.timeout is None:
             return nullcontext()
         if isinstance(self._leases, SharedLeases):
             if not task.is_async:
-                return self._leases.time_limit(message, task.rules)
-            limit = self._leases.time_limit(message, task.rules, CLEANUP_S)
+                return self._leases.time_limit(message, task.retry_policy)
+            limit = self._leases.time_limit(message, task.retry_policy, CLEANUP_S)
             self._running[message.receipt].time_limit = limit
         elif not task.is_async:
             _log.warning("%s runs without its timeout, which needs `processes`", task.name)
@@ -413,7 +418,7 @@ class Run:
 
     async def _succeed(self, message: Message, task: AnyTask, value: Any) -> None:
         """Store the result before the ack, so that a crash in between cannot lose it."""
-        if (ttl_s := task.rules.result_ttl) is not None:
+        if (ttl_s := task.retry_policy.result_ttl) is not None:
             try:
                 await self._store(
                     partial(store_value, self._cache, self._queue.name, message.id, value, ttl_s)
@@ -456,7 +461,7 @@ class Run:
 
     async def _fail(self, message: Message, task: AnyTask, error: BaseException) -> None:
         self._failed += 1
-        tries, attempts = message.tries, 1 + task.rules.retries
+        tries, attempts = message.tries, 1 + task.retry_policy.retries
         reason = self._reason(task, error)
         if tries >= attempts or isinstance(error, Reject):
             await self._dead_letter(message, reason, error)
@@ -465,7 +470,7 @@ class Run:
         if isinstance(error, Retry):
             backoff_s = error.delay
         else:
-            backoff_s = 0.0 if self._grace_over else task.rules.backoff_s(tries)
+            backoff_s = 0.0 if self._grace_over else task.retry_policy.backoff_s(tries)
         _log.log(
             logging.INFO if requested else logging.WARNING,
             "%s %s failed, attempt %d of %d, retry in %.1f s: %s",
@@ -478,8 +483,8 @@ class Run:
         if self._grace_over:
             return cut_off_reason(self._grace)
         timed_out = task.is_async and isinstance(error, TimeoutError) and not str(error)
-        if timed_out and task.rules.timeout:
-            return timeout_reason(task.rules.timeout)
+        if timed_out and task.retry_policy.timeout:
+            return timeout_reason(task.retry_policy.timeout)
         return reason_of(error)
 
     async def _dead_letter(
@@ -490,7 +495,7 @@ class Run:
             message.id, self._queue.name, reason, exc_info=error,
         )  # fmt: skip
         task = self._task_of(message)
-        if task is not None and (ttl_s := task.rules.result_ttl) is not None:
+        if task is not None and (ttl_s := task.retry_policy.result_ttl) is not None:
             try:
                 await self._store(
                     partial(store_error, self._cache, self._queue.name, message.id, reason, ttl_s)

@@ -38,13 +38,13 @@ class SendableTask(TaskBase[P, R]):
         self,
         name: str,
         function: Callable[P, R],
-        rules: RetryPolicy,
+        retry_policy: RetryPolicy,
         worker: _HasQueue,
         options: Mapping[str, Any],
         *,
         may_await: bool,
     ) -> None:
-        super().__init__(name, function, rules, may_await=may_await)
+        super().__init__(name, function, retry_policy, may_await=may_await)
         self._default = worker
         self._options = options
 
@@ -61,7 +61,7 @@ class SendableTask(TaskBase[P, R]):
         return await send_task(self.queue, body, options, client)
 
     async def _result(self, message_id: str, wait: Duration | None, client: Client) -> Any:
-        if self.rules.result_ttl is None:
+        if self.retry_policy.result_ttl is None:
             raise Invalid(
                 f"task {self.name!r} stores no results: register it with result_ttl, as in "
                 "@worker.task(…, result_ttl=3600)"
@@ -77,7 +77,7 @@ class SendableTask(TaskBase[P, R]):
         if outcome.error is not None:
             raise TaskFailed(f"task {self.name!r}, message {message_id}, failed: {outcome.error}")
         convert = self._converter.convert_result
-        return convert(outcome.value) if self.rules.convert else outcome.value
+        return convert(outcome.value) if self.retry_policy.convert else outcome.value
 
 
 async def _wait_for_outcome(

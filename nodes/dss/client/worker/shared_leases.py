@@ -141,17 +141,17 @@ class SharedLeases(Leases):
 
     @contextmanager
     def time_limit(
-        self, message: Message, rules: RetryPolicy, cleanup_s: float = 0.0
+        self, message: Message, policy: RetryPolicy, cleanup_s: float = 0.0
     ) -> Iterator[None]:
         """Let the parent kill this process if the block outlasts the timeout by `cleanup_s`."""
-        assert rules.timeout is not None
+        assert policy.timeout is not None
         limit = TimeLimit(
             Receipt(self._index, message.receipt),
             message.id,
-            time.monotonic() + rules.timeout + cleanup_s,
-            rules.timeout,
-            rules.backoff_s(message.tries) if message.tries <= rules.retries else None,
-            rules.result_ttl,
+            time.monotonic() + policy.timeout + cleanup_s,
+            policy.timeout,
+            policy.backoff_s(message.tries) if message.tries <= policy.retries else None,
+            policy.result_ttl,
         )
         self._tables.time_limits.add(limit)
         try:

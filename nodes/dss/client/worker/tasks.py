@@ -80,11 +80,11 @@ class TaskBase(Generic[P, R]):
     """A task's function and options, and the format of its messages."""
 
     def __init__(
-        self, name: str, function: Callable[P, R], rules: RetryPolicy, *, may_await: bool
+        self, name: str, function: Callable[P, R], retry_policy: RetryPolicy, *, may_await: bool
     ) -> None:
         self.name = name
         self.function = function
-        self.rules = rules
+        self.retry_policy = retry_policy
         self.is_async = inspect.iscoroutinefunction(function)
         self._may_await = may_await
         self._signature = signature_of(function)
@@ -114,7 +114,9 @@ class TaskBase(Generic[P, R]):
             Invalid: the arguments do not match the function's signature or annotations.
         """
         self.check(*args, **kwargs)
-        return self._converter.convert(args, kwargs) if self.rules.convert else (args, kwargs)
+        if self.retry_policy.convert:
+            return self._converter.convert(args, kwargs)
+        return args, kwargs
 
     async def finish(self, result: Any) -> Any:
         """Return the task function's result, after awaiting it if it is awaitable.
@@ -143,7 +145,7 @@ class TaskBase(Generic[P, R]):
     def body(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the message body for a call of this task, or raise Invalid for bad arguments."""
         self.check(*args, **kwargs)
-        if self.rules.convert:  # refuse now what the worker would refuse
+        if self.retry_policy.convert:  # refuse now what the worker would refuse
             self._converter.convert(*msgspec.json.decode(json_text([args, kwargs])))
         body: dict[str, Any] = {"task": self.name, "args": args}
         return {**body, "kwargs": kwargs} if kwargs else body

@@ -50,11 +50,11 @@ class Task(SendableTask[P, R]):
         self,
         name: str,
         function: Callable[P, R],
-        rules: RetryPolicy,
+        retry_policy: RetryPolicy,
         worker: Worker,
         **options: Any,
     ) -> None:
-        super().__init__(name, function, rules, worker, options, may_await=True)
+        super().__init__(name, function, retry_policy, worker, options, may_await=True)
         self._worker = worker
         vars(self)["send"] = BlockingInThreads.of(self.send, lambda: worker._loop, returns_id=True)
         vars(self)["result"] = BlockingInThreads.of(self.result, lambda: worker._loop)
@@ -98,7 +98,7 @@ class Task(SendableTask[P, R]):
         `queue`, the copy uses another queue.
         """
         merged = {**self._options, **options}
-        return Task(self.name, self.function, self.rules, self._worker, **merged)
+        return Task(self.name, self.function, self.retry_policy, self._worker, **merged)
 
 
 class Worker(WorkerBase[Client]):
@@ -162,11 +162,11 @@ class Worker(WorkerBase[Client]):
             queue: the task's queue, instead of the worker's.
             result_ttl: store the task's outcome in the cache for this many seconds, for `result`.
         """
-        rules = RetryPolicy.of(name, retries, pause, pause_max, timeout, convert, result_ttl)
+        retry_policy = RetryPolicy.of(name, retries, pause, pause_max, timeout, convert, result_ttl)
         options = {} if queue is None else {"queue": queue}
 
         def add(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(name, function, rules, self, **options)
+            task = Task(name, function, retry_policy, self, **options)
             self.add(task)
             return task
 
