@@ -213,11 +213,11 @@ class Client:
 
         Pass it as `session=` to `lock`. Ending the session releases all of its locks.
         """
-        session = await self._locks.open_session(check_ttl(ttl))
+        session = await self._locks.pool.open_session(check_ttl(ttl))
         try:
             yield session
         finally:
-            await self._locks.end_session(session)
+            await self._locks.pool.end_session(session)
 
     def queue(self, name: str) -> Queue:
         """Return the queue with this name. No request is sent until the queue is used."""
@@ -317,8 +317,8 @@ class Connection(AsyncOnly):
 
             to_locks = channel_to(LockChannel, "lock", "/v1/locks:stream", hints=True)
             locks = Locks(to_locks, partial(LockEvents, http, nodes), affinity, self._name)
-            lock_router = LockRouter(to_locks.stream, nodes, locks.pushed)
-            to_locks.stream.on_broken = locks.disconnected
+            lock_router = LockRouter(to_locks.stream, nodes, locks.pool.pushed)
+            to_locks.stream.on_broken = locks.pool.disconnected
             queues = channel_to(Channel, "queue", _QUEUE_STREAM, brief=True, hints=True)
             direct = partial(
                 Stream, nodes=nodes, path=_QUEUE_STREAM, role="queue", brief=True, hints=True
@@ -336,7 +336,7 @@ class Connection(AsyncOnly):
             near = NearCache(caches, self._near_bytes) if self._near_bytes else None
             kept = AsyncExitStack()
             client = self._client = Client(locks, queues, Cache(caches, self._limits, near), kept)
-            for part in (lock_router, to_locks, locks, router, queues, cache_router, caches):
+            for part in (lock_router, to_locks, locks.pool, router, queues, cache_router, caches):
                 stack.push_async_callback(part.close)
             if near is not None:
                 stack.push_async_callback(near.close)

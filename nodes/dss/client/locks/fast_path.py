@@ -98,7 +98,7 @@ class _FastCommand:
                     uses[owner] -= 1
                 else:
                     del uses[owner]
-        locks.end_unused_soon(self.session)
+        locks.pool.end_unused_soon(self.session)
 
 
 class FastAcquire(_FastCommand):
@@ -120,7 +120,7 @@ class FastAcquire(_FastCommand):
     def _register(self, request: LockRequest, caller: object, holds: Holds) -> bool:
         """Register the request in the session. Return False if it needs the general path."""
         locks = self._locks
-        session = request.own or locks.only_session(request.ttl_ms)
+        session = request.own or locks.pool.only_session(request.ttl_ms)
         if session is None or session.lost or request.confirm_s or request.op != "acquire":
             return False
         owner = locks.owners.name_of(caller)
@@ -136,7 +136,7 @@ class FastAcquire(_FastCommand):
         with locks.mutex:
             if owner in session.uses or key in locks.owners.taken:
                 return False
-            if session.id not in locks._live:  # the I/O thread has just found it unused
+            if session.id not in locks.pool.live:  # the I/O thread has just found it unused
                 return False
             self.is_pending = self._is_registered = True
             session.uses[owner] = 1

@@ -29,8 +29,8 @@ RELEASE_S: Final = 5.0
 """How long a caller waits for a release while there is no quorum."""
 
 
-class Locks(SessionPool):
-    """Manages the locks of one client, on top of its pool of sessions."""
+class Locks:
+    """Manages the locks of one client. `pool` provides the sessions that hold them."""
 
     def __init__(
         self,
@@ -39,7 +39,13 @@ class Locks(SessionPool):
         affinity: Affinity,
         name: str = "",
     ) -> None:
-        super().__init__(channel, affinity, name)
+        self.channel = channel
+        self.affinity = affinity
+        """The event loop and thread that may use this client. Every entry point calls
+        `affinity.check` first.
+        """
+        self.pool = SessionPool(channel, affinity, name)
+        self.mutex = self.pool.mutex
         self.events = events
         self.owners = Owners()
         self.is_exiting = False
@@ -65,9 +71,9 @@ class Locks(SessionPool):
             try:
                 session = request.own if fast is None else fast.session
                 if session is None and not crowded:
-                    session = self._known_session(request.ttl_ms, owner)
+                    session = self.pool.known_session(request.ttl_ms, owner)
                 if session is None:
-                    session = await self._shared_session(request.ttl_ms, with_slot=crowded)
+                    session = await self.pool.shared_session(request.ttl_ms, with_slot=crowded)
             except RETRYABLE as error:
                 delay_s = BACKOFF.delay_s(error=error)
                 if clock_s() + delay_s > until_s:
@@ -83,8 +89,8 @@ class Locks(SessionPool):
             except NoSlot:
                 crowded = True
             except (asyncio.CancelledError, Forbidden, Indeterminate, *RETRYABLE) as error:
-                if self._closed and isinstance(error, DssError):  # any grant ends with its session
-                    raise Closed from error
+                if self.pool.is_closed and isinstance(error, DssError):
+                    raise Closed from error  # any grant ends with its session
                 raise  # the background cleanup frees the owner
             except DssError as error:
                 expired = error.code == "session_expired" and request.own is None
@@ -101,7 +107,7 @@ class Locks(SessionPool):
             await self._release_surplus(session, owner, tokens_of(request, body))
 
         args = {**request.args, "owner": owner}
-        movable = is_only_use and request.own is None and not self._client_slots.is_full
+        movable = is_only_use and request.own is None and not self.pool.client_slots.is_full
         return LockWait(
             self.channel, session, request.op, args, request.names, until_s, on_surplus_grant,
             movable,
@@ -120,7 +126,7 @@ class Locks(SessionPool):
         """Cancel an interrupted request of the fast path. Release the lock if it is granted."""
         wait = self.wait_for(fast)
         wait.adopt(fast.args, fast.first_attempt())
-        self._run_in_background(self._undo(wait, fast.request, fast.session, fast.owner))
+        self.pool.run_in_background(self._undo(wait, fast.request, fast.session, fast.owner))
 
     async def _try_acquire(
         self,
@@ -133,7 +139,9 @@ class Locks(SessionPool):
         if fast is None:
             # An owner's holds and waits must share one session, or the nodes could not detect
             # deadlocks.
-            wait = self._new_wait(request, session, owner, until_s, self._add_use(session, owner))
+            wait = self._new_wait(
+                request, session, owner, until_s, self.pool.add_use(session, owner)
+            )
         else:
             wait = self.wait_for(fast)
             wait.adopt(fast.args, fast.first_attempt())
@@ -143,21 +151,21 @@ class Locks(SessionPool):
                 await self._confirm(request, session, owner, body)
             tokens = tokens_of(request, body)
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE):
-            self._run_in_background(self._undo(wait, request, session, owner))
+            self.pool.run_in_background(self._undo(wait, request, session, owner))
             raise
         except Forbidden:
-            self._run_in_background(self._undo_denied(request, session, owner))
+            self.pool.run_in_background(self._undo_denied(request, session, owner))
             raise
         except (DssError, NoSlot) as error:
-            self._remove_use(session, owner)
+            self.pool.remove_use(session, owner)
             if isinstance(error, Conflict) and error.code == "session_expired":
                 session.lose(error.message)
-                self._forget(session)
+                self.pool.forget(session)
             raise
         # an unexpected argument or response, so the session may hold an unknown lock
         except Exception:
-            self._retire(session)
-            self._remove_use(session, owner)
+            self.pool.retire(session)
+            self.pool.remove_use(session, owner)
             self.owners.free(owner, request.names)
             raise
         held = Held(self, session, owner, tokens, request.mode)
@@ -183,13 +191,13 @@ class Locks(SessionPool):
                 await self._release_denied(request, session, owner)
             self.owners.free(owner, request.names)
         finally:
-            self._remove_use(session, owner)
+            self.pool.remove_use(session, owner)
 
     async def _undo_denied(self, request: LockRequest, session: Session, owner: str) -> None:
         try:
             await self._release_denied(request, session, owner)
         finally:
-            self._remove_use(session, owner)
+            self.pool.remove_use(session, owner)
             self.owners.free(owner, request.names)
 
     async def _release_denied(self, request: LockRequest, session: Session, owner: str) -> None:
@@ -213,9 +221,9 @@ class Locks(SessionPool):
             }
             await self._release_surplus(session, owner, tokens)
             if found["held"] > len(found["locks"]):  # the list is truncated
-                self._retire(session)
+                self.pool.retire(session)
         except DssError:
-            self._retire(session)
+            self.pool.retire(session)
 
     async def _release_surplus(
         self, session: Session, owner: str, tokens: Mapping[str, int]
@@ -225,7 +233,7 @@ class Locks(SessionPool):
         try:
             await release.attempt()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE) as error:
-            self._run_in_background(release.finish())
+            self.pool.run_in_background(release.finish())
             if isinstance(error, asyncio.CancelledError):
                 raise
 
@@ -253,7 +261,7 @@ class Locks(SessionPool):
             await release.attempt()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE) as error:
             self.owners.detach(held.owner)
-            self._run_in_background(self._finish(release, held))
+            self.pool.run_in_background(self._finish(release, held))
             if loss is not None and not isinstance(error, asyncio.CancelledError):
                 raise loss from error
             raise
@@ -270,7 +278,7 @@ class Locks(SessionPool):
         self.owners.detach(held.owner)
         release = _Release(held.session, held.owner, held.tokens, held)
         release.adopt(fast)
-        self._run_in_background(self._finish(release, held))
+        self.pool.run_in_background(self._finish(release, held))
 
     async def _finish(self, release: _Release, held: Held) -> None:
         try:
@@ -279,14 +287,13 @@ class Locks(SessionPool):
             self._released(held)
 
     def _released(self, held: Held) -> None:
-        self._remove_use(held.session, held.owner)
+        self.pool.remove_use(held.session, held.owner)
         self.owners.free(held.owner, held.tokens)
 
     def all_held(self) -> set[Held]:
         """Return the locks that this client holds."""
-        holders = [
-            each for session in self._live.values() for each in session.holders.copy().values()
-        ]
+        sessions = self.pool.live.values()
+        holders = [each for session in sessions for each in session.holders.copy().values()]
         return {held for each in holders for held in holds_of(each) if isinstance(held, Held)}
 
     async def leave_to_expire(self, kept: set[Held]) -> None:
@@ -319,7 +326,7 @@ class Locks(SessionPool):
             body = await wait.result()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE):
             # The caller has given up, but the client must still learn which mode it holds.
-            self._run_in_background(self._undo_change(wait, held))
+            self.pool.run_in_background(self._undo_change(wait, held))
             raise
         except Exception:
             held._end_change()

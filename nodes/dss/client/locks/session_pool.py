@@ -17,6 +17,7 @@ from collections.abc import Coroutine
 from typing import Any, Final
 
 from dss.base.errors import Indeterminate, Unavailable
+from dss.base.tasks import TaskSet
 from dss.client.affinity import Affinity
 from dss.client.clock import clock_s
 from dss.client.errors import Closed
@@ -40,19 +41,17 @@ class SessionPool:
     """Opens, shares and ends the sessions of one client, and handles the nodes' push messages."""
 
     def __init__(self, channel: LockChannel, affinity: Affinity, name: str) -> None:
-        self.affinity = affinity
-        """The event loop and thread that may use this client. Every entry point calls
-        `affinity.check` first.
-        """
-        self.channel = channel
+        self._affinity = affinity
+        self._channel = channel
         self.mutex = Mutex()
         """Guards the records that calling threads share with the I/O thread: `Session.uses`,
         `Owners.taken` and the handles' acquisitions. fast_path.py has the rules for its use.
         """
         self._name = name
-        self._closed = False
-        self._client_slots = ClientSlots()
-        self._live: dict[str, Session] = {}
+        self.is_closed = False
+        self.client_slots = ClientSlots()
+        self.live: dict[str, Session] = {}
+        """The open sessions by id, including those from `client.session()`."""
         self._shared: dict[int, list[Session]] = {}
         """Maps each TTL to the sessions that this client's locks with that TTL share. The first
         session in each list is used until it reaches its limit of waiting requests.
@@ -60,13 +59,13 @@ class SessionPool:
         self._opening: dict[int, asyncio.Task[Session]] = {}
         self._retired: set[Session] = set()
         """Sessions that take no new locks, and end when their last lock is released."""
-        self._background_tasks: set[asyncio.Task[None]] = set()
+        self._cleanups = TaskSet()
         self._idle_timer: asyncio.TimerHandle | None = None
         in_child(self._forked)
 
     def _forked(self) -> None:
         """In a forked child, mark all sessions and locks as lost: they belong to the parent."""
-        for session in self._live.values():
+        for session in self.live.values():
             session.lost = True
             for holder in session.holders.values():
                 # asyncio's debug mode raises when a task is woken from here. No such task runs in
@@ -80,13 +79,13 @@ class SessionPool:
         """Handle a push message that reports a lost session or lock."""
         if not isinstance(body, dict):
             return
-        session = self._live.get(str(body.get("session")))
+        session = self.live.get(str(body.get("session")))
         if session is None:
             return
         reason = str(body.get("reason") or "unknown")
         if body.get("event") == "session_lost":
             session.lose(f"its session has ended ({reason})")
-            self._forget(session)
+            self.forget(session)
         elif body.get("event") == "lock_lost":
             key = str(body["name"]), int(body["token"])
             session.revoked[key] = reason
@@ -101,61 +100,57 @@ class SessionPool:
 
         A keepalive subscribes the new connection to notifications about the session's lost locks.
         """
-        for session in self._live.values():
+        for session in self.live.values():
             session.hurry()
 
     # --- opening and ending sessions ------------------------------------------------------
 
     async def open_session(self, ttl_ms: int) -> Session:
         """Create a session with this TTL, and start its keepalives."""
-        self.affinity.check()
-        if self._closed:  # a wait whose session `close` has ended must not open another one
+        self._affinity.check()
+        if self.is_closed:  # a wait whose session `close` has ended must not open another one
             raise Closed
         args: dict[str, Any] = {"ttl_ms": ttl_ms}
         if self._name:
             args["name"] = self._name
         sent_s = clock_s()
         try:
-            body = await self.channel.call_once("session.create", args)
+            body = await self._channel.call_once("session.create", args)
         except Indeterminate as error:
             # If the session was created, no client has its id and it just expires, so a retry is
             # safe.
             raise Unavailable(error.message) from error
-        session = Session(self.channel, body["session"], ttl_ms, sent_s, self._client_slots)
-        self._live[session.id] = session
+        session = Session(self._channel, body["session"], ttl_ms, sent_s, self.client_slots)
+        self.live[session.id] = session
         return session
 
     async def end_session(self, session: Session) -> None:
         """End a session, which releases its locks."""
-        self.affinity.check()
-        self._live.pop(session.id, None)
-        self._forget(session)
+        self._affinity.check()
+        self.live.pop(session.id, None)
+        self.forget(session)
         await session.end()
 
     async def close(self) -> None:
         """End all sessions, which releases all locks, and stop the background tasks."""
-        self._closed = True
+        self.is_closed = True
         for task in self._opening.values():
             task.cancel()
         await asyncio.gather(*self._opening.values(), return_exceptions=True)
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        live, self._live = list(self._live.values()), {}
+        live, self.live = list(self.live.values()), {}
         await asyncio.gather(*(session.end() for session in live))
-        if self._background_tasks:
-            _, late = await asyncio.wait(self._background_tasks, timeout=CLOSE_S)
-            for cleanup in late:
-                cleanup.cancel()
-            await asyncio.gather(*late, return_exceptions=True)
+        await self._cleanups.wait(CLOSE_S)
+        await self._cleanups.stop()
 
-    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work, name="dss-lock-cleanup")
-        self._background_tasks.add(task)
-        task.add_done_callback(self._background_tasks.discard)
+    def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a cleanup in a task, which `close` waits for after it has ended the sessions."""
+        self._cleanups.spawn(work, "dss-lock-cleanup")
 
     # --- shared sessions ------------------------------------------------------------------
 
-    def _known_session(self, ttl_ms: int, owner: str) -> Session | None:
+    def known_session(self, ttl_ms: int, owner: str) -> Session | None:
         """Return an open session with this TTL, preferably one in which `owner` has locks.
 
         Sessions that the application opened with `client.session()` are never returned.
@@ -168,8 +163,8 @@ class SessionPool:
                 if owner in session.uses and not session.lost:
                     return session
         if sessions[0].lost:
-            self._forget(sessions[0])
-            return self._known_session(ttl_ms, owner)
+            self.forget(sessions[0])
+            return self.known_session(ttl_ms, owner)
         return sessions[0]
 
     def only_session(self, ttl_ms: int) -> Session | None:
@@ -177,7 +172,7 @@ class SessionPool:
         sessions = self._shared.get(ttl_ms, [])[:2]
         return sessions[0] if len(sessions) == 1 else None
 
-    async def _shared_session(self, ttl_ms: int, *, with_slot: bool = False) -> Session:
+    async def shared_session(self, ttl_ms: int, *, with_slot: bool = False) -> Session:
         """Return a session with this TTL for the client's locks to share. Open one if necessary.
 
         Args:
@@ -186,7 +181,7 @@ class SessionPool:
                 has room then.
         """
         while True:
-            any_will_do = not with_slot or self._client_slots.is_full
+            any_will_do = not with_slot or self.client_slots.is_full
             for session in self._shared.get(ttl_ms, ()):
                 if not session.lost and (any_will_do or session.slots.has_capacity):
                     return session
@@ -221,18 +216,18 @@ class SessionPool:
         self._idle_timer = None
         if len(self._shared) > 1:
             numbers = {session: session._window.newest for session in self._all_shared()}
-            self._idle_timer = self.affinity.loop.call_later(IDLE_S, self._end_idle, numbers)
+            self._idle_timer = self._affinity.loop.call_later(IDLE_S, self._end_idle, numbers)
 
     def _end_if_unused(self, session: Session) -> None:
         with self.mutex:  # a calling thread may have chosen the session for its next lock
             if session.uses:
                 return
-            self._live.pop(session.id, None)
+            self.live.pop(session.id, None)
         self._retired.discard(session)
-        self._forget(session)
-        self._run_in_background(session.end())
+        self.forget(session)
+        self.run_in_background(session.end())
 
-    def _forget(self, session: Session) -> None:
+    def forget(self, session: Session) -> None:
         """Remove a session from the pool of shared sessions, so that no new lock uses it."""
         sessions = self._shared.get(session.ttl_ms, [])
         if session in sessions:
@@ -240,10 +235,10 @@ class SessionPool:
             if not sessions:
                 del self._shared[session.ttl_ms]
         if session.lost:
-            self._live.pop(session.id, None)
+            self.live.pop(session.id, None)
             self._retired.discard(session)
 
-    def _retire(self, session: Session) -> None:
+    def retire(self, session: Session) -> None:
         """Take no new locks in a session, because a failed request may have acquired a lock in it.
 
         The session is ended once its other locks are released, which frees that lock too. A session
@@ -251,7 +246,7 @@ class SessionPool:
         whether to end the session.
         """
         if session in self._shared.get(session.ttl_ms, ()):
-            self._forget(session)
+            self.forget(session)
             self._retired.add(session)
 
     # --- reference counting ---------------------------------------------------------------
@@ -259,9 +254,9 @@ class SessionPool:
     @property
     def is_in_use(self) -> bool:
         """True if the client holds, awaits or is releasing a lock."""
-        return any(session.uses and not session.lost for session in self._live.values())
+        return any(session.uses and not session.lost for session in self.live.values())
 
-    def _add_use(self, session: Session, owner: str) -> bool:
+    def add_use(self, session: Session, owner: str) -> bool:
         """Increment the number of locks that `owner` holds or awaits in the session.
 
         Returns True if that number is now 1.
@@ -271,7 +266,7 @@ class SessionPool:
             uses = owners[owner] = owners.get(owner, 0) + 1
         return uses == 1
 
-    def _remove_use(self, session: Session, owner: str) -> None:
+    def remove_use(self, session: Session, owner: str) -> None:
         """Decrement the number of locks that `owner` holds or awaits in the session."""
         owners = session.uses
         with self.mutex:
@@ -284,7 +279,7 @@ class SessionPool:
     def end_unused_soon(self, session: Session) -> None:
         """Schedule `_end_unused` from any thread, if there is a session that it could end."""
         if self._retired or len(self._shared.get(session.ttl_ms, ())) > 1:
-            self.affinity.post(self._end_unused, session)
+            self._affinity.post(self._end_unused, session)
 
     def _end_unused(self, session: Session) -> None:
         """End the sessions that are no longer needed, after an owner has left `session`.

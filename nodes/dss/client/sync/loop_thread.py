@@ -195,7 +195,7 @@ class _IoThread:
                 "exits. Connect once and reuse the client, or call client.close()",
                 locks.affinity._client,
             )
-        elif locks.is_in_use:  # a program may rely on holding a lock until it exits
+        elif locks.pool.is_in_use:  # a program may rely on holding a lock until it exits
             self._loop.call_later(DROPPED_POLL_S, self._stop_if_unused)
         else:
             self._stop()

@@ -34,7 +34,7 @@ def test_command_that_cannot_be_encoded__its_sequence_number_is_acknowledged() -
 
 
 def sessions_in_use(client: Client) -> list[Session]:
-    return [session for session in client._locks._live.values() if session.uses]
+    return [session for session in client._locks.pool.live.values() if session.uses]
 
 
 def test_acquire_that_cannot_be_sent__holds_nothing_and_its_owner_is_free(

@@ -206,7 +206,7 @@ def test_reentrant_lock_is_revoked__the_outer_hold_is_lost_too(inner_is_released
                 await handles[1].release()
             assert outer.is_safe
             event = {"event": "lock_lost", "session": session.id, "reason": "broken"}
-            client._locks.pushed(event | {"name": "a", "token": outer.token})
+            client._locks.pool.pushed(event | {"name": "a", "token": outer.token})
             assert (outer.is_safe, inner.is_safe, session.holders) == (False, False, {})
 
     run_with_fake_cluster(scenario)

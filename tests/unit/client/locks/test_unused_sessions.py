@@ -29,7 +29,7 @@ def test_idle_sessions__end_unless_they_hold_a_lock_or_are_the_last(monkeypatch)
             assert open_sessions(fake) == 2
             held.check()
         await asyncio.sleep(1)
-        assert open_sessions(fake) == len(client._locks._shared) == 1
+        assert open_sessions(fake) == len(client._locks.pool._shared) == 1
 
     monkeypatch.setattr(session_pool, "IDLE_S", 0.3, raising=False)
     run_with_fake_cluster(scenario)
@@ -47,11 +47,11 @@ def test_new_ttls_in_quick_succession__leave_a_bounded_number_of_sessions():
 def test_session_ends_just_after_the_fast_path_chose_it__the_lock_gets_another(monkeypatch):
     async def scenario(fake, client):
         def end_and_return(_):
-            client._locks._end_if_unused(ending)
+            client._locks.pool._end_if_unused(ending)
             return ending
 
         ending = await cycle(client, 5)
-        monkeypatch.setattr(client._locks, "only_session", end_and_return)
+        monkeypatch.setattr(client._locks.pool, "only_session", end_and_return)
         assert await cycle(client, 5) is not ending
 
     run_with_fake_cluster(scenario)

@@ -83,7 +83,7 @@ def test_dropped_client__closes_once_no_object_and_no_lock_needs_it(monkeypatch)
         wait_until("the unused client closes", lambda: unused.ended, 20)
         cache.set("k", 1)
         assert (locks.affinity.open, fake.machine.held) == (True, 1)
-        fake.apply([fake.command("session.end", {"session": each}) for each in locks._live])
+        fake.apply([fake.command("session.end", {"session": each}) for each in locks.pool.live])
         affinity = cache._loop.client._locks.affinity
         del cache
         wait_until("the others close", lambda: locks.affinity.ended and affinity.ended, 20)

@@ -51,10 +51,10 @@ def is_clean(fake: FakeCluster, client: sync.Client) -> bool:
         fake.machine.held
         or fake.machine.waiting
         or locks.owners.taken
-        or locks._client_slots.size
+        or locks.pool.client_slots.size
         or any(
             each.uses or each.holders or each._window.floor != each._window.newest
-            for each in list(locks._live.values())
+            for each in list(locks.pool.live.values())
         )
     )
 
@@ -130,7 +130,7 @@ def test_revocation_overtakes_the_grant__lock_is_lost(monkeypatch: pytest.Monkey
     def scenario(fake: FakeCluster, client: sync.Client) -> None:
         def after_the_push(locks: Any, session: Any, owner: str, tokens: Any, mode: str) -> Held:
             event = {"event": "lock_lost", "session": session.id, "reason": "broken"}
-            locks.pushed(event | {"name": "a", "token": tokens["a"]})
+            locks.pool.pushed(event | {"name": "a", "token": tokens["a"]})
             return Held(locks, session, owner, tokens, mode)
 
         monkeypatch.setattr(fast_path, "Held", after_the_push)
@@ -233,7 +233,7 @@ def test_interrupted_inner_acquire_starts_during_the_outer_release__both_are_cou
                 cycle(client, "inner")
 
         owner = ""
-        (session,) = client._loop.client._locks._live.values()
+        (session,) = client._loop.client._locks.pool.live.values()
         with ExitStack() as stopped, monkeypatch.context() as patch, pytest.raises(TimeLimitError):
             work()
         assert session.uses == {owner: 1}
@@ -279,7 +279,7 @@ def test_signal_handler__never_runs_inside_a_critical_section() -> None:
 
         inside: list[str] = []
         locks = client._loop.client._locks
-        (numbers,) = (session._window for session in locks._live.values())
+        (numbers,) = (session._window for session in locks.pool.live.values())
         unfinished = numbers.follow(None)
         sys.setprofile(profile)
         try:
