@@ -25,6 +25,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem
 from dss.config.nodes import TokenSpec
 from dss.config.variables import TEST_MODES
@@ -91,8 +92,8 @@ FOLLOW_UP_MAX_S: Final = 120.0
 
 After that, it reconciles only at the slower periodic resync interval.
 """
-BACKOFFS_S: Final = (2.0, 4.0, 8.0, 16.0, 30.0)
-"""The delay after each consecutive failed reconcile. The last one repeats."""
+BACKOFF: Final = Backoff(2.0, 30.0)
+"""The delay after each consecutive failed reconcile."""
 
 
 class Deps(msgspec.Struct, frozen=True, kw_only=True):
@@ -249,7 +250,7 @@ class ClusterReconciler:
         deps.metrics.reconciles.labels(result).inc()
         deps.metrics.reconcile_seconds.observe(deps.clock() - started)
         if self.failures:
-            backoff_s = BACKOFFS_S[min(self.failures, len(BACKOFFS_S)) - 1]
+            backoff_s = BACKOFF.delay_s(self.failures - 1)
             self._requested_at = deps.clock() + backoff_s * random.uniform(0.75, 1.25)  # noqa: S311
             self._not_before = max(self._not_before, self._requested_at)
         else:

@@ -8,6 +8,7 @@ because they add finalizers and annotations to the resource. Run with `python -m
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import logging
 import os
 from collections.abc import Iterator, Mapping
@@ -15,6 +16,7 @@ from typing import Any, Final
 
 import kopf
 
+from dss.base.backoff import Backoff
 from dss_operator.clients.kube import connect
 from dss_operator.runtime import Runtime
 from dss_operator.settings import load_settings
@@ -22,20 +24,14 @@ from dss_operator.state import CLUSTER_LABEL, GROUP, PLURAL, VERSION
 
 WATCH_TIMEOUT_S: Final = 300
 """Restart each watch after this time, so that a silently dropped connection is noticed."""
-RETRY_S_MAX: Final = 10.0
+RETRY_BACKOFF: Final = Backoff(1.0, 10.0)
 
 
-class Backoff:
-    """Endless exponential backoff for kopf's API retries: 1, 2, 4, … seconds, up to a cap.
-
-    The sequence never ends, so that the operator survives a long API server outage.
-    """
+class _RetryDelays:
+    """The delays of kopf's API retries. They never end, so that the operator survives an outage."""
 
     def __iter__(self) -> Iterator[float]:
-        wait_s = 1.0
-        while True:
-            yield wait_s
-            wait_s = min(wait_s * 2, RETRY_S_MAX)
+        return map(RETRY_BACKOFF.delay_s, itertools.count())
 
 
 class _Process:
@@ -51,7 +47,7 @@ async def start(settings: kopf.OperatorSettings, **_: Any) -> None:
     settings.scanning.disabled = True  # the operator may not watch CRDs or namespaces
     settings.watching.server_timeout = WATCH_TIMEOUT_S
     settings.watching.client_timeout = WATCH_TIMEOUT_S + 60
-    settings.networking.error_backoffs = Backoff()
+    settings.networking.error_backoffs = _RetryDelays()
     operator_settings = load_settings(os.environ)
     runtime = Runtime(operator_settings, await connect())
     await runtime.wait_for_crd()

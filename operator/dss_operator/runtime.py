@@ -16,6 +16,7 @@ from typing import Final
 
 from prometheus_client import start_http_server
 
+from dss.base.tasks import TaskSet
 from dss_operator.backup.controller import BackupController
 from dss_operator.clients.kube import Kube, Transport
 from dss_operator.clients.lease import Leadership
@@ -95,8 +96,7 @@ class Runtime:
             new_secret=lambda: secrets.token_urlsafe(SECRET_BYTES),
         )
         self._clusters: dict[tuple[str, str], ClusterReconciler] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._background_tasks: list[asyncio.Task[None]] = []
+        self._tasks = TaskSet()
 
     async def wait_for_crd(self) -> None:
         """Wait until the API server serves DSSClusters.
@@ -127,9 +127,8 @@ class Runtime:
         }
         if not self.settings.watch_namespaces:
             loops["keep"] = partial(protect_crd, self.kube, self.leadership)
-        self._background_tasks = [
-            asyncio.create_task(supervise(name, run), name=name) for name, run in loops.items()
-        ]
+        for name, run in loops.items():
+            self._tasks.spawn(supervise(name, run), name)
 
     def changed(
         self, namespace: str, name: str, fingerprint: object, *, deleted: bool = False
@@ -158,9 +157,7 @@ class Runtime:
             if known_only:
                 return
             cluster = self._clusters[key] = ClusterReconciler(self._deps, namespace, name)
-            task = asyncio.create_task(self._run(key, cluster), name=f"{namespace}/{name}")
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.spawn(self._run(key, cluster), f"{namespace}/{name}")
         cluster.wake()
 
     async def _run(self, key: tuple[str, str], cluster: ClusterReconciler) -> None:
@@ -174,10 +171,7 @@ class Runtime:
 
     async def close(self) -> None:
         """Cancel all tasks, release the leader election Lease, and close the connections."""
-        tasks = [*self._tasks, *self._background_tasks]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.stop()
         if self._own_nodes is not None:
             await self._own_nodes.close()
         await self.kube.close()

@@ -19,6 +19,7 @@ from urllib.parse import quote, urlencode
 import aiohttp
 import msgspec
 
+from dss.base.backoff import Backoff
 from dss_operator.state import FIELD_MANAGER, GROUP, PLURAL, VERSION, Object
 
 REQUEST_TIMEOUT_S: Final = 15.0
@@ -29,8 +30,8 @@ minute.
 """
 RETRIES_MAX: Final = 3
 """Retries per API call. After the last one, the reconcile fails and is retried with backoff."""
-RETRY_FIRST_S: Final = 0.2
 RETRY_AFTER_S_MAX: Final = 5.0
+RETRY_BACKOFF: Final = Backoff(0.2, RETRY_AFTER_S_MAX)
 LIST_LIMIT: Final = 500
 """The page size of a LIST, which bounds the memory that one response needs."""
 LIST_PAGES_MAX: Final = 50
@@ -345,7 +346,7 @@ class Kube:
             except ApiError as error:
                 if not retry or not error.transient or attempt == RETRIES_MAX:
                     raise
-                wait_s = RETRY_FIRST_S * 2**attempt * random.uniform(0.75, 1.25)  # noqa: S311
+                wait_s = RETRY_BACKOFF.delay_s(attempt) * random.uniform(0.75, 1.25)  # noqa: S311
                 retry_after_s = float(error.body.get("retry_after_s", 0))
                 await self._sleep(min(max(wait_s, retry_after_s), RETRY_AFTER_S_MAX))
         raise AssertionError("unreachable: the last attempt returns or raises")

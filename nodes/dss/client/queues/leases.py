@@ -18,6 +18,7 @@ import msgspec
 
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import VISIBILITY_MS_MAX
+from dss.base.tasks import TaskSet
 from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
@@ -114,7 +115,7 @@ class Leases:
         """Maps a message's receipt to its ack, nack or reject that the node has not confirmed."""
         self._postponed: dict[str, asyncio.TimerHandle] = {}
         """Maps the receipt of a message passed to `release_later` to the timer that requeues it."""
-        self._releasing: set[asyncio.Task[None]] = set()
+        self._releasing = TaskSet()
         # A timer drives the extensions, so that no task is left pending if the event loop closes
         # while leases outlast `end`.
         self._timer: asyncio.TimerHandle | None = None
@@ -271,9 +272,7 @@ class Leases:
         return True
 
     def _start_release(self, message: Message) -> None:
-        releasing = asyncio.create_task(self.release(message))
-        self._releasing.add(releasing)
-        releasing.add_done_callback(self._releasing.discard)
+        self._releasing.spawn(self.release(message))
 
     async def settle(
         self, settle: Callable[..., Awaitable[Any]], message: Message, **more: Any

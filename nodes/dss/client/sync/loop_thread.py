@@ -27,6 +27,7 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from dss.base.errors import DssError, Invalid
+from dss.base.tasks import TaskSet
 from dss.client.affinity import direct_context
 from dss.client.client import Client, Connection
 from dss.client.errors import Closed
@@ -97,7 +98,7 @@ class _IoThread:
     def __init__(self, connection: Connection) -> None:
         self._calls: set[_Call[Any]] = set()
         """The pending calls, whose calling threads are still blocked."""
-        self._background: set[asyncio.Task[None]] = set()
+        self._background = TaskSet()
         self._closing = False
         self.pid = os.getpid()
         self.is_exposed = False
@@ -277,13 +278,10 @@ class _IoThread:
             with suppress(DssError):
                 await work()
 
-        task = self._loop.create_task(quietly())
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
+        self._background.spawn(quietly())
 
     async def _shut_down(self) -> None:
-        if self._background:
-            await asyncio.wait(self._background, timeout=CLOSE_S)
+        await self._background.wait(CLOSE_S)
         await self.client.aclose()
         if tasks := [call.task for call in list(self._calls) if call.task is not None]:
             await asyncio.wait(tasks, timeout=FINISH_S)

@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from dss.base.errors import DssError, Indeterminate, Unavailable
+from dss.base.tasks import TaskSet
 from dss.client.affinity import Affinity, in_direct_call, to_io_thread
 from dss.client.clock import clock_s, now_s
 from dss.client.errors import RETRYABLE, error_of
@@ -99,7 +100,7 @@ class Channel:
         self._http = http
         self._affinity = affinity
         self._http_until_s = 0.0
-        self._background_tasks: set[asyncio.Task[None]] = set()
+        self._background_tasks = TaskSet()
 
     def call(
         self,
@@ -251,12 +252,9 @@ class Channel:
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in a background task, which `close` waits for before it disconnects."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._background_tasks.add(task)
-        task.add_done_callback(self._background_tasks.discard)
+        self._background_tasks.spawn(work)
 
     async def close(self) -> None:
         """Wait briefly for the background tasks, then fail pending requests and disconnect."""
-        if self._background_tasks:
-            await asyncio.wait(self._background_tasks, timeout=RETRY_S)
+        await self._background_tasks.wait(RETRY_S)
         await self.stream.close()

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from dss.base.errors import DssError
+from dss.base.tasks import TaskSet
 from dss.client.checks import Duration
 from dss.client.client import Client
 from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases
@@ -181,7 +182,7 @@ class LeaseKeeper:
         self._seconds = seconds
         self._receipts = receipts
         self._keeping = asyncio.create_task(self._keep(), name="dss-child-leases")
-        self._settling: set[asyncio.Future[Any]] = set()
+        self._settling = TaskSet()
 
     def _by_queue(self, receipts: Iterable[Receipt]) -> list[tuple[Queue, list[str]]]:
         texts: dict[int, list[str]] = {}
@@ -216,9 +217,7 @@ class LeaseKeeper:
             for queue, texts in self._by_queue(one for one in others if one.started)
         ]
         for work in (*map(self._fail, overdue), *releases, *self._release_unstarted(others)):
-            settling = asyncio.create_task(work)
-            self._settling.add(settling)
-            settling.add_done_callback(self._settling.discard)
+            self._settling.spawn(work)
 
     def _release_unstarted(self, held: Iterable[Receipt]) -> list[Coroutine[Any, Any, Any]]:
         unstarted = self._by_queue(one for one in held if not one.started)
