@@ -13,12 +13,12 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dss.pki.names import ROLE_URI
+from dss.pki.pem import is_signed_by
 
 CA_LIFETIME: Final = timedelta(days=3_650)
 NODE_LIFETIME: Final = timedelta(days=365)
@@ -97,11 +97,9 @@ def is_due(certificate: bytes, now: datetime) -> bool:
 def is_issued_by(certificate: bytes, authority: bytes) -> bool:
     """Return True if the CA `authority` has signed `certificate`."""
     try:
-        issuer = x509.load_pem_x509_certificate(authority)
-        x509.load_pem_x509_certificate(certificate).verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature):
+        return is_signed_by(*map(x509.load_pem_x509_certificate, (certificate, authority)))
+    except ValueError:
         return False
-    return True
 
 
 def expiry(certificate: bytes) -> datetime:
