@@ -8,8 +8,8 @@ The task alternates between two activities:
 * A *sample* polls the nodes' Raft status, acts on stuck Raft elections, and updates the status.
 
 The task survives every error, because each reconcile starts again from the observed state. It ends
-when the DSSCluster is deleted. This module only connects the steps: the rules are in plan.py,
-status/ and `dss.remediation`.
+when the DSSCluster is deleted. This module only connects the steps: the rules are in plan/,
+changes/, status/ and `dss.remediation`.
 """
 
 from __future__ import annotations
@@ -21,27 +21,26 @@ import zlib
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem
-from dss.config.nodes import TokenSpec
 from dss.config.variables import TEST_MODES
-from dss.deploy.kube import ClusterRef, render_secrets, secret_names
+from dss.deploy.kube import ClusterRef
 from dss.deploy.kube.restore import predates_session_token
-from dss.deploy.kube.secrets import ROTATION, with_reclaim_policy
-from dss.deploy.kube.tls import bundle_name, tls_secret_names
+from dss.deploy.kube.secrets import with_reclaim_policy
 from dss.remediation import Record
 from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
 from dss_operator.changes.redis import RedisStep, current_stage, switch_over
-from dss_operator.changes.remediator import Remediator, Target, policy_of, sample_interval_s
+from dss_operator.changes.remediator import Remediator, policy_of, sample_interval_s
 from dss_operator.changes.replacer import MemberReplacer
 from dss_operator.changes.restore import check_restore
 from dss_operator.changes.roller import PodRoller, max_unavailable
-from dss_operator.changes.rollout import generation_unobserved
+from dss_operator.changes.sampler import Sampler, lock_disruption
+from dss_operator.changes.secret_cache import SecretCache
 from dss_operator.changes.stages import next_stages, refresh_mounted_files, render_stages
 from dss_operator.changes.tls import reconcile_tls, trust_of
 from dss_operator.changes.tokens import UserTokens, supports_viewers
@@ -51,16 +50,15 @@ from dss_operator.clients.lease import Leadership
 from dss_operator.clients.node_client import MemberStatus, NodeClient
 from dss_operator.metrics import Metrics
 from dss_operator.observe.machine_tracker import MachineTracker
-from dss_operator.observe.members import pods_by_member, trimmed, volatile_members
+from dss_operator.observe.members import trimmed
 from dss_operator.observe.observe import Observer, read_resource
 from dss_operator.observe.ownership import Ownership
 from dss_operator.observe.pod_problems import PodProblems
-from dss_operator.observe.poller import StatusPoller
 from dss_operator.observe.redis_pair import SECOND
 from dss_operator.plan.apply import Applier, Outcome
-from dss_operator.plan.last_applied import Stage, with_current_members
+from dss_operator.plan.last_applied import with_current_members
 from dss_operator.plan.node_image import node_image, plan_image_records
-from dss_operator.plan.plan import decoded_secret, desired_state, plan
+from dss_operator.plan.plan import desired_state, plan
 from dss_operator.plan.pvcs import describe_expansions, plan_expansions
 from dss_operator.settings import Settings
 from dss_operator.state import (
@@ -68,14 +66,12 @@ from dss_operator.state import (
     ROTATE_CA,
     ROTATE_CLUSTER_SECRET,
     TEST_MODE,
-    Object,
     Observed,
     Resource,
     ever_ready,
-    owner_uid,
 )
 from dss_operator.status import StatusInputs, compute, transitions
-from dss_operator.status.action_events import events_for_actions, secrets_in_use
+from dss_operator.status.action_events import ActionReporter
 from dss_operator.status.gauges import set_gauges
 from dss_operator.status.writer import StatusWriter
 
@@ -151,15 +147,16 @@ class ClusterReconciler:
             emit=self._emit,
             count=self._count,
         )
-        self._secrets: dict[str, dict[str, str]] = {}
-        self._rendered_secrets: dict[str, dict[str, str]] = {}
-        """The Secret values rendered by the last reconcile, which may not have been stored yet."""
+        self._secrets = SecretCache(self.name, deps.new_secret)
+        self._reporter = ActionReporter(self._secrets)
         self._resource: Resource | None = None
         self._observed: Observed | None = None
         self._outcome = Outcome()
         self._pending_work: tuple[str, ...] = ()
         self._pending_since = float("-inf")
-        self._poller = StatusPoller(self._nodes, deps.clock)
+        self._sampler = Sampler(
+            self._nodes, self._remediator, self._secrets, deps.metrics, deps.clock
+        )
         self._roller = PodRoller(deps.kube, deps.clock)
         self._replacer = MemberReplacer(self._nodes, self._emit)
         self._healer = Healer(deps.kube)
@@ -170,8 +167,6 @@ class ClusterReconciler:
         self._status_writer = StatusWriter(deps.kube, deps.clock)
         self._ownership = Ownership(deps.kube, deps.settings, deps.clock)
         self._ownership_recorded = False
-        self._last_inputs: tuple[Any, ...] = ()
-        self._any_lock_responded = False
         self._observed_at = float("-inf")
 
     def wake(self) -> None:
@@ -306,14 +301,14 @@ class ClusterReconciler:
         self._observed_at = deps.clock()
         ref = ClusterRef(name=self.name, namespace=self.namespace, uid=resource.uid)
         self._nodes.use_trust(trust_of(observed, ref))
-        self._remember_secrets(observed)
+        self._secrets.remember(observed, resource.uid)
         if resource.spec_error:
             self._outcome = Outcome()
         else:
             await self._converge(resource, observed)
         await self._pod_problems.update(self.namespace, observed)
-        if not self._poller.statuses:  # after a restart, poll the members before reporting on them
-            await self._poll(observed)
+        if not self._sampler.statuses:  # after a restart, poll the members before reporting them
+            await self._sampler.poll(self._resource, observed)
         await self._write_status()
         self._observed = trimmed(observed)
         return True
@@ -322,7 +317,6 @@ class ClusterReconciler:
         """Stop polling and reporting on a cluster that is deleted, or is another operator's."""
         self._resource, self._observed, self._ownership_recorded = None, None, False
         self._secrets.clear()  # the other operator may replace the Secrets
-        self._rendered_secrets.clear()
         self._deps.metrics.forget(self.namespace, self.name)
 
     @property
@@ -346,8 +340,7 @@ class ClusterReconciler:
         """Advance upgrades and scaling, apply the desired state, and restart outdated pods."""
         kube, context = self._deps.kube, self._new_context(resource, observed)
         findings = context.findings
-        generated = "viewer" in self._secrets.get(f"{self.name}-tokens", {})
-        viewers = await supports_viewers(context, generated=generated)
+        viewers = await supports_viewers(context, generated="viewer" in self._secrets.tokens)
         tokens = await self._user_tokens.reconcile(context, viewers=viewers)
         stages = await next_stages(context, kube, self._nodes)
         ca_request = resource.annotations.get(ROTATE_CA, "")
@@ -368,7 +361,8 @@ class ClusterReconciler:
         self._changes = findings
         await self._emit(findings.events)
         try:
-            rendered = tls.objects + self._render(context, stages, tokens, viewers)
+            secrets = self._secrets.render(context, tokens, viewers=viewers)
+            rendered = [*tls.objects, *secrets, *render_stages(context, stages)]
         except ConfigProblem as problem:
             # The current member counts may be incompatible with the rest of a changed spec.
             self._resource = msgspec.structs.replace(resource, spec_error=str(problem))
@@ -388,56 +382,14 @@ class ClusterReconciler:
         self._outcome = outcome = Outcome(interrupted=True)
         await self._applier.execute(actions, self.namespace, resource.uid, outcome)
         outcome.interrupted = False
-        if await self._report_actions(resource, context, outcome, has_user_tokens=bool(tokens)):
+        for action in outcome.done:
+            self._deps.metrics.actions.labels(action.verb, action.kind).inc()
+        events, has_new_files = self._reporter.report(resource, context, outcome, bool(tokens))
+        await self._emit(events)
+        if has_new_files:
             await refresh_mounted_files(context, kube)
         elif not findings.members_changed:
             await self._roll(context)
-
-    async def _report_actions(
-        self,
-        resource: Resource,
-        context: ReconcileContext,
-        outcome: Outcome,
-        *,
-        has_user_tokens: bool,
-    ) -> bool:
-        """Count and report the executed actions. Return True if the pods have new files to load."""
-        done, observed, findings = outcome.done, context.observed, context.findings
-        for action in done:
-            self._deps.metrics.actions.labels(action.verb, action.kind).inc()
-        # Secrets that were in use but whose values are unknown were lost, and get new values.
-        lost = secrets_in_use(self.name, observed) - self._secrets.keys()
-        replaced_secrets = {("Secret", name) for name in lost}
-        created = {(a.kind, a.name) for a in done if a.verb == "create"}
-        inputs = (
-            resource.generation,
-            resource.annotations.get(RESTARTED_AT),
-            resource.annotations.get(TEST_MODE),
-            resource.annotations.get(ROTATE_CLUSTER_SECRET),
-            context.ref.tls_only,
-        )
-        changed, self._last_inputs = inputs != self._last_inputs, inputs
-        new_tokens = any((a.verb, a.name) == ("apply", f"{self.name}-auth") for a in done)
-        changed = changed or bool(findings.in_progress) or (new_tokens and has_user_tokens)
-        # The restore ConfigMap changes when a restore completes, which is not drift.
-        changed = changed or outcome.affects("ConfigMap", f"{self.name}-restore")
-        # Nor is the renewal of a certificate or CA.
-        applied = {a.name for a in done if a.verb == "apply"}
-        new_certificates = not applied.isdisjoint(tls_secret_names(self.name))
-        changed = changed or new_certificates or bundle_name(self.name) in applied
-        await self._emit(events_for_actions(done, replaced_secrets & created, changed=changed))
-        if not (outcome.refused or outcome.conflicts):
-            await self._emit(findings.events_if_applied)
-        secret = f"{self.name}-cluster"
-        rotation = self._rendered_secrets[secret].get(ROTATION)
-        rotated = secret in applied and rotation != self._secrets.get(secret, {}).get(ROTATION)
-        if rotated:
-            message = f"Secret {secret} has a new value, which the nodes load without a restart"
-            await self._emit([Event("Normal", "ClusterSecretRotated", message)])
-        peers = ("ConfigMap", f"{self.name}-peers")
-        live_peers = observed.owned.get(peers, {}).get("data")
-        new_peers = any((a.kind, a.name) == peers and a.obj.get("data") != live_peers for a in done)
-        return new_tokens or rotated or new_certificates or (changed and new_peers)
 
     def _new_context(self, resource: Resource, observed: Observed) -> ReconcileContext:
         assert resource.spec is not None
@@ -446,9 +398,9 @@ class ClusterReconciler:
         async def poll() -> Mapping[str, MemberStatus]:
             nonlocal polled
             if not polled:
-                await self._poll(observed, all_roles=True)
+                await self._sampler.poll(resource, observed, all_roles=True)
             polled = True
-            return self._poller.statuses
+            return self._sampler.statuses
 
         ref = ClusterRef(
             name=self.name,
@@ -475,7 +427,7 @@ class ClusterReconciler:
             status=resource.status,
             ever_ready=ever_ready(resource),
             poll=poll,
-            token=self._token,
+            token=self._secrets.operator_token,
             now=wall,
             findings=Findings(),
         )
@@ -510,23 +462,6 @@ class ClusterReconciler:
                 self.name, spec, observed, poll, context.token, now, in_transit
             )
 
-    def _render(
-        self,
-        context: ReconcileContext,
-        stages: Mapping[str, Stage],
-        tokens: list[TokenSpec],
-        viewers: bool,
-    ) -> list[Object]:
-        known = {
-            name: self._rendered_secrets.get(name, {}) | self._secrets.get(name, {})
-            for name in secret_names(self.name)
-        }
-        secrets = render_secrets(
-            context.spec, context.ref, known, self._deps.new_secret, tokens, viewer=viewers
-        )
-        self._rendered_secrets = {obj["metadata"]["name"]: decoded_secret(obj) for obj in secrets}
-        return [*secrets, *render_stages(context, stages)]
-
     def _test_mode(self, resource: Resource) -> tuple[str, str]:
         """Read the `dss.io/test-mode` annotation, with which tests inject a fault into elections.
 
@@ -542,20 +477,6 @@ class ClusterReconciler:
             return "", f"expected {' or '.join(TEST_MODES)}, found {requested[:40]!r}"
         return requested, ""
 
-    def _remember_secrets(self, observed: Observed) -> None:
-        """Cache the values of the cluster's Secrets for the lifetime of this process.
-
-        A deleted or corrupted Secret is then restored with the same values, so the nodes can still
-        authenticate to each other. Only a rotation replaces the cached values.
-        """
-        for name in secret_names(self.name):
-            live = observed.owned.get(("Secret", name))
-            if live is not None and owner_uid(live) in ("", self._uid):
-                values = decoded_secret(live)
-                known = self._secrets.get(name, {})
-                rotated = values.get(ROTATION) not in (None, known.get(ROTATION))
-                self._secrets[name] = values if rotated else values | known
-
     # --- sampling the nodes ---
 
     async def sample(self) -> None:
@@ -564,11 +485,10 @@ class ClusterReconciler:
         if resource is None or observed is None:
             return
         try:
-            await self._poll(observed)
+            await self._sampler.poll(resource, observed)
             if resource.spec is not None:
                 busy = self._busy_reason(resource, observed)
-                policy = policy_of(resource.spec)
-                await self._remediator.act(policy, busy, self._deps.wall(), self._target)
+                await self._sampler.remediate(resource, observed, busy, self._deps.wall())
             await self._write_status()
             self._request_reconcile(self._machines.due)
         except LeaseNotHeld:
@@ -584,22 +504,6 @@ class ClusterReconciler:
         spec = self._resource.spec if self._resource else None
         return sample_interval_s(policy_of(spec), self._deps.settings.sample_s)
 
-    async def _poll(self, observed: Observed, *, all_roles: bool = False) -> None:
-        locks = await self._poller.poll(self.name, observed, self._token, all_roles=all_roles)
-        self._any_lock_responded = self._any_lock_responded or any(
-            member_status.body is not None for member_status in locks.values()
-        )
-        if self._resource is not None and (self._any_lock_responded or ever_ready(self._resource)):
-            now_ms = round(self._deps.clock() * 1_000)
-            policy = policy_of(self._resource.spec)
-            self._remediator.observe(locks, policy, now_ms, volatile_members(observed))
-        stuck = any(diagnosis.state == "ElectionStuck" for diagnosis in self._remediator.diagnoses)
-        self._deps.metrics.stuck.labels(self.namespace, self.name).set(stuck)
-
-    @property
-    def _token(self) -> str:
-        return self._secrets.get(f"{self.name}-tokens", {}).get("operator", "")
-
     def _busy_reason(self, resource: Resource, observed: Observed) -> str:
         """Return why the operator must not act on a stuck election now, or "" if it may."""
         if resource.paused:
@@ -607,38 +511,8 @@ class ClusterReconciler:
         age_s = self._deps.clock() - self._observed_at
         if age_s > 2 * self._deps.settings.resync_s:
             return "the observed state of the pods is stale"
-        locks = f"{self.name}-lock"
-        live = observed.owned.get(("StatefulSet", locks))
-        restarted = any(pod.startswith(f"{locks}-") for pod in self._roller.restarting(observed))
-        changed = (
-            self._outcome.affects("StatefulSet", locks)
-            or live is None
-            or generation_unobserved(live)
-        )
-        if changed or restarted:
-            return "the lock nodes are being rolled out"
-        if any(member.startswith("lock-") for member in self._changes.in_transit):
-            return "the lock nodes are being scaled"
-        terminating = [
-            member
-            for member, pod in pods_by_member(observed).items()
-            if member.startswith("lock-") and pod["metadata"].get("deletionTimestamp")
-        ]
-        return f"{', '.join(terminating)} is terminating" if terminating else ""
-
-    def _target(self, member: str) -> Target | None:
-        member_status = self._poller.statuses.get(member)
-        pod = pods_by_member(self._observed).get(member) if self._observed else None
-        address = ((pod or {}).get("status") or {}).get("podIP")
-        if member_status is None or not member_status.pod_uid or not address:
-            return None
-        return Target(
-            namespace=self.namespace,
-            pod=member_status.pod,
-            pod_uid=member_status.pod_uid,
-            address=address,
-            token=self._token,
-        )
+        restarting = self._roller.restarting(observed)
+        return lock_disruption(self.name, observed, restarting, self._outcome, self._changes)
 
     # --- status and events ---
 
@@ -668,7 +542,7 @@ class ClusterReconciler:
 
     def _status_inputs(self, resource: Resource) -> StatusInputs:
         assert self._observed is not None
-        self._machines.update(self._observed, self._observed_at, self._poller.statuses)
+        self._machines.update(self._observed, self._observed_at, self._sampler.statuses)
         mode, refused = self._test_mode(resource)
         # A pod on an unresponsive machine never terminates, so its restart is not under way.
         stranded = {
@@ -679,7 +553,7 @@ class ClusterReconciler:
         return StatusInputs(
             resource=resource,
             observed=self._observed,
-            statuses=self._poller.statuses,
+            statuses=self._sampler.statuses,
             diagnoses=self._remediator.diagnoses,
             record=self._remediator.record,
             policy=policy_of(resource.spec),

@@ -3,14 +3,69 @@
 from __future__ import annotations
 
 from dss.deploy.kube import secret_names
-from dss.deploy.kube.tls import authority_name
+from dss.deploy.kube.tls import authority_name, bundle_name, tls_secret_names
+from dss_operator.changes.context import ReconcileContext
+from dss_operator.changes.secret_cache import SecretCache
 from dss_operator.clients.events import Event
+from dss_operator.plan.apply import Outcome
 from dss_operator.plan.plan import mounted_secrets
 from dss_operator.plan.pvcs import is_bound
-from dss_operator.state import Action, Key, Observed
+from dss_operator.state import (
+    RESTARTED_AT,
+    ROTATE_CLUSTER_SECRET,
+    TEST_MODE,
+    Action,
+    Key,
+    Observed,
+    Resource,
+)
 
 
-def secrets_in_use(cluster: str, observed: Observed) -> set[str]:
+class ActionReporter:
+    """Reports one cluster's actions, and distinguishes intended changes from repairs of drift."""
+
+    def __init__(self, secrets: SecretCache) -> None:
+        self._secrets = secrets
+        self._last_inputs: tuple[object, ...] = ()
+
+    def report(
+        self, resource: Resource, context: ReconcileContext, outcome: Outcome, has_user_tokens: bool
+    ) -> tuple[list[Event], bool]:
+        """Return the Events for the executed actions, and whether pods have new files to load."""
+        name, done = resource.name, outcome.done
+        observed, findings = context.observed, context.findings
+        # Secrets that were in use but whose values are unknown were lost, and get new values.
+        lost = _secrets_in_use(name, observed) - self._secrets.stored.keys()
+        created = {(a.kind, a.name) for a in done if a.verb == "create"}
+        inputs = (
+            resource.generation,
+            *map(resource.annotations.get, (RESTARTED_AT, TEST_MODE, ROTATE_CLUSTER_SECRET)),
+            context.ref.tls_only,
+        )
+        changed, self._last_inputs = inputs != self._last_inputs, inputs
+        applied = {a.name for a in done if a.verb == "apply"}
+        new_tokens = f"{name}-auth" in applied
+        changed = changed or bool(findings.in_progress) or (new_tokens and has_user_tokens)
+        # The restore ConfigMap changes when a restore completes, which is not drift.
+        changed = changed or outcome.affects("ConfigMap", f"{name}-restore")
+        # Nor is the renewal of a certificate or CA.
+        new_certificates = not applied.isdisjoint(tls_secret_names(name))
+        changed = changed or new_certificates or bundle_name(name) in applied
+        events = _events_for_actions(done, {("Secret", s) for s in lost} & created, changed=changed)
+        if not (outcome.refused or outcome.conflicts):
+            events += findings.events_if_applied
+        secret = f"{name}-cluster"
+        rotated = secret in applied and self._secrets.is_rotated(secret)
+        if rotated:
+            message = f"Secret {secret} has a new value, which the nodes load without a restart"
+            events.append(Event("Normal", "ClusterSecretRotated", message))
+        peers = ("ConfigMap", f"{name}-peers")
+        live_peers = observed.owned.get(peers, {}).get("data")
+        new_peers = any((a.kind, a.name) == peers and a.obj.get("data") != live_peers for a in done)
+        return events, new_tokens or rotated or new_certificates or (changed and new_peers)
+
+
+def _secrets_in_use(cluster: str, observed: Observed) -> set[str]:
     """Return the generated Secrets whose values pods or clients may already have.
 
     Volumes without any StatefulSet are left from a previous cluster, which may have used them all.
@@ -22,7 +77,7 @@ def secrets_in_use(cluster: str, observed: Observed) -> set[str]:
     return names & mounted_secrets(observed)
 
 
-def events_for_actions(
+def _events_for_actions(
     done: list[Action], replaced_secrets: set[Key], *, changed: bool
 ) -> list[Event]:
     """Return the Kubernetes Events that report the executed actions in `done`.

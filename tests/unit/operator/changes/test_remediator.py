@@ -210,7 +210,7 @@ def test_candidates_pod_just_gone__no_row_for_what_cannot_be_done() -> None:
         lab = await _formed()
         _stuck(lab)
         await _watch(lab, 120, until="RemediationBackoff")
-        lab.cluster._target = lambda member: None  # type: ignore[method-assign]
+        lab.cluster._sampler._target = lambda *_: None  # type: ignore[method-assign]
         rows = _history(lab)
         await _watch(lab, 60)
         assert _history(lab) == rows

@@ -117,7 +117,7 @@ async def test_only_the_operator_cannot_reach_machines__none_is_blamed(suffixes)
 
     lab.nodes.get = partitioned
     assert "MachineUnresponsive" not in await watch(lab, 90)
-    assert lab.cluster._poller.statuses["lock-2"].is_silent
+    assert lab.cluster._sampler.statuses["lock-2"].is_silent
 
 
 @scenario
