@@ -36,7 +36,7 @@ def watches(nodes):
 
 
 def misses(nodes):
-    return sum(node.service.stats().misses for node in nodes.nodes.values())
+    return sum(node.service.diagnostics.stats().misses for node in nodes.nodes.values())
 
 
 @pytest.mark.parametrize("home", ["cache-1", "cache-2"])

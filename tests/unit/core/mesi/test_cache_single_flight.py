@@ -146,10 +146,12 @@ def test_loaded_value_is_being_written_at_a_successor__its_key_still_counts_as_l
             monkeypatch.setattr(two.memory, "write", lambda *a: asyncio.create_task(slow_write(*a)))
             stored = two.write(key, PUT, b"old", claim=number)
             await writing.wait()
-            assert [name.key for name in (await two.loading_keys("", "")).names] == [key]
+            assert [name.key for name in (await two.diagnostics.loading_keys("", "")).names] == [
+                key
+            ]
             go.set()
             assert (await stored).status == 201
-            assert (await two.loading_keys("", "")).names == []
+            assert (await two.diagnostics.loading_keys("", "")).names == []
 
     asyncio.run(main())
 

@@ -370,9 +370,9 @@ def test_node_dies__successor_serves_its_keys_until_it_returns(
             assert (await two.read(key)).value == b"v"
             result = await two.write(key, PUT, b"w")
             assert (result.status, result.version > version) == (200, True)
-            assert two.stats().stands_in_for == ["cache-1"]
+            assert two.diagnostics.stats().stands_in_for == ["cache-1"]
             one = (await made.start("cache-1")).service
-            await until(lambda: two.stats().stands_in_for == [])
+            await until(lambda: two.diagnostics.stats().stands_in_for == [])
             assert (await one.read(key)).value == b"w"
 
     asyncio.run(main())
@@ -405,17 +405,17 @@ def test_paused_node_was_replaced__rejoins_and_gets_its_keys_back(tmp_path: Path
             one, two = (made.nodes[name].service for name in ("cache-1", "cache-2"))
             key = made.key_at("cache-1")
             await one.write(key, PUT, b"v")
-            core, writes = one.core, one.stats().writes
+            core, writes = one.core, one.diagnostics.stats().writes
             with pytest.MonkeyPatch.context() as paused:
                 paused.setattr(one, "_schedule", lambda: None)
                 assert (await two.write(key, PUT, b"w")).status in (200, 504)
-                await until(lambda: two.stats().stands_in_for == ["cache-1"])
+                await until(lambda: two.diagnostics.stats().stands_in_for == ["cache-1"])
                 assert (await two.write(key, PUT, b"x")).status == 200
                 assert one.lookup(key) is None
             one._schedule()
             await until(lambda: one.core is not core and one.readiness() is None)
-            await until(lambda: two.stats().stands_in_for == [])
-            assert one.stats().writes == writes
+            await until(lambda: two.diagnostics.stats().stands_in_for == [])
+            assert one.diagnostics.stats().writes == writes
             assert (await one.read(key)).value == b"x"
             assert (await two.write(key, PUT, b"y")).status == 200
             assert (await one.read(key)).value == b"y"
