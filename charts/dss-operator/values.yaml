@@ -20,7 +20,7 @@ imagePullSecrets: []
 # all namespaces with a ClusterRole.
 watchNamespaces: []
 
-# The operator's environment variables, listed in docs/operations/kubernetes.md:
+# The operator's environment variables, listed in docs/reference/operator.md:
 # `{LOG_LEVEL: DEBUG}`.
 settings:
   LOG_FORMAT: json

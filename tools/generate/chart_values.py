@@ -111,7 +111,7 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
             path="settings", default=settings,
             schema={"type": "object", "properties": SETTINGS, "additionalProperties": False},
             description="The operator's environment variables, listed in "
-            "docs/operations/kubernetes.md: "
+            "docs/reference/operator.md: "
             "`{LOG_LEVEL: DEBUG}`.",
         ),
         Value(
