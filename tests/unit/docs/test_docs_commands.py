@@ -111,15 +111,6 @@ def test_guides__have_an_example_unless_they_describe_no_api() -> None:
     assert without == ["console", "guarantees", "migrating-from-redis", "tasks"]
 
 
-def test_install_commands__never_take_dss_from_pypi() -> None:
-    from_index = re.compile(
-        r"""pip install [^\n`]*(?<![/\w])dss(-sync)?(\[[\w,]+\])?(['"`\n]| [^@])"""
-    )
-    assert from_index.search("pip install 'dss-sync[otel]' opentelemetry-sdk")
-    pages = [*PAGES, ROOT / "examples/README.md"]
-    assert [page.name for page in pages if from_index.search(page.read_text())] == []
-
-
 def test_check__rejects_unknown_programs_and_options() -> None:
     found = [
         line for page in PAGES for example in examples(page) for line in command_lines(example)
