@@ -339,7 +339,7 @@ def test_stream_breaks__the_wait_ends_unless_another_node_took_it_over(comes_bac
         consensus.now_ms = 500
         locks.stream_ended(sink, unanswered)
         if comes_back:
-            unanswered.pop(4)  # as api.lock_stream.LockStream.respond does
+            unanswered.pop(4)  # as api.locks.stream.LockStream.respond does
         await asyncio.sleep(0.05)
         assert consensus.lock_machine.waiting == (1 if comes_back else 0)
 
