@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dss.api.common import problem
+from dss.api.common import requests
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
 from dss.base.names import has_dot_segment, size_if_too_long
@@ -24,7 +24,7 @@ LONG = (
     "😀" * (NAME_BYTES_MAX // 4 + 1),
 )
 CHECKS: dict[str, Callable[[str], None]] = {
-    "client": checks.check_name, "routes": problem.check_name, "machine": commands.check_name,
+    "client": checks.check_name, "routes": requests.check_name, "machine": commands.check_name,
 }  # fmt: skip
 
 

@@ -7,9 +7,9 @@ PROGRAM = """
 import time
 vars(time).pop("CLOCK_BOOTTIME", None)
 from dss.client.clock import clock_s
-from dss.backing_store import redis
+from dss.backing_store.redis import store
 from dss.services.cache import process
-print(process.boottime_ms(), redis.boottime_ms(), clock_s() * 1000)
+print(process.boottime_ms(), store.boottime_ms(), clock_s() * 1000)
 """
 
 

@@ -26,7 +26,7 @@ def test_message_arrives_while_the_process_is_being_replaced__it_is_requeued_uns
             stats = await queue.stats()
             return stats["ready"] == 1 or stats["acked"] == 2
 
-        shared = worker._shared(worker.client, reasons.append)
+        shared = worker._context(worker.client, reasons.append)
         working = asyncio.create_task(
             run_queues([Leases(queue)], shared, stopping, asyncio.Event())
         )
