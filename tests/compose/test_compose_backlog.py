@@ -172,11 +172,17 @@ async def drain(size: int) -> int:
     """Receive and ack all messages, and return their number."""
 
     async def consume_all(queue) -> int:
-        count = 0
-        while messages := await queue.receive(1_000, wait=2):
-            assert {message.data for message in messages} == {b"x" * size}
-            await queue.ack(*messages)
-            count += len(messages)
+        # Just after a crash, a receive can be empty while the partitions elect their leaders.
+        count = empty = 0
+        while empty < 30:
+            if messages := await queue.receive(1_000, wait=2):
+                assert {message.data for message in messages} == {b"x" * size}
+                await queue.ack(*messages)
+                count, empty = count + len(messages), 0
+            elif (left := await queue.stats())["ready"] + left["leased"]:
+                empty += 1
+            else:
+                break
         return count
 
     async with connect(URLS) as client:
