@@ -35,6 +35,7 @@ IN_FLIGHT = 64
 RESULTS = Path(__file__).parent / "results" / "caches.json"
 RATIOS = (
     ("reads, 64 in flight, DSS / redis-py", "dss-get-64", "redis-get-64", 8.0),
+    ("reads, 64 in flight, DSS / pipelined redis-py", "dss-get-64", "pipeline-get-64", 1.0),
     ("reads, 1 in flight, DSS / redis-py", "dss-get-1", "redis-get-1", 2.0),
     ("writes, 64 in flight, DSS / redis-py", "dss-put-64", "redis-put-64", 0.7),
     ("reads, 1 in flight, DSS with a near cache / redis-py", "near-get-1", "redis-get-1", 250.0),
@@ -104,6 +105,40 @@ async def _redis_and_dss(folder: Path, stack: contextlib.AsyncExitStack) -> list
         await _near_cache(near),
         *await _workloads("dss", "DSS SDK", client.cache.get, client.cache.put),
         *await _workloads("redis", "redis-py", peer.get, peer.set),
+        *_pipelined(peer),
+    ]
+
+
+def _pipelined(peer: redis.Redis) -> list[Workload]:
+    """Return workloads that send `IN_FLIGHT` commands in one pipeline.
+
+    The SDK batches concurrent requests by itself, so these workloads have the same round trips.
+    """
+    keys = [f"bench-{number}" for number in range(KEYS)]
+
+    def batch(n: int) -> list[str]:
+        first = n * IN_FLIGHT % KEYS
+        return keys[first : first + IN_FLIGHT]
+
+    async def read(worker: int, n: int) -> int:
+        pipeline = peer.pipeline(transaction=False)
+        for key in batch(n):
+            pipeline.get(key)
+        if await pipeline.execute() != [VALUE] * IN_FLIGHT:
+            raise RuntimeError("pipelined redis-py: read a value that was not written")
+        return IN_FLIGHT
+
+    async def write(worker: int, n: int) -> int:
+        pipeline = peer.pipeline(transaction=False)
+        for key in batch(n):
+            pipeline.set(key, VALUE)
+        await pipeline.execute()
+        return IN_FLIGHT
+
+    title = f"redis-py, pipelines of {IN_FLIGHT}"
+    return [
+        Workload(f"pipeline-get-{IN_FLIGHT}", f"{title}: reads", "", 1, read),
+        Workload(f"pipeline-put-{IN_FLIGHT}", f"{title}: writes", "", 1, write),
     ]
 
 
