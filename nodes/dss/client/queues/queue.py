@@ -199,8 +199,7 @@ class Queue:
     async def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
         """Requeue unprocessed messages for immediate redelivery, without using up an attempt.
 
-        If a node runs an older DSS version that lacks this operation, the messages are nacked
-        instead, which does use up a delivery attempt.
+        Below feature level 3, the messages are nacked instead, which does use a delivery attempt.
         """
         try:
             return await self._settle("release", messages, check)
