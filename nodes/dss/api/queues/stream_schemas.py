@@ -21,7 +21,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.core.queues.commands import Message
 from dss.core.queues.receipts import message_id, receipt
-from dss.services.queues.types import AnyMessage, Bodies, Leased
+from dss.services.queues.types import AnyMessage, Leased
 
 _Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
@@ -104,9 +104,9 @@ def parse_messages(args: SendArgs, unix_ms: Callable[[], int]) -> tuple[Sequence
     if batch is None and texts is None and data is None:
         return [_parse_message(args, "", unix_ms)], True
     if data is not None and args == SendArgs(queue=queue, bodies_bytes=data):
-        return Bodies(data, True), False
+        return [Message(body, True) for body in data], False
     if texts is not None and args == SendArgs(queue=queue, bodies_json=texts):
-        return Bodies(_validated_texts(texts), False), False
+        return [Message(body) for body in _validated_texts(texts)], False
     if batch is not None and args == SendArgs(queue=queue, messages=batch):
         return [
             _parse_message(new, f"messages[{i}].", unix_ms) for i, new in enumerate(batch)

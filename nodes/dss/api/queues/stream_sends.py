@@ -18,7 +18,7 @@ from dss.api.queues import schemas as queue_schemas
 from dss.base.errors import Invalid, Overloaded, RemoteError
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.services.queues.service import QueueService
-from dss.services.queues.types import AnyMessage, Bodies, Outcome
+from dss.services.queues.types import AnyMessage, Outcome
 
 
 class SendRequest(msgspec.Struct, frozen=True):
@@ -76,7 +76,7 @@ class SendBatches:
         one instead, so that one request cannot make the others fail.
         """
         is_merged = len(requests) > 1
-        messages = _concatenate(requests) if is_merged else requests[0].messages
+        messages = [message for request in requests for message in request.messages]
         try:
             outcomes = await self._service.send(queue, messages)
         except Exception as error:
@@ -99,18 +99,6 @@ class SendBatches:
             else:
                 request.finish(own)
         return refused
-
-
-def _concatenate(requests: Sequence[SendRequest]) -> Sequence[AnyMessage]:
-    """Return all messages of `requests`, as a `Bodies` if each has one of the same kind."""
-    first, bodies = requests[0].messages, []
-    for request in requests:
-        own = request.messages
-        if type(first) is not Bodies or type(own) is not Bodies or own.base64 != first.base64:
-            return [message for each in requests for message in each.messages]
-        bodies += own.bodies
-    assert type(first) is Bodies
-    return Bodies(bodies, first.base64)
 
 
 def _all_overloaded(outcomes: Sequence[Outcome]) -> bool:

@@ -194,7 +194,7 @@ class Send(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SendBodies(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A compact form of `Send` for messages that consist of a body only."""
+    """A compact form of `Send` for messages without options. Only nodes of 0.1.0 propose it."""
 
     since_level: ClassVar[int] = 3
 

@@ -116,11 +116,6 @@ def buffered_memory(size: int, messages: int) -> int:
     return size + messages * (BUFFER_ENTRY_BYTES + 16)
 
 
-def bodies_memory(bodies: list[bytes]) -> int:
-    """Estimate the memory of messages without options while they are being sent."""
-    return sum(map(len, bodies)) + len(bodies) * IN_FLIGHT_BYTES
-
-
 def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
     """Estimate the memory of messages while they are being sent."""
     total = 0
@@ -135,7 +130,7 @@ def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
 def send_memory(command: Send | SendBodies | SendWithOptions) -> int:
     """Estimate the memory of a send's messages."""
     if isinstance(command, SendBodies):
-        return bodies_memory(command.bodies)
+        command = command.expand()
     return messages_memory(command.messages)
 
 

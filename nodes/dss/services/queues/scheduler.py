@@ -25,7 +25,7 @@ from functools import partial
 from typing import Final
 
 from dss.base.errors import Indeterminate
-from dss.core.queues.commands import QueueSettings, Receive, Send, SendBodies, SendWithOptions
+from dss.core.queues.commands import QueueSettings, Receive, Send, SendWithOptions
 from dss.services.queues.polls import Polls
 from dss.services.queues.replicas.partitions import Partitions, ResultFuture
 
@@ -37,7 +37,7 @@ STALL_TIMEOUT_S: Final = 0.05
 """A send with no result after this long is considered stalled, and no longer counts as in flight.
 """
 
-AnySend = Send | SendBodies | SendWithOptions
+AnySend = Send | SendWithOptions
 _Key = tuple[int, str]
 """A partition and a queue."""
 
@@ -218,6 +218,4 @@ class Scheduler:
 
 def _undelayed(command: AnySend) -> int:
     """Count the messages of a send that become visible immediately."""
-    if isinstance(command, SendBodies):
-        return len(command.bodies)
     return [message.delay_ms for message in command.messages].count(0)

@@ -38,31 +38,6 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 DONE: Final = Outcome(200)
 
 
-class Bodies(Sequence[Message]):
-    """A batch of messages that have only a body. `Message` objects are created on access."""
-
-    __slots__ = ("base64", "bodies")
-
-    def __init__(self, bodies: list[bytes], base64: bool) -> None:
-        self.bodies = bodies
-        self.base64 = base64
-
-    def __len__(self) -> int:
-        return len(self.bodies)
-
-    def __iter__(self) -> Iterator[Message]:
-        return map(Message, self.bodies, repeat(self.base64))
-
-    @overload
-    def __getitem__(self, at: int) -> Message: ...
-    @overload
-    def __getitem__(self, at: slice) -> Bodies: ...
-    def __getitem__(self, at: int | slice) -> Message | Bodies:
-        if isinstance(at, slice):
-            return Bodies(self.bodies[at], self.base64)
-        return Message(self.bodies[at], self.base64)
-
-
 class SentRange(Sequence[Outcome]):
     """The outcomes of a batch of messages sent to one partition. Each is created on access."""
 

@@ -20,7 +20,6 @@ from dss.core.queues.commands import (
     Delivered,
     Nack,
     Release,
-    SendBodies,
 )
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.views import STATES
@@ -324,9 +323,7 @@ class Partitions:
             result = await self.submit(partition, older)
         return result
 
-    def supports(
-        self, partition: int, kind: type[SendBodies | AckRanges | AckReceiptRanges]
-    ) -> bool:
+    def supports(self, partition: int, kind: type[AckRanges | AckReceiptRanges]) -> bool:
         """Return True if all replicas of `partition` support a kind of batch command.
 
         The result is False if this node has no replica of the partition.

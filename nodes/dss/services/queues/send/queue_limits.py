@@ -20,7 +20,7 @@ from dss.core.queues import views
 from dss.core.queues.commands import MessageWithOptions
 from dss.core.queues.sizes import payload_bytes
 from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.types import AnyMessage, Bodies, partition_key
+from dss.services.queues.types import AnyMessage, partition_key
 from dss.transport.ports import Transport
 from dss.transport.rpc import Method
 
@@ -78,7 +78,7 @@ class QueueLimits:
 
     def _dedup_ids(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> _DedupIds:
         ids: _DedupIds = {}
-        for position, message in enumerate(() if type(messages) is Bodies else messages):
+        for position, message in enumerate(messages):
             if isinstance(message, MessageWithOptions) and message.dedup_id is not None:
                 partition = self._partitions.partition_for(entry, partition_key(message) or "")
                 ids.setdefault(partition, []).append((position, message.dedup_id))

@@ -19,26 +19,25 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError, Invalid
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, COMPACT_BATCH_ITEMS_MIN, QUEUES_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import (
     Message,
     MessageWithOptions,
     Send,
-    SendBodies,
     SendWithOptions,
     Sent,
     SentWithOptions,
 )
-from dss.core.queues.sizes import bodies_memory, messages_memory
+from dss.core.queues.sizes import messages_memory
 from dss.services.queues.registry import Registry
 from dss.services.queues.replicas.partitions import Partitions, gather_results
 from dss.services.queues.replicas.reconcile import configure
 from dss.services.queues.scheduler import AnySend, Scheduler
 from dss.services.queues.send.queue_limits import QueueLimits
 from dss.services.queues.send.send_window import SendWindow
-from dss.services.queues.types import AnyMessage, Bodies, Outcome, SentRange, as_kind, partition_key
+from dss.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
 
 STICKY_MESSAGES: Final = 100
 """Messages without a key all go to one "sticky" partition. After this many, the sender may switch
@@ -124,11 +123,7 @@ class Sender:
         message on disk.
         """
         _check_order(entry, messages)
-        size = (
-            bodies_memory(messages.bodies)
-            if type(messages) is Bodies
-            else messages_memory(messages)
-        )
+        size = messages_memory(messages)
         await self._window.acquire(entry.name, size)
         try:
             await self._limits.check(entry, messages)
@@ -141,7 +136,7 @@ class Sender:
         everything = range(len(messages))
         pending = self._groups(entry, messages, everything)
         for _ in range(SEND_ATTEMPTS):
-            commands = [self._command(entry, messages, *group) for group in pending]
+            commands = [_command(entry, messages, positions) for _, positions in pending]
             results = await gather_results(
                 [
                     self._scheduler.propose_send(p, one, entry.settings)
@@ -168,7 +163,7 @@ class Sender:
             return []
         if len(entry.layout) == 1:
             return [(entry.layout[0], positions)]
-        names = [] if type(messages) is Bodies else [partition_key(messages[p]) for p in positions]
+        names = [partition_key(messages[p]) for p in positions]
         unnamed = names.count(None)
         if unnamed == len(names):
             return [(self._sticky_of(entry).choose(len(positions)), positions)]
@@ -187,26 +182,6 @@ class Sender:
             layout = self._partitions.layout(entry)
             sticky = self._sticky[entry.layout] = _Sticky(self._partitions, layout)
         return sticky
-
-    def _command(
-        self,
-        entry: QueueEntry,
-        messages: Sequence[AnyMessage],
-        partition: int,
-        positions: Sequence[int],
-    ) -> AnySend:
-        if positions != range(len(messages)):
-            messages = [messages[position] for position in positions]
-        if (
-            type(messages) is Bodies
-            and len(messages) >= COMPACT_BATCH_ITEMS_MIN
-            and self._partitions.supports(partition, SendBodies)
-        ):
-            return SendBodies(entry.name, entry.incarnation, messages.bodies, messages.base64)
-        plain = tuple([message for message in messages if type(message) is Message])
-        if len(plain) == len(messages):
-            return Send(entry.name, entry.incarnation, plain)
-        return SendWithOptions(entry.name, entry.incarnation, tuple(map(_with_options, messages)))
 
     async def _record_results(
         self,
@@ -274,6 +249,17 @@ def _first_new(body: Any) -> int:
     if type(body) is SentWithOptions:
         return 0 if body.duplicates else body.sequences[0]
     return body.first if type(body) is Sent else 0
+
+
+def _command(
+    entry: QueueEntry, messages: Sequence[AnyMessage], positions: Sequence[int]
+) -> AnySend:
+    if positions != range(len(messages)):
+        messages = [messages[position] for position in positions]
+    plain = tuple([message for message in messages if type(message) is Message])
+    if len(plain) == len(messages):
+        return Send(entry.name, entry.incarnation, plain)
+    return SendWithOptions(entry.name, entry.incarnation, tuple(map(_with_options, messages)))
 
 
 def _sent(command: AnySend, count: int, body: Any) -> tuple[Sequence[int], Sequence[int]]:
