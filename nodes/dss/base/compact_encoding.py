@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from dss.base.numbering import format_sequence
-
 HINTS_HEADER: Final = "DSS-Leader-Hints"
 """With this handshake header, a client gets pushes that name the leader of a queue or of locks."""
 ENCODING_HEADER: Final = "DSS-Answers"
@@ -25,4 +23,5 @@ COMPACT_HEADERS: Final = {ENCODING_HEADER: COMPACT_ENCODING, SECRETS_HEADER: "1"
 
 def sent_ids(response: dict[str, Any], count: int) -> list[str]:
     """Return the ids of `count` sent messages, from a response that gives only the first one."""
-    return format_sequence(f"{response['partition']}-", response["first"], count).split(" ")
+    prefix, first = f"{response['partition']}-", response["first"]
+    return [f"{prefix}{sequence}" for sequence in range(first, first + count)]

@@ -7,8 +7,6 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.numbering import format_sequence
-
 
 class _Content(msgspec.Struct, frozen=True, kw_only=True):
     """The fields that received, peeked and dead messages share."""
@@ -171,23 +169,11 @@ def messages_of(response: dict[str, Any]) -> list[Message]:
 
 
 def _expand_batch(prefix: str, first: _CompactMessage) -> list[Message]:
-    count = 1 + len(first.more)
-    rows = zip(
-        format_sequence(prefix, first.sequence, count).split(" "),
-        format_sequence(prefix, first.sequence, count, "-1").split(" "),
-        range(first.token, first.token + count),
-        (first.body, *first.more),
-        strict=True,
-    )
-    if first.is_bytes:
-        return [
-            Message(id=name, body_bytes=data, receipt=receipt, token=token)
-            for name, receipt, token, data in rows
-        ]
     return [
-        Message(id=name, body=body, body_bytes=data, receipt=receipt, token=token)
-        for name, receipt, token, text in rows
-        for body, data in [_json_body(text)]
+        Message(id=name, body=body, body_bytes=data, receipt=f"{name}-1", token=first.token + at)
+        for at, raw in enumerate((first.body, *first.more))
+        for name in [f"{prefix}{first.sequence + at}"]
+        for body, data in [(None, raw) if first.is_bytes else _json_body(raw)]
     ]
 
 

@@ -21,7 +21,6 @@ import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.limits import COMPACT_BATCH_ITEMS_MIN
-from dss.base.numbering import format_sequence
 
 SECRET_MIN: Final = 2**62
 """A secret is this number plus 62 random bits. It therefore never equals a delivery count, and
@@ -131,8 +130,9 @@ def _consecutive_count(
     count = len(texts) - at
     if breaks(count - 1):
         count = bisect_left(range(count), True, key=breaks)
-    expected = format_sequence(f"{partition}-", first, count, f"-{number}")
-    return count if " ".join(texts[at : at + count]) == expected else 0
+    prefix, suffix = f"{partition}-", f"-{number}"
+    expected = [f"{prefix}{sequence}{suffix}" for sequence in range(first, first + count)]
+    return count if list(texts[at : at + count]) == expected else 0
 
 
 def _numbers(text: str, count: int) -> list[int] | None:

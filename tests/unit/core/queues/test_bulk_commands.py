@@ -9,14 +9,14 @@ from machine_bench import Bench
 from marks import slow_after
 from queue_servers import run_with_queue_servers
 
+from dss.base.compact_encoding import sent_ids
 from dss.base.errors import Invalid
-from dss.base.numbering import format_sequence
 from dss.client import connect
 from dss.core.machine import join_items
 from dss.core.queues import commands as c
 from dss.core.queues import index, sends, settlements
 from dss.core.queues.machine import QueueMachine
-from dss.core.queues.receipts import parse_receipt, receipt_ranges
+from dss.core.queues.receipts import message_id, parse_receipt, receipt_ranges
 from dss.services.queues.types import Leased, expand_batches
 
 
@@ -90,9 +90,9 @@ def test_batch_commands__need_level_3_and_are_bounded():
 
 @pytest.mark.parametrize("first", [0, 1, 999, 1_000, 9_950, 2**62])
 @pytest.mark.parametrize("count", [0, 1, 100, 2_001])
-def test_numbered(first, count):
-    expected = [f"3-{at}-1" for at in range(first, first + count)]
-    assert format_sequence("3-", first, count, "-1") == " ".join(expected)
+def test_compact_send_response__expands_to_the_ids_of_the_node(first, count):
+    expected = [message_id(3, at) for at in range(first, first + count)]
+    assert sent_ids({"partition": 3, "first": first}, count) == expected
 
 
 def test_receipt_ranges__match_individual_parsing_or_return_none():
