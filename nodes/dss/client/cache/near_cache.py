@@ -21,7 +21,7 @@ from typing import Any, Final
 from dss.base.backoff import Backoff
 from dss.base.errors import DssError, Invalid
 from dss.client.cache.near_copies import NearCopies, Renewal
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 from dss.client.forks import in_child
 from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.channel import Channel
@@ -112,7 +112,7 @@ class NearCache:
             self._renew()
         if not self._is_supported or copies.is_reading(key):
             return None
-        sent_s = now_s()
+        sent_s = clock_s()
         future = self._channel.stream.submit("near_get", {"key": key})
         future.add_done_callback(partial(self._on_read, key, copies.start_read(key), sent_s))
         return future
@@ -129,7 +129,7 @@ class NearCache:
     # --- the lease ------------------------------------------------------------------------
 
     def _renew(self) -> None:
-        if self._renewing or now_s() < self._not_before_s:
+        if self._renewing or clock_s() < self._not_before_s:
             return
         renewal = self.copies.renewal()
         future = self._channel.submit_to_stream("near_renew", renewal.args)
@@ -150,7 +150,7 @@ class NearCache:
             return
         delay_s = RENEWAL_BACKOFF.delay_s(self._refusals)
         self._refusals += 1
-        self._not_before_s = now_s() + delay_s
+        self._not_before_s = clock_s() + delay_s
         if self.copies.lease_is_valid:
             self._schedule_renewal(delay_s)
 

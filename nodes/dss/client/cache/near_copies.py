@@ -24,7 +24,7 @@ from msgspec import MsgspecError
 
 from dss.base.limits import CACHE_NEAR_KEYS_MAX
 from dss.client.cache.values import value_of
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 
 MUTABLE: Final = object()
 """A placeholder for a locally cached value that is mutable, such as a list. Readers cannot share a
@@ -66,7 +66,7 @@ class Copy:
         """Return this locally cached value in the form of a node's response to `get`."""
         body = {"value": self.data, "version": self.version, "content_type": self.content_type}
         if self.expires_s < FOREVER_S:
-            body["ttl_ms"] = max(1, round(1_000 * (self.expires_s - now_s())))
+            body["ttl_ms"] = max(1, round(1_000 * (self.expires_s - clock_s())))
         return body
 
 
@@ -94,7 +94,7 @@ class NearCopies:
         clock: returns seconds, including time during which the machine was suspended.
     """
 
-    def __init__(self, capacity_bytes: int, clock: Callable[[], float] = now_s) -> None:
+    def __init__(self, capacity_bytes: int, clock: Callable[[], float] = clock_s) -> None:
         self.shared: dict[str, Any] = {}
         """Maps cache keys to their decoded values, for values that are immutable and have no TTL.
         Every reader can be given the same object.

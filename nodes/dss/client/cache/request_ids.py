@@ -10,7 +10,7 @@ from typing import Any, Final
 from dss.base.error_text import is_unknown_field
 from dss.base.errors import Conflict, Invalid
 from dss.client.cache.requests import CacheRequests
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 from dss.client.transport.base import Response
 
 PAUSE_S: Final = 2.0
@@ -37,11 +37,11 @@ class IdempotentWrites:
         If the nodes refuse the id, send the request without one. That is safe, because a refusal
         that follows an unknown outcome raises Indeterminate instead (`Retries.check_refusal`).
         """
-        if now_s() >= self._paused_until_s.get(op, 0.0):
+        if clock_s() >= self._paused_until_s.get(op, 0.0):
             try:
                 return await self._requests.call_with_id(op, args, new_request_id(), accept)
             except (Conflict, Invalid) as error:
                 if error.code not in _REFUSALS and not is_unknown_field(error.message):
                     raise
-            self._paused_until_s[op] = now_s() + PAUSE_S
+            self._paused_until_s[op] = clock_s() + PAUSE_S
         return await self._requests.call(op, args, accept)

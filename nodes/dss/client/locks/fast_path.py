@@ -24,7 +24,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from dss.base.errors import DssError
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 from dss.client.locks import wait as waits
 from dss.client.locks.held import Held
 from dss.client.locks.wait import LockRequest, LockWait
@@ -130,7 +130,7 @@ class FastAcquire(_FastCommand):
             args["wait_ms"] = waits.WAIT_MS_MAX
         elif wait_ms := round(1_000 * request.wait_s):
             args["wait_ms"] = wait_ms
-        self.started_s = now_s()
+        self.started_s = clock_s()
         self.request, self._caller, self._holds = request, caller, holds
         self.session, self.owner, self._key, self.args = session, owner, key, args
         with locks.mutex:
@@ -249,7 +249,7 @@ class FastRelease(_FastCommand):
     def _start(self, held: Held) -> bool:
         """Mark the lock as released. Return False if the release needs the general path."""
         session, owner, name = held.session, held.owner, held.name
-        now = now_s()
+        now = clock_s()
         if not (self.is_own and session.uses.get(owner) == 1 and held._is_ordinary(now)):
             return False
         self.session, self.owner, self._key, self.started_s = session, owner, (owner, name), now

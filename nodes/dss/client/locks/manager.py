@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from dss.base.errors import Conflict, DssError, Forbidden, Indeterminate
 from dss.client.affinity import Affinity
-from dss.client.clock import clock_s, now_s
+from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
 from dss.client.locks.channel import BACKOFF, LockChannel
 from dss.client.locks.events import LockEvents
@@ -65,7 +65,7 @@ class Locks:
             Indeterminate: the outcome is unknown. If the locks turn out to have been granted, the
                 client releases them in the background.
         """
-        until_s = (now_s() if fast is None else fast.started_s) + request.wait_s
+        until_s = (clock_s() if fast is None else fast.started_s) + request.wait_s
         renewed = crowded = False
         while True:
             try:
@@ -379,7 +379,7 @@ class _Release:
     async def _one(self, name: str) -> None:
         first, self._first = self._first, None
         try:
-            await self._session.do("release", self._open[name], now_s() + RELEASE_S, None, first)
+            await self._session.do("release", self._open[name], clock_s() + RELEASE_S, None, first)
         except Conflict as error:
             if await self._has_new_token(name):
                 await self._one(name)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.checks import Duration, check_seconds
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.subscription import Subscription
@@ -191,10 +191,10 @@ class _ConsumerState:
             # The next message may block the event loop. If it is redelivered, it may also have
             # crashed its last consumer.
             if self._waiting and (
-                self._waiting[0].deliveries > 1 or now_s() - self._yielded_s >= ACK_LINGER_S
+                self._waiting[0].deliveries > 1 or clock_s() - self._yielded_s >= ACK_LINGER_S
             ):
                 await self._subscription.flush()
-                self._yielded_s = now_s()
+                self._yielded_s = clock_s()
         if self._unprocessed is not None:
             await self._fail("")
         while True:
@@ -224,7 +224,7 @@ class _ConsumerState:
         while self._leases.in_progress > self._prefetch and subscription.requests:
             await asyncio.wait(subscription.requests, return_when=asyncio.FIRST_COMPLETED)
         self._waiting += await subscription.receive(self._prefetch, self._idle)
-        self._yielded_s = now_s()
+        self._yielded_s = clock_s()
 
     async def put_back(self, message: Message) -> None:
         """Put `message` back in the prefetch buffer, so that the consumer returns it next.

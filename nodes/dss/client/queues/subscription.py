@@ -23,7 +23,7 @@ from typing import Any, Final, Literal
 
 from dss.base.limits import QUEUE_EXPIRES_MS_MIN
 from dss.client.checks import Duration, check_wait
-from dss.client.clock import clock_s, now_s
+from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import ALONE_FROM_ATTEMPT, Isolation, PoisonDetector
@@ -187,7 +187,7 @@ class Subscription:
 
     def try_start(self, message: Message) -> bool:
         """Return True if the message may start now. Otherwise, the caller must await `start`."""
-        if not self.leases.is_certainly_leased(message, now_s()):
+        if not self.leases.is_certainly_leased(message, clock_s()):
             return False
         if message.lost_leases is None:  # The node counts the attempt already.
             return True

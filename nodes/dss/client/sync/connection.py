@@ -20,7 +20,7 @@ import msgspec
 
 from dss.base.limits import KIB, STREAM_OUTBOX_BYTES_MAX
 from dss.base.websocket import ABNORMAL_CLOSURE, BINARY, PING, FrameParser, accept_key, frame
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 from dss.client.sync.concurrency import socket_waiter
 from dss.client.transport import health
 from dss.client.transport.base import Response
@@ -96,10 +96,10 @@ class BlockingConnection(FrameParser):
         self._wait_writable = socket_waiter(self._socket.fileno(), writing=True)
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._deadline_s = now_s() + CONNECT_S
+        self._deadline_s = clock_s() + CONNECT_S
         self._should_stop: Callable[[], bool] | None = None
         self._close_code = 0
-        self.used_s = now_s()
+        self.used_s = clock_s()
 
     def __del__(self) -> None:
         with suppress(AttributeError):  # the process had no file descriptor left
@@ -152,7 +152,7 @@ class BlockingConnection(FrameParser):
 
     def is_quiet(self) -> bool:
         """Return False if the idle connection is stale or has received anything, like its end."""
-        idle_s = now_s() - self.used_s
+        idle_s = clock_s() - self.used_s
         if self._close_code or idle_s >= health.STALE_S:
             return False
         if idle_s < _FRESH_S:
@@ -246,7 +246,7 @@ class BlockingConnection(FrameParser):
         """Return True once the socket is ready, or False after `timeout_s`."""
         interval_s = timeout_s if self._should_stop is None else POLL_S
         while timeout_s > 0:
-            left_s = self._deadline_s - now_s()
+            left_s = self._deadline_s - clock_s()
             if left_s > 0 and wait(left_s if left_s < interval_s else interval_s):
                 return True
             if left_s <= interval_s or (self._should_stop is not None and self._should_stop()):
@@ -277,7 +277,7 @@ class BlockingConnection(FrameParser):
             return b""
         if not data:
             raise BrokenError("the connection was lost")
-        self.used_s = now_s()
+        self.used_s = clock_s()
         if self._tls is None:
             return data
         self._incoming.write(data)

@@ -20,7 +20,7 @@ from typing import Any, Final
 from dss.base.errors import DssError, Indeterminate
 from dss.base.limits import STREAM_HEARTBEAT_S
 from dss.base.websocket import GOING_AWAY
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 from dss.client.sync.concurrency import start_os_thread
 from dss.client.sync.connection import (
     REQUEST_ID,
@@ -97,7 +97,7 @@ class ConnectionPools:
             if not isinstance(error, BrokenError):
                 raise
             if isinstance(error, UnresponsiveError):  # the others may lead to the same node
-                pool.close_idle(used_before_s=now_s())
+                pool.close_idle(used_before_s=clock_s())
             if error.code == GOING_AWAY:
                 return None
             return Indeterminate(f"no response from {opened.target.url.origin()}: {error}")
@@ -143,7 +143,7 @@ class _Pool:
         self._post = post
         self._stream = stream
         self._target = opened.target
-        self._missed_s = now_s()
+        self._missed_s = clock_s()
         self._paused_until_s = 0.0
         self._opening = False
         self._closed = False
@@ -162,7 +162,7 @@ class _Pool:
             if connection.is_quiet():
                 return connection
             connection.shut_down()
-        missed_s, self._missed_s = self._missed_s, now_s()
+        missed_s, self._missed_s = self._missed_s, clock_s()
         if self._missed_s - missed_s < DEMAND_S and self._may_grow():
             self._post(self._grow)
         return None
@@ -171,11 +171,11 @@ class _Pool:
         """End a connection whose request has not completed."""
         connection.shut_down()
         self._all.discard(weakref.ref(connection))
-        self._paused_until_s = now_s() + LOST_PAUSE_S
+        self._paused_until_s = clock_s() + LOST_PAUSE_S
 
     def _may_grow(self) -> bool:
         is_full = len(self._all) >= CONNECTIONS_MAX
-        return not (is_full or self._opening or self._closed or now_s() < self._paused_until_s)
+        return not (is_full or self._opening or self._closed or clock_s() < self._paused_until_s)
 
     # --- in a thread of its own ---------------------------------------------------------------
 
@@ -209,7 +209,7 @@ class _Pool:
     def _on_refused(self, reason: str) -> None:
         _log.debug("no additional connection to %s: %s", self._target.url.origin(), reason)
         self._opening = False
-        self._paused_until_s = now_s() + REFUSED_PAUSE_S
+        self._paused_until_s = clock_s() + REFUSED_PAUSE_S
 
     def _on_opened(self, connection: BlockingConnection) -> None:
         self._opening = False
@@ -219,7 +219,7 @@ class _Pool:
                 self._close_unused()
 
     def _close_unused(self) -> None:
-        self.close_idle(used_before_s=now_s() - IDLE_S)
+        self.close_idle(used_before_s=clock_s() - IDLE_S)
         self._timer = self._loop.call_later(IDLE_S / 2, self._close_unused) if self._all else None
 
     def close_idle(self, used_before_s: float) -> None:
@@ -237,7 +237,7 @@ class _Pool:
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
-        self.close_idle(used_before_s=now_s())
+        self.close_idle(used_before_s=clock_s())
         for reference in self._all.copy() if abort else ():
             if (connection := reference()) is not None:
                 connection.shut_down()

@@ -21,7 +21,7 @@ from typing import Any, Final
 from dss.base.errors import DssError
 from dss.base.limits import NAME_BYTES_MAX
 from dss.base.slots import slot_of
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.discovery import Nodes
 from dss.client.transport.health import AVOID_S
@@ -142,7 +142,7 @@ class CacheRouter:
         self._read_keys.update(map(hash, keys))
 
     def _stream_to_home(self, key: str) -> Stream | None:
-        previous_s, self._written_s = self._written_s, (at_s := now_s())
+        previous_s, self._written_s = self._written_s, (at_s := clock_s())
         if at_s >= self._refresh_at_s and at_s - previous_s <= REFRESH_S:
             self._refresh_at_s = at_s + REFRESH_S
             self._post(self._start_refresh)
@@ -169,13 +169,13 @@ class CacheRouter:
             self._refreshing = asyncio.create_task(self._refresh(), name="dss-cache-homes")
 
     async def _refresh(self) -> None:
-        until_s = now_s() + VALID_S
+        until_s = clock_s() + VALID_S
         try:
             status, homes = await self._default.request("homes", {})
         except DssError:
             return
         if status != 200 or len(homes["nodes"]) == 1:
-            self._refresh_at_s = now_s() + BACKOFF_S
+            self._refresh_at_s = clock_s() + BACKOFF_S
             return
         self._routes = {node: one for node, one in self._routes.items() if not one.task.done()}
         self._table = homes["slots"], [

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from dss.base.errors import DssError, Indeterminate, Unavailable
 from dss.base.tasks import TaskSet
 from dss.client.affinity import Affinity, in_direct_call, to_io_thread
-from dss.client.clock import clock_s, now_s
+from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, error_of
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler, Response, Transport
@@ -141,7 +141,7 @@ class Channel:
         timeout_s: float,
     ) -> Response:
         """Send a request that has a time limit, or that belongs to a direct call."""
-        started_s = now_s()
+        started_s = clock_s()
         deadline_s = started_s + timeout_s
         first = None
         # Only the stream can cancel a request and deliver its late response.
@@ -150,7 +150,7 @@ class Channel:
             if isinstance(outcome, tuple) and (outcome[0] < 400 or outcome[0] in accept):
                 return outcome
             if isinstance(outcome, Indeterminate):
-                if now_s() >= deadline_s:
+                if clock_s() >= deadline_s:
                     raise CallTimeoutError
                 if not OPERATIONS[self._role][op].is_idempotent(args):
                     raise outcome  # the caller must learn this even if the client is closing
@@ -160,7 +160,7 @@ class Channel:
             return await self.call_unchecked(
                 op, args, should_retry, accept, on_late_response, first
             )
-        left_s = deadline_s - now_s()
+        left_s = deadline_s - clock_s()
         if left_s > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
@@ -198,7 +198,7 @@ class Channel:
         """
         transport: Transport
         if first is None:
-            started_s = now_s()
+            started_s = clock_s()
             transport = self._http if self._http_until_s and self._uses_http() else self.interceptor
         else:
             started_s, transport = first.started_s, first

@@ -14,7 +14,7 @@ import msgspec
 
 from dss.base.errors import Indeterminate, Invalid, TooLarge
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 from dss.client.transport import health
 from dss.client.transport.health import InFlight, Request, Watchdog
 from dss.client.transport.websocket_handshake import Opened
@@ -71,7 +71,7 @@ class Link:
         self._next_id = next_id
         self._on_check: Callable[[], None] = lambda: None
         self._timer: asyncio.TimerHandle | None = None
-        self._ticked_s = now_s()
+        self._ticked_s = clock_s()
         self._read_s = end.last_read_s
         self._unsent_bytes = 0
         self._awaited_pong = b""
@@ -132,7 +132,7 @@ class Link:
         self._timer = self.end.loop.call_later(health.TICK_S, self._tick)
         self._note_activity()
         self.watchdog.tick(self.sent)
-        ticked_s, self._ticked_s = self._ticked_s, now_s()
+        ticked_s, self._ticked_s = self._ticked_s, clock_s()
         if self._ticked_s - ticked_s >= health.STALE_S:
             self._awaited_pong = str(self._next_id()).encode()
         if self._awaited_pong:
@@ -160,7 +160,7 @@ class Link:
 
     def _on_pong(self, payload: bytes) -> None:
         if not self.usable_until_s and payload == self._awaited_pong:
-            self._awaited_pong, self._ticked_s = b"", now_s()
+            self._awaited_pong, self._ticked_s = b"", clock_s()
             self._note_activity()
             self._check()
 

@@ -25,7 +25,7 @@ from dss.base.limits import (
 )
 from dss.base.trust import client_context
 from dss.base.websocket import GOING_AWAY, WebSocketConnection
-from dss.client.clock import now_s
+from dss.client.clock import clock_s
 from dss.client.errors import Closed
 from dss.client.transport import health
 from dss.client.transport.base import LateResponseHandler, Response
@@ -200,7 +200,7 @@ class Stream:
         if self._send_at_once:
             self._send_at_once = False
             link = self.link
-            if link is not None and link.end.is_open and now_s() < link.usable_until_s:
+            if link is not None and link.end.is_open and clock_s() < link.usable_until_s:
                 self._sent[request_id] = (request_id, future, item, op, args)
                 link.end.send(ONE_ITEM + item)
                 return future
@@ -362,7 +362,7 @@ class Stream:
         if link is None or not self._waiting:
             return
         end = link.end
-        if not end.is_open or now_s() >= link.usable_until_s:
+        if not end.is_open or clock_s() >= link.usable_until_s:
             return
         while self._waiting and end.unsent_bytes <= UNSENT_BYTES_MAX:
             batch = self._take_batch()
