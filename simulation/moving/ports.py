@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import msgspec
 
 from dss.base.errors import DssError, Indeterminate, NoQuorum, RemoteError, Unavailable
-from dss.base.socket_reads import parse_only
 from dss.config.nodes import NodeSpec
 from dss.consensus.group_views import GroupViews
 from dss.core.machine import Machine
@@ -96,8 +95,6 @@ class SimConsensus(GroupViews):
 
     def log_bytes(self) -> int:
         return self.engine.log_budget.usage()
-
-    run_read = staticmethod(parse_only)
 
     def submit(self, *args: Any) -> None:
         raise AssertionError("the workload proposes to the simulated groups directly")

@@ -12,7 +12,6 @@ from dss.api.common.audit import AuditLog
 from dss.api.common.callers import Caller
 from dss.base.errors import NoQuorum
 from dss.base.ids import LOCK_GROUP
-from dss.base.socket_reads import parse_only
 from dss.core.locks.commands import LOG_CODEC
 from dss.core.locks.machine import LockMachine
 from dss.core.machine import PENDING, join_items
@@ -24,7 +23,6 @@ class FakeConsensus:
 
     def __init__(self, machine: LockMachine | None = None, leader: str | None = "lock-1") -> None:
         self.lock_machine = machine or LockMachine()
-        self.run_read = parse_only
         self.leader = leader
         self.bootstrapped = True
         self.index = 0
@@ -146,9 +144,6 @@ class ListSink:
         self.tracked_waits: dict[int, Any] = {}
         self.pushed: list[Any] = []
         self.flushed: list[list[tuple[int, int, Any]]] = []
-
-    def wrap_reads(self, run_read: Any) -> None:
-        self.run_read = run_read
 
     def take(self, request_ids: Sequence[int]) -> int:
         return min(len(request_ids), self.capacity)

@@ -15,8 +15,6 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
-from dss.base.socket_reads import ReadRunner, parse_only
-
 try:  # aiohttp's C implementation, which is not a public API
     from aiohttp._websocket.helpers import websocket_mask
 except ImportError:  # pragma: no cover  # another aiohttp version
@@ -255,14 +253,12 @@ class WebSocketConnection(FrameParser):
     Attributes:
         loop: the event loop that owns the connection.
         last_read_s: when bytes last arrived, on the event loop's clock.
-        run_read: wraps the processing of each socket read.
         closed: resolves to the peer's close code, or ABNORMAL_CLOSURE, when the connection ends.
     """
 
     __slots__ = (
         "_close_s",
         "_heartbeat_s",
-        "_id",
         "_last_ping_s",
         "_timer",
         "_transport",
@@ -270,7 +266,6 @@ class WebSocketConnection(FrameParser):
         "closed",
         "last_read_s",
         "loop",
-        "run_read",
     )
 
     def __init__(
@@ -285,8 +280,6 @@ class WebSocketConnection(FrameParser):
         close_s: float,
     ) -> None:
         super().__init__(received, masks, message_bytes_max)
-        self.run_read: ReadRunner = parse_only
-        self._id = id(self)
         self._transport = transport
         self._unread_bytes_max = unread_bytes_max
         self._heartbeat_s = heartbeat_s
@@ -314,7 +307,7 @@ class WebSocketConnection(FrameParser):
         """Parse bytes that aiohttp has read from the socket, and deliver the complete messages."""
         self.last_read_s = self.loop.time()
         # The Windows event loop passes another buffer type.
-        self.run_read(self._id, self.parse, data if type(data) is bytes else bytes(data))
+        self.parse(data if type(data) is bytes else bytes(data))
         return _CONSUMED
 
     def feed_eof(self) -> None:

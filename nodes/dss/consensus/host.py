@@ -21,7 +21,6 @@ import msgspec
 from dss.base import limits
 from dss.base.errors import ConfigProblem, StorageFailed, Unavailable
 from dss.base.levels import FEATURE_LEVEL
-from dss.base.socket_reads import ReadRunner
 from dss.consensus.call_sink import CallSink
 from dss.consensus.cycle_scheduler import CycleScheduler
 from dss.consensus.events import RaftEvents
@@ -75,7 +74,7 @@ class Host(GroupViews):
         "_reclaim_timer", "_role_listeners", "_scheduler", "_shutdown", "_spare_at_bytes",
         "_stop_node", "_stopped", "_sync_thread", "_syncing", "_timer", "_timer_at_ms", "_wal",
         "engine", "events", "flush", "forwarder", "incarnation", "linger_on_call", "links", "loop",
-        "node_id", "run_read", "settings", "split_vote", "sync_policy", "sync_seconds",
+        "node_id", "settings", "split_vote", "sync_policy", "sync_seconds",
         "unsupported", "wall_clock",
     )  # fmt: skip
 
@@ -145,8 +144,6 @@ class Host(GroupViews):
             log_budget_bytes=log_budget_bytes,
         )
         self._scheduler = CycleScheduler(self.loop, self.engine, self._cycle)
-        self.run_read: ReadRunner = self._scheduler.run_read
-        links.run_read = self.run_read
         self.forwarder = Forwarder(self, links, hold_ms=settings.election_max_ms)
         self._shutdown = GracefulShutdown(self, links)
         links.on_raft(self._received)

@@ -134,8 +134,6 @@ class Engine:
         self._at_end: list[Callable[[], None]] = []
         self.unsynced = False
         self._next_ref = 1
-        self.writes_received = 0
-        """The number of proposals and append requests so far."""
         self.overlap_ms = settings.election_min_ms
         self._began_ms = 0
         self.cycles = 0
@@ -291,10 +289,8 @@ class Engine:
             ):
                 continue
             self.push(group, fx.Receive(peer, message))
-            if type(message) is AppendRequest:
-                self.writes_received += 1
-                if group.first_leader_commit is None:
-                    group.first_leader_commit = message.commit
+            if type(message) is AppendRequest and group.first_leader_commit is None:
+                group.first_leader_commit = message.commit
         if self._dirty:
             self.hooks.wake()
 
@@ -339,7 +335,6 @@ class Engine:
                 rids, items, commands = refuse(group, rids, commands, refusals, sink)
                 if not rids:
                     return
-        self.writes_received += 1
         pending = group.pending
         if (
             not pending

@@ -11,7 +11,6 @@ from typing import Any, Protocol
 
 import msgspec
 
-from dss.base.socket_reads import ReadRunner
 from dss.core.machine import Machine, Result
 from dss.core.metadata.commands import Origin
 from dss.core.payloads import Payloads
@@ -62,11 +61,6 @@ class Consensus(Protocol):
     Failed proposals are reported as responses, not as exceptions: 503 `no_quorum` (nothing
     happened), 504 `indeterminate` (the outcome is unknown), or 429/503 `overloaded`.
     """
-
-    @property
-    def run_read(self) -> ReadRunner:
-        """A wrapper for socket reads that call `submit`, which lets their commit start sooner."""
-        ...
 
     def submit(
         self,

@@ -93,7 +93,6 @@ class Link(asyncio.Protocol):
         self.buffer = bytearray()
         self._needed = 0
         """The size of the incomplete frame in `buffer`, or 0 if it is unknown."""
-        self._id = id(self)
         self.node_id = dial_to or ""
         """The id of the node that was dialed, or the id that an incoming connection claims."""
         self.welcomed = False
@@ -161,9 +160,6 @@ class Link(asyncio.Protocol):
         self.links.link_lost(self)
 
     def data_received(self, data: bytes) -> None:
-        self.links.run_read(self._id, self._parse, data)
-
-    def _parse(self, data: bytes) -> None:
         # Usually a read contains only complete frames, so the buffer stays empty.
         if self.buffer:
             self.buffer += data
@@ -363,7 +359,7 @@ class Link(asyncio.Protocol):
             self.deadline = None
             if not self.transport.is_closing():
                 self.transport.resume_reading()
-            self._parse(b"")
+            self.data_received(b"")
 
     def _on_frame(self, body: bytes) -> None:
         try:

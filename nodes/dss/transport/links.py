@@ -20,7 +20,6 @@ from typing import Any, Final
 from dss.base.backoff import Backoff
 from dss.base.errors import DssError
 from dss.base.limits import PEER_HANDSHAKES_MAX
-from dss.base.socket_reads import ReadRunner, parse_only
 from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeSpec
 from dss.pki.names import Names, identity_problem
@@ -96,8 +95,6 @@ class Links:
         self._flush_due = False
         self._on_link: list[Callable[[str, bool, str], None]] = []
         self._calls = PendingCalls(self.loop)
-        self.run_read: ReadRunner = parse_only
-        """Wraps the processing of each socket read."""
         self._dispatcher = Dispatcher(me.id, self, self._calls, self._warn_once)
         self._server: TcpListener | None = None
         self._unauthenticated: dict[Link, float] = {}

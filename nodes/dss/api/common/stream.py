@@ -52,7 +52,6 @@ from dss.base.limits import (
     STREAM_MESSAGE_BYTES_MAX,
     STREAM_OUTBOX_BYTES_MAX,
 )
-from dss.base.socket_reads import ReadRunner
 from dss.base.websocket import GOING_AWAY, INVALID_DATA, WebSocketConnection
 from dss.observe.logs import log_unexpected
 from dss.observe.metrics import Registry
@@ -158,10 +157,6 @@ class StreamConnection:
         # aiohttp only calls feed_data and feed_eof on a parser.
         request.protocol.set_parser(cast(Any, self._websocket))
         await asyncio.shield(self._websocket.closed)
-
-    def wrap_reads(self, run_read: ReadRunner) -> None:
-        """Process each socket read, which may contain several messages, through `run_read`."""
-        self._websocket.run_read = run_read
 
     def _on_message(self, payload: bytes) -> None:
         if self.draining or self._submit is None:

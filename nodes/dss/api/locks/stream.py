@@ -36,7 +36,6 @@ class LockStream:
         self._service = service
         self._connection = connection
         self.take, self.flush = connection.take, connection.flush
-        connection.wrap_reads(service.run_read)
         self._waits: dict[int, Waiting] = {}
         self._ended = False
         self._messages = 0

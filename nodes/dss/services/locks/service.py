@@ -80,7 +80,6 @@ class LockService:
         self, consensus: Consensus, transport: Transport, *, read_timeout_ms: int = 1_000
     ) -> None:
         self._consensus = consensus
-        self.run_read = consensus.run_read
         self._read_timeout_ms = read_timeout_ms
         self._tasks = TaskSet()
         self.events = LockEvents(consensus)
