@@ -27,6 +27,7 @@ from dss.base import error_text
 from dss.base.bearer import authorization, require_single_line
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from dss.base.trust import (
+    bundle_context,
     client_context,
     describe_tls_error,
     is_expired_certificate,
@@ -137,7 +138,7 @@ class HttpClient:
         # Ignore proxy settings and connect to the nodes directly, as the SDK does.
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}),
-            urllib.request.HTTPSHandler(context=client_context(ca_file) or system_context()),
+            _HttpsHandler(client_context(ca_file)),
             _RedirectHandler(),
         )
 
@@ -331,6 +332,18 @@ class HttpClient:
         if method == "GET":
             return _NoResponse(error)
         return _indeterminate(f"{endpoint} closed the connection ({_describe(error)})")
+
+
+class _HttpsHandler(urllib.request.HTTPSHandler):
+    """Loads the system's CAs only for an HTTPS request, because that is slower than a request."""
+
+    def __init__(self, context: ssl.SSLContext | None) -> None:
+        super().__init__(context=bundle_context(""))  # With None, Python 3.12 loads the CAs.
+        self._trust = context
+
+    def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
+        self._trust = self._trust or system_context()
+        return self.do_open(http.client.HTTPSConnection, req, context=self._trust)
 
 
 class _RedirectHandler(urllib.request.HTTPRedirectHandler):
