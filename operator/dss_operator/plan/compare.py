@@ -106,13 +106,13 @@ def _empty(value: Any) -> bool:
 
 
 def _compare(declared: Any, live: Any, path: Path, diffs: list[Difference]) -> None:
+    if declared == live:
+        return
     if isinstance(declared, dict) and isinstance(live, dict):
         _compare_maps(declared, live, path, diffs)
     elif isinstance(declared, list) and isinstance(live, list):
         _compare_lists(declared, live, path, diffs)
-    elif declared == live or (_empty(declared) and _empty(live)):
-        return
-    elif not _same_quantity(declared, live, path):
+    elif not ((_empty(declared) and _empty(live)) or _same_quantity(declared, live, path)):
         diffs.append(Difference(path))
 
 
