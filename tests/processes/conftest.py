@@ -27,6 +27,17 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             terminalreporter.write_line(row.line())
 
 
+def uses_shared_cluster(item: pytest.Item) -> bool:
+    return "shared_cluster" in item.fixturenames
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run the modules that use the shared cluster first, so that it can stop early."""
+    modules = {item.path for item in items if uses_shared_cluster(item)}
+    items.sort(key=lambda item: item.path not in modules)
+
+
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("cluster") / "data")
@@ -43,15 +54,20 @@ def serves_locks(cluster: Cluster) -> bool:
 
 
 @pytest.fixture
-def cluster(shared_cluster: Cluster) -> Cluster:
-    """Return the shared cluster once every node has recovered from the previous test."""
+def cluster(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """Yield the shared cluster once every node has recovered from the previous test.
+
+    The cluster stops after its last test, because even idle nodes take CPU time from other tests.
+    """
     try:
         shared_cluster.wait_ready()
         wait_until("every node is ready", shared_cluster.all_ready, 60)
         wait_until("every lock node reaches a leader", lambda: serves_locks(shared_cluster), 60)
     except AssertionError as error:
         raise AssertionError(f"{error}\n{shared_cluster.report()}") from None
-    return shared_cluster
+    yield shared_cluster
+    if request.node is next(filter(uses_shared_cluster, reversed(request.session.items))):
+        shared_cluster.stop()
 
 
 @pytest.fixture
