@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import subprocess
@@ -17,6 +18,10 @@ PROCESSES = ROOT / "tests/processes"
 RELEASED = "5f3ce5a"
 WORKERS_MAX = 8
 """Each worker collects all tests and reserves a block of ports, so more workers gain nothing."""
+NEEDS_NETWORK = {"slow", "faults", "lowest", "celery_suites", "compose", "kube"}
+"""The markers of tests that may reach a package index, a registry or a remote cluster."""
+GC_THRESHOLD = 10_000
+"""The allocations between two collections of young objects, as in a node."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -50,6 +55,40 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, Any, Any]:
+    """Suspend the garbage collector during the imports, which create almost no garbage."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.set_threshold(GC_THRESHOLD)
+        gc.enable()
+        _freeze_live_objects()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol() -> Generator[None, Any, Any]:
+    try:
+        return (yield)
+    finally:
+        _freeze_live_objects()
+
+
+def _freeze_live_objects() -> None:
+    """Free the garbage, and exclude all other objects from collections until the session ends.
+
+    Otherwise each full collection scans every imported module and test, which takes a second.
+    """
+    gc.collect()
+    gc.freeze()
+
+
+def pytest_sessionfinish() -> None:
+    """Let pytest's final collection report the unclosed resources among the frozen objects."""
+    gc.unfreeze()
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_report_to_serializable() -> Generator[None, Any, Any]:
     """Escape lone Unicode surrogates in a test report, or the xdist worker crashes sending it."""
 
@@ -72,6 +111,18 @@ def restore_log_levels() -> Iterator[None]:
     yield
     for logger, level in levels.items():
         logger.setLevel(level)
+
+
+@pytest.fixture(autouse=True)
+def no_system_cas(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Hide the system's CAs from the tests of `make test`, which reach only their own servers.
+
+    Importing aiohttp loads those CAs twice, which takes a fifth of each child process's startup.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if NEEDS_NETWORK.isdisjoint(mark.name for mark in request.node.iter_markers()):
+            patch.setenv("SSL_CERT_FILE", os.devnull)
+        yield
 
 
 @pytest.fixture

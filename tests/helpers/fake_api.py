@@ -13,13 +13,14 @@ for a crash just after it.
 from __future__ import annotations
 
 import asyncio
-import copy
-import json
+import pickle
 import zlib
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import parse_qsl, unquote
+
+from msgspec.json import encode
 
 from dss_operator.clients.kube import Response
 
@@ -126,7 +127,7 @@ class FakeApi:
     def add(self, plural: str, obj: Object, manager: str = "kubectl-client-side-apply") -> Object:
         meta = obj["metadata"]
         key = (plural, meta["namespace"], meta["name"])
-        return self._store(key, copy.deepcopy(obj), manager, None)
+        return self._store(key, _copy(obj), manager, None)
 
     def edit(
         self, plural: str, name: str, change: Callable[[Object], None],
@@ -134,7 +135,7 @@ class FakeApi:
     ) -> None:  # fmt: skip
         """Modify an object as another field manager would, with `kubectl edit` by default."""
         key = (plural, namespace, name)
-        obj = copy.deepcopy(self.objects[key])
+        obj = _copy(self.objects[key])
         change(obj)
         self._store(key, obj, manager, self.objects[key])
 
@@ -202,13 +203,13 @@ class FakeApi:
         """Store the StatefulSet's current template as a ControllerRevision."""
         name = revision_of(live)
         if ("controllerrevisions", namespace, name) not in self.objects:
-            template = copy.deepcopy(live["spec"]["template"]) | {"$patch": "replace"}
+            template = _copy(live["spec"]["template"]) | {"$patch": "replace"}
             meta = {"name": name, "namespace": namespace}
             revision = {"metadata": meta, "data": {"spec": {"template": template}}}
             self.add("controllerrevisions", revision, "kube-controller-manager")
 
     def _pod(self, live: Object, name: str, namespace: str) -> Object:
-        template = copy.deepcopy(live["spec"]["template"])
+        template = _copy(live["spec"]["template"])
         template["spec"].setdefault("volumes", [])
         if live["spec"].get("volumeClaimTemplates"):
             claim = {"name": "data", "persistentVolumeClaim": {"claimName": f"data-{name}"}}
@@ -225,7 +226,7 @@ class FakeApi:
         for template in live["spec"].get("volumeClaimTemplates") or []:
             key = ("persistentvolumeclaims", namespace, f"data-{pod}")
             if key not in self.objects:
-                claim = copy.deepcopy(template)
+                claim = _copy(template)
                 labels = claim["metadata"].get("labels") or {}
                 labels |= live["spec"]["selector"]["matchLabels"]
                 claim["metadata"] |= {"name": key[2], "namespace": namespace, "labels": labels}
@@ -271,10 +272,10 @@ class FakeApi:
         if isinstance(fault, str):
             raise TimeoutError(fault)
         if isinstance(fault, dict):
-            return Response(fault["code"], {}, json.dumps(fault).encode())
+            return Response(fault["code"], {}, encode(fault))
         if fault:
             status = {"code": fault, "reason": "Injected", "message": "injected"}
-            return Response(fault, {}, json.dumps(status).encode())
+            return Response(fault, {}, encode(status))
         response = self._respond(call, headers, body)
         if self.kill_at == 2 * number:
             raise Killed(f"after {call}")
@@ -301,14 +302,14 @@ class FakeApi:
     def _respond(self, call: Call, headers: dict[str, str], body: Object | None) -> Response:
         try:
             self._authorise(call, headers)
-            created, result = self._serve(call, headers, copy.deepcopy(body or {}))
+            created, result = self._serve(call, headers, _copy(body or {}))
         except Refusal as refusal:
-            return Response(refusal.status, {}, json.dumps(refusal.body).encode())
+            return Response(refusal.status, {}, encode(refusal.body))
         if call.verb == "patch" and not call.sub:
             owners = self.owners.get((call.plural, call.query["namespace"], call.name), {})
             managed = [_managed_fields(manager, paths) for manager, paths in owners.items()]
             result = result | {"metadata": result["metadata"] | {"managedFields": managed}}
-        return Response(201 if created else 200, {}, json.dumps(result).encode())
+        return Response(201 if created else 200, {}, encode(result))
 
     def _authorise(self, call: Call, headers: dict[str, str]) -> None:
         """Enforce RBAC. A server-side apply that creates an object needs `create` and `patch`."""
@@ -344,12 +345,13 @@ class FakeApi:
         manager = call.query.get("fieldManager", "unknown")
         if call.verb == "update":
             return False, self._store(key, body, manager, live)
-        return False, self._store(key, _merge_patch(copy.deepcopy(live), body), manager, live)
+        return False, self._store(key, _merge_patch(_copy(live), body), manager, live)
 
     def _list(self, call: Call) -> Object:
+        of_kind = [each for each in self.objects.items() if each[0][0] == call.plural]
         items = [
-            obj for (plural, namespace, _), obj in sorted(self.objects.items())
-            if plural == call.plural and call.query["namespace"] in ("", namespace)
+            obj for (_, namespace, _), obj in sorted(of_kind)
+            if call.query["namespace"] in ("", namespace)
             and _selected(obj, call.query.get("labelSelector", ""))
             and _has_fields(obj, call.query.get("fieldSelector", ""))
         ]  # fmt: skip
@@ -451,7 +453,7 @@ class FakeApi:
                 for other, path in conflicts
             ]  # fmt: skip
             raise Refusal(409, "Conflict", f"Apply failed with {len(causes)} conflicts", causes)
-        new = copy.deepcopy(live)
+        new = _copy(live)
         for path in owners.get(mine, set()) - leaves.keys():
             if not any(path in paths for other, paths in owners.items() if other != mine):
                 _drop(new, path)
@@ -504,12 +506,17 @@ class FakeApi:
         self._bump(obj)
         self.objects[key] = obj
         word = "ADDED" if live is None else "MODIFIED"
-        self.log.append((self.version, word, plural, copy.deepcopy(obj)))
+        self.log.append((self.version, word, plural, _copy(obj)))
         return obj
 
     def _bump(self, obj: Object) -> None:
         self.version += 1
         obj["metadata"]["resourceVersion"] = str(self.version)
+
+
+def _copy(obj: Object) -> Object:
+    """Return a deep copy, several times faster than `copy.deepcopy`."""
+    return pickle.loads(pickle.dumps(obj))
 
 
 def _managed_fields(manager: str, paths: set[Path]) -> Object:
@@ -532,8 +539,8 @@ def _controller(live: Object) -> Object:
 
 def revision_of(live: Object) -> str:
     """Return the revision name of a StatefulSet's current template."""
-    text = json.dumps(live["spec"]["template"], sort_keys=True)
-    return f"{live['metadata']['name']}-{zlib.crc32(text.encode()):08x}"
+    text = encode(live["spec"]["template"], order="sorted")
+    return f"{live['metadata']['name']}-{zlib.crc32(text):08x}"
 
 
 def _selected(obj: Object, selector: str) -> bool:

@@ -31,10 +31,11 @@ def lowest(*extras: str) -> list[str]:
 
 def run_tests(venv: Path, requirements: list[str], *tests: str) -> None:
     python = venv / "bin/python"
+    install = [python, "-m", "pip", "install", "-q", "--no-compile"]
     options = ["-n", "auto", "--dist", "loadgroup", "-m", "not slow"]
     for command in (
         [sys.executable, "-m", "venv", venv],
-        [python, "-m", "pip", "install", "-q", "-e", ROOT, "pytest-xdist", "psutil", *requirements],
+        [*install, "-e", ROOT, "pytest-xdist", "psutil", *requirements],
         # Old libraries use features that newer ones have deprecated.
         [python, "-m", "pytest", *options, "-W", "ignore::DeprecationWarning", *tests],
     ):

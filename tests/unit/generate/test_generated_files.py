@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -23,17 +24,22 @@ from dss.deploy.monitoring.alerts import ALERTS, alerts
 from dss.deploy.render_local import render_local
 from dss.deploy.stack import check_env_file
 from tools.generate.main import generated_files, main, stale_files
+from tools.generate.render_compose import render_compose
 from tools.generate.render_env import render_configuration_page, render_env
 from tools.generate.render_limits import reasons, render_limits_page
 from tools.generate.render_metrics import node_metrics, operator_metrics
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = DSSCluster()
-FILES = generated_files(CLUSTER)
+
+
+@cache
+def files() -> dict[str, str]:
+    return generated_files(CLUSTER)
 
 
 def compose(cluster: DSSCluster = CLUSTER) -> dict[str, Any]:
-    document: dict[str, Any] = yaml.safe_load(generated_files(cluster)["docker/docker-compose.yml"])
+    document: dict[str, Any] = yaml.safe_load(render_compose(cluster))
     return document
 
 
@@ -54,7 +60,7 @@ def node_environments(cluster: DSSCluster = CLUSTER) -> dict[str, dict[str, str]
 
 
 def test_generated_files__in_the_repository_are_not_stale() -> None:
-    assert stale_files(ROOT, FILES) == []
+    assert stale_files(ROOT, files()) == []
 
 
 def test_generate__writes_then_check_is_clean_then_finds_a_change(
@@ -72,7 +78,7 @@ def test_generate__writes_then_check_is_clean_then_finds_a_change(
 
 
 def test_every_generated_file__has_a_generated_notice() -> None:
-    for path, text in FILES.items():
+    for path, text in files().items():
         assert "enerated by `make generate`" in text[:700], path
 
 
@@ -85,11 +91,11 @@ def test_generated_files__same_text_in_another_process() -> None:
         [sys.executable, "-c", program], capture_output=True, check=True, text=True,
         env={"PYTHONHASHSEED": "7"}, cwd=ROOT,
     )  # fmt: skip
-    assert json.loads(result.stdout) == FILES
+    assert json.loads(result.stdout) == files()
 
 
 def test_env_example__has_no_problem_and_every_variable() -> None:
-    env = parse_env(FILES[".env.example"])
+    env = parse_env(files()[".env.example"])
     assert check_env_file(env) == []
     assert list(env.values) == [v.name for v in VARIABLES if v.scope != "node"]
 
@@ -178,7 +184,9 @@ def test_compose_redis__durable_never_evicts_needs_a_password() -> None:
 
 
 def test_compose_secrets__have_no_default_and_guard_each_service_that_uses_them() -> None:
-    assert ":?" not in FILES["docker/docker-compose.yml"] + FILES["docker/docker-compose.tls.yml"]
+    assert (
+        ":?" not in files()["docker/docker-compose.yml"] + files()["docker/docker-compose.tls.yml"]
+    )
     for name, service in compose()["services"].items():
         assert "${REDIS_PASSWORD:+" in service["extends"]["service"], name
         for variable, default in re.findall(r"\$\{(\w+):?-([^}]*)", str(service)):
@@ -189,15 +197,15 @@ def test_compose_secrets__have_no_default_and_guard_each_service_that_uses_them(
 
 
 def test_compose_file__holds_no_secret() -> None:
-    text = FILES["docker/docker-compose.yml"]
+    text = files()["docker/docker-compose.yml"]
     for variable in VARIABLES:
-        value = parse_env(FILES[".env.example"]).values.get(variable.name)
+        value = parse_env(files()[".env.example"]).values.get(variable.name)
         if variable.secret and value and value != "admin":
             assert value not in text
 
 
 def test_prometheus__scrapes_every_node_once() -> None:
-    config = yaml.safe_load(FILES["docker/prometheus/prometheus.yml"])
+    config = yaml.safe_load(files()["docker/prometheus/prometheus.yml"])
     targets = [
         target
         for job in config["scrape_configs"]
@@ -208,16 +216,16 @@ def test_prometheus__scrapes_every_node_once() -> None:
 
 
 def test_alerts__each_has_a_rule_and_a_runbook() -> None:
-    rules = yaml.safe_load(FILES["docker/prometheus/rules.yml"])["groups"][0]["rules"]
+    rules = yaml.safe_load(files()["docker/prometheus/rules.yml"])["groups"][0]["rules"]
     assert [rule["alert"] for rule in rules] == [alert.name for alert in alerts(CLUSTER)]
     for rule in rules:
         page, _, anchor = rule["annotations"]["runbook"].partition("#")
         assert anchor == rule["alert"].lower()
-        assert f"## {rule['alert']}" in FILES[page].splitlines()
+        assert f"## {rule['alert']}" in files()[page].splitlines()
 
 
 def test_alerts__links_of_released_rules_lead_to_the_runbook() -> None:
-    old_page = FILES["docs/operations/runbook.md"].splitlines()
+    old_page = files()["docs/operations/runbook.md"].splitlines()
     for alert in ALERTS:
         assert f"## [{alert.name}](../reference/runbook.md#{alert.name.lower()})" in old_page
 
@@ -233,7 +241,7 @@ def test_alerts__query_only_metrics_that_exist() -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 def test_prometheus_files__promtool_accepts_them(tmp_path: Path) -> None:
     for name in ("prometheus.yml", "rules.yml"):
-        text = FILES[f"docker/prometheus/{name}"].replace("/etc/prometheus/", f"{tmp_path}/")
+        text = files()[f"docker/prometheus/{name}"].replace("/etc/prometheus/", f"{tmp_path}/")
         (tmp_path / name).write_text(text)
     command = ["promtool", "check", "config", str(tmp_path / "prometheus.yml")]
     result = subprocess.run(command, capture_output=True, text=True)

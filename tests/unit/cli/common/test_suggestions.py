@@ -7,10 +7,8 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
-from fake_node import Node
 
 from dss import __version__
 
@@ -28,8 +26,10 @@ def dss(
     )  # fmt: skip
 
 
-def node(body: Any) -> Node:
-    return Node({r"GET .*": (200, body), r"POST .*": (200, body), r"DELETE .*": (200, body)})
+@pytest.fixture
+def node(serve):
+    """Return a function that starts a node, which responds to every request with one body."""
+    return lambda body: serve({r"(GET|POST|DELETE) .*": (200, body)})
 
 
 def test_version() -> None:
@@ -58,7 +58,7 @@ def test_argument_that_is_not_utf8__one_line_error(
     )
 
 
-def test_ascii_locale__arguments_are_decoded_as_utf8() -> None:
+def test_ascii_locale__arguments_are_decoded_as_utf8(node) -> None:
     server = node({"name": "x"})
     environ = {"LC_ALL": "POSIX", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     words = ("queue", "stats", "caf\u00e9", "--endpoints", server.url)
@@ -76,7 +76,7 @@ def test_undecodable_standard_input__one_line_error() -> None:
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_output_that_the_terminal_cannot_encode__is_still_valid_json(encoding: str) -> None:
+def test_output_that_the_terminal_cannot_encode__is_still_valid_json(node, encoding: str) -> None:
     server = node({"name": "caf\u00e9 \u2026 \U0001f512"})
     words = ("queue", "stats", "x", "--json", "--endpoints", server.url)
     done = dss(*words, encoding=encoding)
@@ -84,7 +84,7 @@ def test_output_that_the_terminal_cannot_encode__is_still_valid_json(encoding: s
     assert json.loads(done.stdout.decode(encoding)) == {"name": "caf\u00e9 \u2026 \U0001f512"}
 
 
-def test_up_with_a_port_taken__suggestion_keeps_what_was_typed(tmp_path: Path) -> None:
+def test_up_with_a_port_taken__suggestion_keeps_what_was_typed(node, tmp_path: Path) -> None:
     server = node({})
     port = server.server_address[1]
     data = str(tmp_path / "my data")
@@ -101,7 +101,7 @@ def test_up_with_an_even_number_of_lock_nodes__suggests_a_corrected_command() ->
     assert done.stderr.endswith(b"Try: dss up --lock 3 --queue 1 --data-dir x\n")
 
 
-def test_acquire__suggested_release_command_keeps_the_endpoints() -> None:
+def test_acquire__suggested_release_command_keeps_the_endpoints(node) -> None:
     server = node({"session": "s" * 32, "token": 7})
     done = dss("lock", "acquire", "a b", "--endpoints", server.url)
     last = done.stdout.decode().splitlines()[-1]

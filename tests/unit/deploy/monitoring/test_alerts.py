@@ -7,6 +7,7 @@ rules for one cluster, and against the Helm chart's rules with a second, healthy
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -340,7 +341,7 @@ def test_rules__fire_only_in_the_firing_cases(tmp_path, shared):
         rules.write_text(yaml.safe_dump(rule_groups((alert,))))
         tests = [promtool_case(alert.name, case, shared) for case in CASES[alert.name]]
         document = {"rule_files": [rules.name], "evaluation_interval": "1m", "tests": tests}
-        rules.with_suffix(".yml").write_text(yaml.safe_dump(document))
+        rules.with_suffix(".yml").write_text(json.dumps(document))
     command = ["promtool", "test", "rules", *(f"{alert.name}.yml" for alert in chosen)]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 0, re.sub(r"\n+", "\n", result.stdout + result.stderr)
