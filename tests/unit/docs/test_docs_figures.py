@@ -8,13 +8,15 @@ from manual import ROOT
 
 NUMBER = re.compile(r"\d[\d,]*")
 QUEUES = ("DSS SDK", "NATS JetStream")
+CACHES = ("DSS SDK", "pipelined redis-py", "redis-py")
 SOURCES = {
     "Lock cycles": [("Locks", "DSS SDK", "64"), ("Locks", "etcd", "64")],
     "Queue messages": [("Queues", "without options", column) for column in QUEUES],
     "Queue messages with keys": [("Queues", "with 1,000 keys", column) for column in QUEUES],
-    "Cache hits": [("Cache", "DSS SDK", "reads, 64"), ("Cache", "redis-py", "reads, 64")],
+    "Cache hits": [("Cache", row, "reads, 64") for row in CACHES],
+    "Cache writes": [("Cache", row, "writes, 64") for row in CACHES],
 }
-"""For each README row, the (section, row, column) of its DSS figure and of its peer's figure."""
+"""For each README row, the (section, row, column) of its DSS figure and of its peers' figures."""
 
 
 def table(page: str, section: str) -> list[dict[str, str]]:
@@ -38,5 +40,5 @@ def test_readme__repeats_the_figures_of_the_performance_page() -> None:
     assert len(rows) == len(SOURCES)
     for row, (title, sources) in zip(rows, SOURCES.items(), strict=True):
         assert row[""].startswith(title)
-        shown = [NUMBER.search(row[column])[0] for column in ("DSS", "Compared with")]
+        shown = NUMBER.findall(row["DSS"]) + NUMBER.findall(row["Compared with"])
         assert shown == [measured(*source) for source in sources], title
