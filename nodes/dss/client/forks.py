@@ -8,10 +8,14 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
+from types import MethodType
 from typing import Final
-from weakref import WeakMethod
+from weakref import WeakValueDictionary
 
-_methods: Final[set[WeakMethod[Callable[[], None]]]] = set()
+_methods: Final = WeakValueDictionary[tuple[Callable[..., None], int], object]()
+"""The objects to reset, by their method and id. A `WeakMethod` would print an error at exit if its
+object lives until the interpreter clears the modules.
+"""
 _pid = os.getpid()
 """The id of the process whose SDK state is current. If `os.getpid()` differs, the process was
 forked and the reset callbacks in `_methods` have yet to run.
@@ -30,7 +34,8 @@ def in_child(method: Callable[[], None]) -> None:
     The parent's event loops do not run in the child, so `method` must not wait for anything.
     """
     detect_fork()  # an object that was created in the child must not be reset later
-    _methods.add(WeakMethod(method, _methods.discard))
+    assert isinstance(method, MethodType)
+    _methods[method.__func__, id(method.__self__)] = method.__self__
 
 
 def detect_fork() -> None:
@@ -46,9 +51,8 @@ def detect_fork() -> None:
     with _mutexes.setdefault(pid, threading.Lock()):
         if pid == _pid:
             return
-        for weak in list(_methods):
-            if (method := weak()) is not None:
-                method()
+        for (function, _), instance in list(_methods.items()):
+            function(instance)
         _pid = pid
 
 

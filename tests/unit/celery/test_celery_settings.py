@@ -116,3 +116,9 @@ def test_without_celery__the_module_imports_and_names_the_missing_package():
     code = "import sys; sys.modules.update(celery=None, kombu=None); from dss.celery import Backend"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert "Backend needs Celery" in done.stderr
+
+
+def test_import_of_the_transport__prints_nothing_at_exit():
+    program = "from dss.celery import Transport"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
