@@ -77,3 +77,12 @@ def test_code__points_to_pages_and_headings_that_exist() -> None:
         anchor = section.strip().lower().replace(" ", "-")
         known = headings(ROOT / path)
         assert not anchor or any(anchor.startswith(each) for each in known if each), pointer
+
+
+def test_code__names_modules_that_exist() -> None:
+    modules = [*ROOT.glob("nodes/**/*.py"), *ROOT.glob("operator/**/*.py")]
+    others = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("tools/**/*.py")]
+    paths = [path.as_posix() for path in (*modules, *others, *ROOT.glob("examples/shop/*.py"))]
+    for module in modules:
+        for name in re.findall(r"(?<![\w/.*])\w[\w/]*\.py\b", module.read_text()):
+            assert any(path.endswith(f"/{name}") for path in paths), f"{module}: no module {name}"

@@ -5,7 +5,7 @@ services/cache/, and a function that renders the result. A transport only decode
 encodes the response.
 
 `get` is not in the table. It is the hot path, so each transport has its own handler for it. `keys`
-is in cache_listing.py, because its result depends on the caller.
+is in listing.py, because its result depends on the caller.
 """
 
 from __future__ import annotations

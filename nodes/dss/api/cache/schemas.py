@@ -22,7 +22,7 @@ from dss.services.cache.prefixes import COPIES_CURSOR_PREFIX
 DEFAULT_CONTENT_TYPE: Final = "application/octet-stream"
 CONTENT_TYPE_MAX: Final = 256
 CURSOR_DIGEST_CHARS: Final = 16
-"""The length of the part that cache_listing.py puts in front of a cursor for a scoped token."""
+"""The length of the part that listing.py puts in front of a cursor for a scoped token."""
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.NAME_BYTES_MAX)]

@@ -2,7 +2,7 @@
 
 A message's JSON body is stored and returned as the exact bytes that were sent. `body_base64`
 carries binary data. The operations that HTTP shares with the WebSocket stream are in
-queue_operations.py.
+operations.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Request and response schemas of the queue API, with their validation and rendering.
 
 Over HTTP, a message's body is a JSON value or base64 text. On the WebSocket stream, the body is
-bytes, in the field `body_json` or `body_bytes` (see queue_stream_schemas.py). All other fields are
+bytes, in the field `body_json` or `body_bytes` (see stream_schemas.py). All other fields are
 the same on both transports.
 """
 

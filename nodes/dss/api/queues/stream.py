@@ -8,13 +8,13 @@
 | ack, nack, reject, release, extend | `receipts` or `receipt`, and the options as over HTTP | 200 |
 | queue.put, queue.change | `settings` | 201 or 200, the queue |
 | queue.list | `prefix`, `limit`, `cursor`, `sort`; no `queue` | 200 `{items, next, total}` |
-| the other queue.… ops, peek, purge, withdraw, dead.… | queue_operations.py | 200 |
+| the other queue.… ops, peek, purge, withdraw, dead.… | operations.py | 200 |
 
 Bodies are msgpack bytes: `body_json` holds JSON text (`body` over HTTP), and `body_bytes` holds
 binary data (`body_base64` over HTTP). A received message has the field that it was sent with.
 
 Requests in one WebSocket message that have the same op, queue and options go to the queue service
-as one batch, and sends are even merged across connections (queue_stream_sends.py). Each request
+as one batch, and sends are even merged across connections (stream_sends.py). Each request
 still gets the same response as it would without batching.
 
 A client that sends the header `DSS-Leader-Hints` also gets pushes of `{queue, leader}`, which

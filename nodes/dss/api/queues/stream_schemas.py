@@ -1,6 +1,6 @@
 """The queue schemas for the WebSocket stream, where message bodies are msgpack bytes.
 
-Everything except the bodies is the same as over HTTP (queue_schemas.py).
+Everything except the bodies is the same as over HTTP (schemas.py).
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ process owns the key's hash slot. A write is acknowledged when Redis replies. Wi
 always`, that is after its fsync.
 
 Under the prefix `dss:{cluster_id}:`, `slot:<n>` holds a hash slot's ownership record and
-`line:<key>` holds a value. redis_scripts.py describes their fields. A value with a TTL also gets a
+`line:<key>` holds a value. scripts.py describes their fields. A value with a TTL also gets a
 slightly longer Redis TTL, only for garbage collection. The value's real expiry is stored with it,
 as a time on the Redis server's clock, because the nodes' own clocks may differ.
 """
