@@ -65,6 +65,8 @@ PROVISIONAL_LEVEL: Final = 5
 """The lowest feature level at which a message's lease can be provisional, and its release can have
 a delay.
 """
+QUEUE_FENCE_LEVEL: Final = 5
+"""The lowest feature level at which queue nodes delete the empty queues of Celery's workers."""
 PAIR_LEVEL: Final = 5
 """The lowest feature level at which the lock nodes record the roles of a Redis pair."""
 

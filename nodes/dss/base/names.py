@@ -30,3 +30,8 @@ def has_dot_segment(name: str) -> bool:
     """
     may_have = not name or name[0] in "./" or name[-1] == "/" or "//" in name or "/." in name
     return may_have and not _DOT_SEGMENTS.isdisjoint(name.split("/"))
+
+
+def is_direct_queue(name: str) -> bool:
+    """Return True for a queue that Celery's `worker_direct` names after one worker."""
+    return name.endswith(".dq2") and "@" in name

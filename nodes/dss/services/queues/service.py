@@ -216,7 +216,7 @@ class QueueService:
     async def send(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         """Send a batch, and return one outcome per message, in order. See `Sender.send`."""
         entry = await self._registry.get(queue)
-        self._maintenance.used(entry)
+        self._maintenance.before_send(entry)
         outcomes = await self._sender.send(entry, messages)
         self.counts[queue].sent += count_succeeded(outcomes)
         return outcomes

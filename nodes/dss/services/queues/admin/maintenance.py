@@ -10,6 +10,10 @@ Both jobs continue while nodes are down, and then delete too little rather than 
 * A node that does not respond may have served any queue until it lost contact with all the others.
   After that it can serve only partitions that it leads, so no queue expires unless the responding
   nodes lead all partitions.
+
+Celery's `worker_direct` leaves a queue for every worker name. Such a queue expires without any
+setting, but only while it is empty, and Celery's clients create it again when they need it. All
+nodes first stop accepting sends to it, so that a send cannot succeed just before the deletion.
 """
 
 from __future__ import annotations
@@ -21,11 +25,13 @@ from heapq import nlargest
 from operator import itemgetter
 from typing import Final
 
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Unavailable
+from dss.base.levels import QUEUE_FENCE_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX
+from dss.base.names import is_direct_queue
 from dss.base.tasks import TaskSet
 from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import DropDead
+from dss.core.queues.commands import DropDead, QueueSettings
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.registry import Registry
 from dss.services.queues.replicas.partitions import Partitions
@@ -38,6 +44,8 @@ INTERVAL_S: Final = 1.0
 EXPIRY_INTERVAL_S: Final = QUEUE_EXPIRES_MS_MIN / 1_000 / 6
 DROPS_MAX: Final = 5_000
 """The maximum number of dead letters dropped from one queue in one pass."""
+FENCE_S: Final = 15.0
+"""How long a node refuses sends to a queue that is being deleted, in case the deletion fails."""
 
 DeadLetterAge = tuple[int, int]
 """A dead letter, as (milliseconds since it was dead-lettered, sequence number)."""
@@ -48,7 +56,18 @@ Contacts = tuple[list[int], dict[str, int]]
 
 OLDEST_DEAD: Final = Method[tuple[str, int], DeadLetterSummary]("queue.deaths")
 UNUSED: Final = Method[list[str], list[int]]("queue.unused")
+FENCE: Final = Method[tuple[str, int], bool]("queue.fence")
 CONTACTS: Final = Method[None, Contacts]("queue.contacts")
+
+
+def _expires_if_empty(entry: QueueEntry) -> bool:
+    """Return True for a direct queue of a Celery worker, unless it has settings to preserve."""
+    settings = entry.settings
+    return is_direct_queue(entry.name) and settings == QueueSettings(partitions=settings.partitions)
+
+
+def _may_expire(entry: QueueEntry) -> bool:
+    return entry.settings.expires_ms is not None or _expires_if_empty(entry)
 
 
 class Maintenance:
@@ -79,6 +98,8 @@ class Maintenance:
         A new settings version also counts as a use, so a queue that was just created or changed
         does not expire.
         """
+        self._fences: dict[str, tuple[int, float]] = {}
+        """Maps each queue that is being deleted to (settings version, end of the fence)."""
         self._seen_s: dict[str, float] = {}
         """When this node was last connected to each other queue node."""
         self._tasks = TaskSet()
@@ -86,6 +107,7 @@ class Maintenance:
     def start(self) -> None:
         OLDEST_DEAD.serve(self._transport, lambda _, request: self._oldest_dead(*request))
         UNUSED.serve(self._transport, lambda _, names: self._unused_ms(names))
+        FENCE.serve(self._transport, lambda _, request: self._fence(*request))
         CONTACTS.serve(self._transport, self._on_contacts)
         self._transport.on_link(self._on_link)
         self._view.on_change(self._view_changed)
@@ -102,13 +124,24 @@ class Maintenance:
 
     def used(self, entry: QueueEntry) -> None:
         """Reset the queue's idle timer, because a client has used the queue."""
-        if entry.settings.expires_ms is not None:
+        if _may_expire(entry):
             self._used[entry.name] = entry.version, asyncio.get_running_loop().time()
+
+    def before_send(self, entry: QueueEntry) -> None:
+        """Reset the queue's idle timer. Raise Unavailable if the queue is about to be deleted."""
+        self.used(entry)
+        if self._fences:
+            version, until_s = self._fences.get(entry.name, (0, 0.0))
+            if version == entry.version and asyncio.get_running_loop().time() < until_s:
+                raise Unavailable(
+                    f"the unused queue {entry.name!r} is being deleted: retry", retry_after_ms=100
+                )
 
     def _view_changed(self) -> None:
         queues = self._view.queues
         for name in [name for name in self._used if name not in queues]:
             del self._used[name]
+            self._fences.pop(name, None)
         for entry in queues.values():
             if self._used.get(entry.name, (0, 0.0))[0] < entry.version:
                 self.used(entry)
@@ -192,9 +225,7 @@ class Maintenance:
     # --- unused queues -------------------------------------------------------------------
 
     async def _expire(self) -> None:
-        entries = [
-            entry for entry in self._view.queues.values() if entry.settings.expires_ms is not None
-        ]
+        entries = [entry for entry in self._view.queues.values() if _may_expire(entry)]
         if not entries:
             return
         names = [entry.name for entry in entries]
@@ -203,8 +234,27 @@ class Maintenance:
         unused = [self._unused_ms(names), *responses.values()]
         unused += [[absent_ms] * len(names) for absent_ms in absent]
         for entry, ages_ms in zip(entries, zip(*unused, strict=True), strict=True):
-            if min(ages_ms) >= (entry.settings.expires_ms or 0):
+            if min(ages_ms) < (entry.settings.expires_ms or QUEUE_EXPIRES_MS_MIN):
+                continue
+            if not _expires_if_empty(entry) or await self._fence_all(entry, list(responses)):
                 await self._expire_one(entry, min(ages_ms))
+
+    async def _fence_all(self, entry: QueueEntry, nodes: list[str]) -> bool:
+        """Stop all sends to a queue, and return True if it is still empty and unused."""
+        peers = map(self._transport.peer, nodes)
+        if not all(peer is not None and peer.feature_level >= QUEUE_FENCE_LEVEL for peer in peers):
+            return False
+        if not await self._view.refresh():  # Without the lock nodes, the deletion would fail.
+            return False
+        request = entry.name, entry.version
+        responses, _ = await FENCE.call_each(self._transport, nodes, request)
+        return sum(responses.values()) == len(nodes) and self._fence(*request)
+
+    def _fence(self, name: str, version: int) -> bool:
+        if name not in self._used or self._unused_ms([name])[0] < QUEUE_EXPIRES_MS_MIN:
+            return False
+        self._fences[name] = version, asyncio.get_running_loop().time() + FENCE_S
+        return True
 
     async def _absent_ms(self, present: list[str]) -> list[int]:
         """Return durations whose minimum is the time since an absent node could serve a queue.
@@ -250,8 +300,11 @@ class Maintenance:
             seconds = unused_ms // 1_000
             log.info("queue %r was deleted: unused for %d s", entry.name, seconds)
 
-    def _unused_ms(self, names: Iterable[str]) -> list[int]:
+    def _unused_ms(self, names: list[str]) -> list[int]:
         """Return how long each queue has been unused on this node, capped at the node's uptime."""
         now_s = asyncio.get_running_loop().time()
-        never = (0, self._started_s)
+        never, machines = (0, self._started_s), self._partitions.machines.values()
+        for entry in filter(None, map(self._view.queues.get, names)):
+            if _expires_if_empty(entry) and any(one.counts(entry.name) for one in machines):
+                self.used(entry)
         return [round(1_000 * (now_s - self._used.get(name, never)[1])) for name in names]

@@ -1,4 +1,4 @@
-"""`max_dead_letters` and `expires_ms` while queue nodes are down."""
+"""Dropping dead letters and deleting unused queues, also while queue nodes are down."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 from queue_world import World
 from waiting import run, until
 
+from dss.base.errors import Unavailable
 from dss.base.ids import partition_group
 from dss.core.queues.commands import Message, QueueSettings
 from dss.core.queues.receipts import receipt
@@ -107,5 +108,60 @@ def test_unreachable_node_may_still_serve__no_queue_expires(doubt):
             del transport.calls[maintenance.CONTACTS.name]
         pass_a_minute(services)
         assert await after_expiry(services[0]) == ["jobs"]
+
+    run_in_world(scenario)
+
+
+DIRECT = "celery/worker@host.dq2"
+
+
+@pytest.mark.parametrize("queues", [3, 5])
+def test_direct_queue_of_a_celery_worker__is_deleted_only_if_empty_and_unused(queues):
+    async def scenario(world, services):
+        kept = ["a@delayed.dq2", "a@paused.dq2", "a@ready.dq2", "a@used.dq2", "other"]
+        for name in (DIRECT, *kept):
+            await services[0].put(name, QueueSettings(paused="paused" in name))
+        await services[1].send("a@ready.dq2", [Message(b"x")])
+        await services[1].send("a@delayed.dq2", [Message(b"x", delay_ms=3_600_000)])
+        assert DIRECT in await after_expiry(services[0])
+        pass_a_minute(services)
+        await services[2].receive("a@used.dq2", 1, 0, None)
+        assert await after_expiry(services[0]) == kept
+        await services[1].put(DIRECT, QueueSettings())
+        for name in (DIRECT, *kept):
+            assert (await services[1].send(name, [Message(b"x")]))[0].status < 300
+
+    run_in_world(scenario, queues)
+
+
+@pytest.mark.parametrize("step", ["_fence_all", "_expire_one"])
+@pytest.mark.parametrize("node", [0, 1])
+def test_send_during_the_deletion_of_a_direct_queue__is_kept_or_refused(step, node):
+    async def scenario(world, services):
+        await services[0].put(DIRECT, QueueSettings())
+        pass_a_minute(services)
+        original, outcomes = getattr(services[0]._maintenance, step), []
+
+        async def after_a_send(*args):
+            try:
+                await services[node].send(DIRECT, [Message(b"x")])
+                outcomes.append("sent")
+            except Unavailable:
+                outcomes.append("refused")
+            return await original(*args)
+
+        setattr(services[0]._maintenance, step, after_a_send)
+        expected = ([DIRECT], ["sent"]) if step == "_fence_all" else ([], ["refused"])
+        assert (await after_expiry(services[0]), outcomes) == expected
+
+    run_in_world(scenario)
+
+
+def test_peer_without_fences__the_direct_queue_stays():
+    async def scenario(world, services):
+        await services[0].put(DIRECT, QueueSettings())
+        del world.nodes["queue-2"].transport.calls[maintenance.FENCE.name]
+        pass_a_minute(services)
+        assert await after_expiry(services[0]) == [DIRECT]
 
     run_in_world(scenario)
