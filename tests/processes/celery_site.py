@@ -73,6 +73,12 @@ def create_app(settings):
     def large(size):
         return "x" * size
 
+    @app.task(name="fan_out", bind=True, shared=False)
+    def fan_out(self, count):
+        for number in range(count):
+            self.add_trail(app.AsyncResult(f"{number:036}"))
+        return count
+
     @app.task(name="length", shared=False)
     def length(text):
         return len(text)

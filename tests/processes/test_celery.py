@@ -44,7 +44,7 @@ def test_pool__runs_tasks_workflows_and_commands(lab, pool):
     with pytest.raises(ValueError, match="earlier"):
         (lab.task("fail", "earlier") | never_sent).delay().get(TIMEOUT_S)
     with pytest.raises(EncodeError, match="DSS stores at most"):
-        lab.task("large", 2**20).delay().get(TIMEOUT_S)
+        lab.task("large", 2**25).delay().get(TIMEOUT_S)
     ping = lambda: lab.app.control.ping(timeout=5, limit=1)  # noqa: E731
     assert wait_until("the worker replies", ping, TIMEOUT_S) == [{"worker0@test": {"ok": "pong"}}]
     lab.stop(worker)

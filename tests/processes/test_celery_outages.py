@@ -306,3 +306,16 @@ def test_restored_backup__keeps_revocations_and_finishes_a_half_done_chord(lab, 
             assert not new.runs()["revoked done"]
     finally:
         restored.stop()
+
+
+def test_cache_outage__a_large_task_waits_and_small_ones_overtake_it(lab):
+    lab.worker()
+    run_without_result(lab, "before")
+    lab.queue().create(paused=True, max_deliveries=1)
+    large = lab.task("length", "x" * 2**21).delay()
+    with outage(lab, "cache"):
+        lab.queue().resume()
+        run_without_result(lab, "during")
+        with pytest.raises(OperationalError):
+            lab.task("length", "x" * 2**21).delay()
+    assert large.get(TIMEOUT_S) == 2**21

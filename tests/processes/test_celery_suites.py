@@ -14,7 +14,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 from collections import Counter
 from pathlib import Path
 
@@ -73,8 +72,7 @@ def sources(pytestconfig):
         pip("install", "--upgrade", "--target", folder / "packages", *REQUIREMENTS)
         pip("download", "--no-binary", "celery,kombu", "--dest", folder, *REQUIREMENTS[:2])
         for name in ("celery", "kombu"):
-            with tarfile.open(folder / f"{name}-{VERSION}.tar.gz") as archive:
-                archive.extractall(folder, filter="data")
+            subprocess.run(["tar", "-xf", f"{name}-{VERSION}.tar.gz"], cwd=folder, check=True)
         (folder / "complete").touch()
     return folder
 

@@ -60,7 +60,7 @@ def test_message__keeps_its_body_headers_and_properties(connection):
 
 def test_oversized_task__is_refused(lab):
     with pytest.raises(TooLarge):
-        lab.task("length", "x" * 2**20).delay()
+        lab.task("length", "x" * 2**25).delay()
 
 
 def test_eta__waits_in_the_cluster(lab):

@@ -122,6 +122,7 @@ _GROUPS: Final = {
     ),
     "Cache": (
         Row("VALUE_BYTES_MAX", "value"),
+        Row("LARGE_VALUE_BYTES_MAX", "Celery message, Celery or Dramatiq result", note=True),
         Row("CACHE_TTL_MS_MIN", "minimum `ttl_ms`"),
         Row("CACHE_TTL_MS_MAX", "`ttl_ms`", note=True),
         Row("CACHE_LOAD_MS_MAX", "`load_ms`"),

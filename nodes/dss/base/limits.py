@@ -20,6 +20,10 @@ data in an object store and send a reference to it.
 """
 VALUE_BYTES_MAX: Final = 1 * MIB
 """A cached value must fit into one frame between nodes and one write to the backing store."""
+LARGE_VALUE_BYTES_MAX: Final = 32 * MIB
+"""Clients split data above 1 MiB into several cached values. A worker holds all its prefetched
+tasks in memory, and they must fit into the backing store together with everything else.
+"""
 BATCH_ITEMS_MAX: Final = 1_000
 """A batch is applied as one log entry, and other requests wait meanwhile. Split larger batches."""
 SESSION_TTL_MS_MIN: Final = 100

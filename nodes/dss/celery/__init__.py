@@ -16,6 +16,8 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from dss.base import celery_scheme
+
 if TYPE_CHECKING:
     from dss.celery.backend import Backend
     from dss.celery.beat import Scheduler
@@ -28,9 +30,7 @@ _MODULES = {"Backend": "backend", "Scheduler": "beat", "Transport": "transport"}
 # A pickled AsyncResult names the class of its backend, and DSS 0.1 wrote this module name.
 sys.modules["dss.client.celery.backend"] = sys.modules[__name__]
 
-# The backend and the scheduler have entry points, but kombu has none for transports.
-with suppress(ModuleNotFoundError):
-    import_module("kombu.transport").TRANSPORT_ALIASES["dss"] = f"{__name__}:Transport"
+celery_scheme.register()
 
 
 def __getattr__(name: str) -> Any:
@@ -44,3 +44,8 @@ def __getattr__(name: str) -> Any:
         raise ImportError(
             f"dss.celery.{name} needs Celery, which is not installed here: pip install celery"
         ) from error
+
+
+# Load the SDK at startup. Otherwise each forked process would load it during its first send.
+with suppress(ImportError):
+    import_module("dss.celery.transport")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar, cast
 
@@ -18,13 +20,19 @@ from kombu.utils.functional import retry_over_time
 from kombu.utils.url import maybe_sanitize_url
 
 from dss.base.errors import Conflict
-from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
-from dss.celery import backports, worker
+from dss.base.limits import (
+    CACHE_TTL_MS_MAX,
+    CACHE_TTL_MS_MIN,
+    LARGE_VALUE_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
+from dss.celery import backports, ignored_options, worker
 from dss.celery.backlog import Backlog
 from dss.celery.chords import Chord
-from dss.celery.outages import in_main_loop, wait_out, waiter
+from dss.celery.outages import BACKOFF, in_main_loop, wait_out, waiter
 from dss.celery.settings import DRIVER, OUTAGE, app_cluster
 from dss.client import sync
+from dss.client.cache import large_values
 from dss.client.cache.values import fitting_key
 from dss.client.clock import clock_s
 
@@ -66,7 +74,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self._cluster = app_cluster(app, url)
         failure_expires = app.conf.get("result_failure_expires")
         self._failure_expires = self.prepare_expires(failure_expires)
-        policy = app.conf.get("result_backend_transport_options", {}).get("retry_policy", {})
+        options = app.conf.get("result_backend_transport_options", {})
+        ignored_options.check("result_backend_transport_options", options)
+        policy = options.get("retry_policy", {})
         self.retry_policy: dict[str, Any] = {**KeyValueStoreBackend.retry_policy, **policy}
 
     def _add_global_keyprefix(self) -> None:
@@ -130,35 +140,42 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def encode(self, data: Any) -> bytes:
         """Serialize a value. If it is too large, raise the error that makes its task fail."""
         payload: bytes = ensure_bytes(super().encode(data))
-        if len(payload) > VALUE_BYTES_MAX:
+        if len(payload) > LARGE_VALUE_BYTES_MAX:
             raise EncodeError(
                 f"the result has {len(payload):,} bytes, and DSS stores at most "
-                f"{VALUE_BYTES_MAX:,}. Set result_compression (Celery 5.7 or newer), or store the "
-                "data elsewhere and return a reference"
+                f"{LARGE_VALUE_BYTES_MAX:,}. Store the data elsewhere and return a reference. The "
+                "result also lists the tasks that this task has sent, unless it has trail=False"
             )
         return payload
 
     def get(self, key: str) -> Any:
         """Return the value of a key, or None."""
-        return self.retrying(self.cache.get, self.cache_key(key))
+        name = self.cache_key(key)
+        return self.unpack(name, self.retrying(self.cache.get, name))
 
     def mget(self, keys: Iterable[str]) -> list[Any]:
         """Return the value of each key, or None."""
         names = [self.cache_key(key) for key in keys]
         found = self.retrying(self.cache.get_many, names)
-        return [found.get(name) for name in names]
+        return [self.unpack(name, found.get(name)) for name in names]
 
     def set(self, key: str, value: bytes) -> None:
         """Store a value for `result_expires`."""
-        self.retrying(self.cache.set, self.cache_key(key), value, ttl=self.ttl(self.expires))
+        self.write(self.cache_key(key), value, self.ttl(self.expires))
 
     def delete(self, key: str) -> None:
         """Delete a key."""
-        self.retrying(self.cache.delete, self.cache_key(key))
+        name = self.cache_key(key)
+        value = self.retrying(self.cache.get, name)
+        self.retrying(self.cache.delete, name)
+        self.discard(name, value)
 
     def expire(self, key: str, value: float | None) -> None:
         """Set a new TTL."""
-        self.retrying(self.cache.touch, self.cache_key(key), self.ttl(value))
+        name, ttl = self.cache_key(key), self.ttl(value)
+        if large_values.is_reference(stored := self.retrying(self.cache.get, name)):
+            self.retrying(self._run, large_values.touch, name, stored, ttl)
+        self.retrying(self.cache.touch, name, ttl)
 
     def _store_result(
         self,
@@ -178,17 +195,55 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         value = self.encode({**meta, "task_id": bytes_to_str(task_id)})
         key = self.cache_key(self.get_key_for_task(task_id))
         ttl = self.ttl(self._failure_expires if state == states.FAILURE else self.expires)
+        value = self._pack(key, value, ttl)
         while not self.retrying(self.cache.add, key, value, ttl=ttl):
             entry = self.retrying(self.cache.entry, key)
             if entry is None:
                 continue
-            if self.decode(entry.value)["status"] != states.SUCCESS:
-                try:
-                    self.retrying(self.cache.set, key, value, ttl=ttl, if_version=entry.version)
-                except Conflict:
-                    continue
-            break
+            if entry.value == value and large_values.is_reference(value):
+                break  # An attempt whose response was lost has stored it.
+            old = self.unpack(key, entry.value)
+            if old is not None and self.decode(old)["status"] == states.SUCCESS:
+                self.discard(key, value)
+                break
+            with suppress(Conflict):
+                self.retrying(self.cache.set, key, value, ttl=ttl, if_version=entry.version)
+                self.discard(key, entry.value)
+                break
         return result
+
+    # --- values of any size, by cache key ---------------------------------------------------
+
+    def write(self, key: str, value: bytes, ttl: float | None) -> None:
+        """Store a value."""
+        self.retrying(self.cache.set, key, self._pack(key, value, ttl), ttl=ttl)
+
+    def _pack(self, key: str, value: Any, ttl: float | None) -> Any:
+        """Return a small value unchanged. Store a large one in chunks, and return its reference."""
+        if not isinstance(value, bytes) or len(value) <= VALUE_BYTES_MAX:
+            return value
+        return self.retrying(self._run, large_values.store, key, value, ttl)
+
+    def unpack(self, key: str, stored: Any) -> Any:
+        """Return the value that was written, given what the key holds, or None if it is lost."""
+        is_large = large_values.is_reference(stored)
+        return self.retrying(self._unpack, key, stored) if is_large else stored
+
+    def _unpack(self, key: str, stored: Any) -> Any:
+        while large_values.is_reference(stored):
+            if (value := self._run(large_values.load, key, stored)) is not None:
+                return value
+            current = self.cache.get(key)  # A writer may have replaced the value meanwhile.
+            stored = None if current == stored else current
+        return stored
+
+    def discard(self, key: str, stored: Any) -> None:
+        """Delete the chunks, if any, of a value that the key does not hold any more."""
+        if large_values.is_reference(stored):
+            self.retrying(self._run, large_values.discard, key, stored)
+
+    def _run(self, work: Callable[..., Any], *args: Any) -> Any:
+        return self._cluster.client().run(lambda client: work(client.cache, *args))
 
     # --- states that a worker's main process records ----------------------------------------
 
@@ -295,8 +350,16 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             except OUTAGE as error:
                 changed, outage = {}, error
             for key, entry in changed.items():
-                meta = self.decode_result(entry.value)
+                try:
+                    value = self._unpack(key, entry.value)
+                except OUTAGE as error:
+                    outage = error
+                    time.sleep(BACKOFF.initial_s)
+                    break
                 versions[key] = entry.version
+                if value is None:
+                    continue
+                meta = self.decode_result(value)
                 if on_message is not None:
                     on_message(meta)
                 if meta["status"] in READY_STATES:

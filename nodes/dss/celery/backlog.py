@@ -49,6 +49,7 @@ class Backlog:
     _latest: ClassVar[Backlog | None] = None
 
     def __init__(self, consumer: Any, is_stopping: Callable[[], bool]) -> None:
+        self.app = consumer.app
         self._consumer = consumer
         self._is_stopping = is_stopping
         self._pid = os.getpid()
@@ -120,7 +121,7 @@ class Backlog:
         wait([job.outcome], max(0.0, self._wait_s()))
 
     def _drain(self) -> None:
-        self._consumer.app.set_current()
+        self.app.set_current()
         in_main_loop.set(False)
         waiter.set(Waiter(self._is_stopping))
         error: BaseException | None = None

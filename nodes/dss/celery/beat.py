@@ -8,7 +8,6 @@ queue drops that duplicate. The same holds for a leader that was paused and has 
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import logging
 from contextlib import suppress
@@ -20,7 +19,7 @@ import msgspec
 from celery import beat
 from kombu.exceptions import OperationalError
 
-from dss.base.errors import DssError
+from dss.base.errors import DssError, TooLarge
 from dss.celery.settings import DRIVER, OUTAGE, app_cluster
 from dss.client.cache.values import fitting_key
 from dss.client.clock import clock_s
@@ -43,6 +42,13 @@ class _LastRun(msgspec.Struct):
     count: int
 
 
+class _Index(msgspec.Struct):
+    """The schedule to which the stored last runs belong."""
+
+    names: set[str]
+    timezone: str
+
+
 class Scheduler(beat.Scheduler):  # type: ignore[misc]
     """Celery's beat scheduler with failover. Select it with `beat_scheduler = "dss"`.
 
@@ -63,6 +69,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """The names of the entries whose last run has been read during this leadership."""
         self._assumed: set[str] = set()
         """The names of the entries that were scheduled without their last run."""
+        self._index: _Index | None = None
+        """The index that was stored during this leadership."""
         self._cache_retry_at_s = 0.0
         self._unsent: dict[str, Any] = {}
         """The due entries that the broker has not accepted yet, by name."""
@@ -105,7 +113,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             _log.info("beat: became the leader of %s", self._name)
 
     def _resign(self) -> None:
-        held, self._held = self._held, None
+        held, self._held, self._index = self._held, None, None
         self._loaded, self._assumed, self._unsent, self._unsaved = set(), set(), {}, set()
         if held is not None:
             with suppress(DssError):  # The lock also expires.
@@ -114,8 +122,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _load(self) -> None:
         """Read the last run of each new entry. Without the cache, schedule it from now."""
         now = self.app.now()
+        # An entry is loaded only after this step, which may delete its outdated last run.
+        may_load = clock_s() >= self._cache_retry_at_s and self._update_index()
         for name in self.schedule.keys() - self._loaded:
-            if clock_s() >= self._cache_retry_at_s:
+            if may_load and clock_s() >= self._cache_retry_at_s:
                 try:
                     self._load_entry(name)
                     continue
@@ -126,6 +136,30 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 self._assumed.add(name)
                 self.schedule[name].last_run_at = now
                 self._heap = None
+
+    def _update_index(self) -> bool:
+        """Forget the last runs of removed entries, or all after a change of the time zone.
+
+        Celery's own scheduler does the same. Return False if the cache is unavailable.
+        """
+        if self._index is not None and self._index.names == self.schedule.keys():
+            return True
+        index = _Index(set(self.schedule), str(self.app.timezone))
+        cache, key = self._cluster.client().cache, self._key("dss.index")
+        self._loaded &= index.names
+        try:
+            if old := cache.get(key, type=_Index):
+                kept = old.names & index.names if old.timezone == index.timezone else set()
+                cache.delete_many(map(self._key, (old.names | index.names) - kept - self._loaded))
+            if old != index:
+                with suppress(TooLarge):  # A schedule of this size keeps all its last runs.
+                    cache.delete(key)
+                    cache.set(key, index)
+        except OUTAGE as error:
+            self._on_cache_outage("the last runs cannot be read", error)
+            return False
+        self._index = index
+        return True
 
     def _load_entry(self, name: str) -> None:
         entry = self.schedule[name]
@@ -147,32 +181,46 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """Send a due task. Runs that fall due while the broker is unavailable become one."""
         self._loaded.add(entry.name)  # This run is newer than the stored one.
         if entry.name not in self._unsent:
-            self._unsent[entry.name] = entry
-            self._send(entry)
+            # Monitoring tools such as Sentry wrap the base method, which calls `apply_async`.
+            super().apply_entry(entry, producer=producer)
+            self._unsaved.add(entry.name)
 
-    def _send(self, entry: Any) -> None:
-        if self._held is None or not self._held.is_safe:
-            return
+    def apply_async(
+        self, entry: Any, producer: Any = None, advance: bool = True, **options: Any
+    ) -> Any:
+        """Send an entry's task. The leader deduplicates a due run, and retries it if necessary."""
+        if advance or self._held is None:
+            return super().apply_async(entry, producer, advance, **options)
+        self._unsent[entry.name] = entry
+        return self._send(entry)
+
+    def _is_leader(self) -> bool:
+        return self._held is not None and self._held.is_safe
+
+    def _send(self, entry: Any) -> Any:
+        if not self._is_leader():
+            return None
         run = f"{self._key(entry.name)} {entry.last_run_at.timestamp()}"
-        sent = copy.copy(entry)
+        sent = type(entry)(**dict(entry))  # `copy.copy` would detach the schedule from its app.
         sent.options = {**entry.options, "dedup_id": hashlib.sha256(run.encode()).hexdigest()}
-        _log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
+        result = None
         try:
-            self.apply_async(sent, producer=self.producer, advance=False)
+            result = super().apply_async(sent, producer=self.producer, advance=False)
         except beat.SchedulingError as error:
             if isinstance(error.__context__, OperationalError):
                 _log.warning("beat: will retry: %s", error)
-                return
+                return None
             _log.exception("beat: skipped a run of %s", entry.name)
         self._unsent.pop(entry.name, None)
         self._unsaved.add(entry.name)
+        return result
 
     def sync(self) -> None:
         """Store the times of the runs that were sent. After a failure, a later tick retries."""
         if clock_s() < self._cache_retry_at_s:
             return
         for name in self._unsaved - self._unsent.keys():
-            if self._held is None or not self._held.is_safe:
+            if not self._is_leader():
                 return
             try:
                 if name in self.schedule:

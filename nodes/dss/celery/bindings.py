@@ -24,6 +24,7 @@ import msgspec
 from kombu.transport.virtual.exchange import TopicExchange
 
 from dss.base.errors import Conflict, DssError, Forbidden, NotFound
+from dss.base.names import is_direct_queue
 from dss.celery.binding_records import RECORDS_QUEUE, Records
 from dss.celery.settings import OUTAGE
 from dss.client.cache.values import fitting_key
@@ -128,7 +129,7 @@ class Bindings:
         return [
             name
             for name in sorted(names)
-            if not name.endswith(".pidbox")
+            if not (name.endswith(".pidbox") or is_direct_queue(name))
             and name not in {one.queue for one in await self.of(name)}
             and await self._is_durable(name)
         ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -15,15 +16,20 @@ from uuid import NAMESPACE_OID, uuid4, uuid5
 import kombu
 from amqp.protocol import queue_declare_ok_t
 from celery._state import _get_active_apps
+from celery.utils.nodenames import WORKER_DIRECT_EXCHANGE, worker_direct
 from celery.worker import state as worker_state
+from kombu.common import oid_from
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.transport import base
 
 from dss.base.errors import DssError, NotFound
 from dss.base.limits import QUEUE_EXPIRES_MS_MIN
+from dss.base.names import is_direct_queue
+from dss.celery import at_exit, ignored_options
 from dss.celery.bindings import Binding
 from dss.celery.envelope import Envelope, encode, message_ttl
 from dss.celery.inbox import Consumer, Delivery, Outcome, Window
+from dss.celery.large_messages import LOST_REASON, fail_lost_task
 from dss.celery.outages import BACKOFF, in_main_loop, wait_out
 from dss.celery.outbox import Declaration, dedup_scope
 from dss.celery.revocations import decode_command, revoked_by
@@ -40,6 +46,8 @@ START_S: Final = 5.0
 """How long a task waits for the nodes to record its start. The worker's main loop waits too."""
 COMMAND_S: Final = 15.0
 """How long a control command is retried. Workers restore a lost binding within this time."""
+_RPC_QUEUE: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f-]{17}")
+"""The name of the queue in which one thread of one process receives its `rpc://` results."""
 
 T = TypeVar("T")
 
@@ -59,6 +67,13 @@ def _is_broadcast(exchange: str) -> bool:
         if queue.exchange is not None and queue.exchange.name == exchange
     ]
     return bool(queues) and all(queue.auto_delete for queue in queues)
+
+
+def _direct_queue(exchange: str, routing_key: str) -> str | None:
+    """Return the queue for a route of `worker_direct`, so that it needs no lasting binding."""
+    if exchange == WORKER_DIRECT_EXCHANGE.name and is_direct_queue(worker_direct(routing_key).name):
+        return str(worker_direct(routing_key).name)
+    return None
 
 
 class Message(kombu.Message):  # type: ignore[misc] # kombu has no types
@@ -148,14 +163,18 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         arguments: dict[str, Any] | None = None,
         **_: Any,
     ) -> Any:
-        """Create a queue, or with `passive` check that it exists. Return its name and length."""
+        """Create a queue, or with `passive` check that it exists. Return its name and counts."""
         queues = self._connection.queues
         if passive:
             try:
-                return queue_declare_ok_t(queue, self._run(queues[queue].stats)["ready"], 0)
+                ready = self._run(queues[queue].stats)["ready"]
+                return queue_declare_ok_t(queue, ready, self._run(queues.consumers, queue))
             except NotFound as error:
                 raise ChannelError(f"NOT_FOUND - {error}", reply_code=404) from None
         queue = queue or f"amq.gen-{uuid4()}"
+        ignored_options.check("a queue's arguments", arguments)
+        if auto_delete and any(queue == oid_from(app) for app in list(_get_active_apps())):
+            at_exit.delete_queue(self._connection.dss, queues[queue].name)
         expires_ms, ttl_ms = map((arguments or {}).get, ("x-expires", "x-message-ttl"))
         # Celery declares its control queues as exclusive only since 5.7. A queue that outlives its
         # worker would pass old commands, such as `shutdown`, to the next worker of that name.
@@ -168,15 +187,20 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         )
         # Creating a queue needs the lock nodes. Without them, a worker consumes its other queues.
         declare = partial(queues.declare, queue, declaration, may_defer=in_main_loop.get())
-        return queue_declare_ok_t(queue, self._run_waiting(declare), 0)
+        # kombu warns about a duplicate worker name if the worker's control queue has a consumer.
+        is_new_mailbox = exclusive and in_main_loop.get() and queue not in queues.declared
+        ready = self._run_waiting(declare)
+        consumers = self._run(queues.consumers, queue) if is_new_mailbox else 0
+        return queue_declare_ok_t(queue, ready, consumers)
 
     def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
         """Route the exchange's messages with a matching routing key to the queue."""
         connection = self._connection
         declared = connection.queues.declaration(queue)
+        temporary = declared.expires_s is not None or _direct_queue(exchange, routing_key) == queue
         binding = Binding(
             exchange, connection.exchange_types.get(exchange, "direct"), routing_key or "", queue,
-            declared.expires_s is not None, declared.message_ttl_s,
+            temporary, declared.message_ttl_s,
         )  # fmt: skip
         # A producer declares the direct binding of each queue that it sends to, without using it.
         may_defer = in_main_loop.get() or binding.temporary or binding.exchange_type == "direct"
@@ -244,11 +268,16 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         outgoing = encode(message._replace(delivery_info=route))
         # A reply to a caller that has gone must not create a queue that nobody deletes.
         expendable = message.is_transient and message.task_id is None
+        if queue := _direct_queue(exchange, routing_key):
+            exchange, routing_key = "", queue
         if not exchange:
+            if message.task_id is None and message.properties.get("correlation_id"):
+                expendable |= _RPC_QUEUE.fullmatch(routing_key) is not None
             create = not expendable or routing_key in connection.queues.declared
             send = partial(outbox.send, routing_key, outgoing, create=create)
             wait_out(connection.dss._run_direct, lambda _: send())
         elif expendable and connection.exchange_types.get(exchange) == "topic":
+            at_exit.flush_events(connection.dss, outbox)
             with suppress(RuntimeError):  # The process is exiting, and has closed its client.
                 publish = partial(outbox.publish_event, exchange, routing_key, outgoing)
                 connection.loop.call_soon_threadsafe(publish)
@@ -306,6 +335,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
 
         def deliver(delivery: Delivery) -> None:
             message = self._message(delivery)
+            if delivery.reason == LOST_REASON:
+                fail_lost_task(delivery.message, message.reject)
+                return
             self._has_delivered = True
             callback(message)
             if not message.is_guarded:  # The task has its own strategy, which may bypass the pool.

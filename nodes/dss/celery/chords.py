@@ -30,6 +30,7 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from dss.celery.outages import bound
 from dss.celery.outbox import dedup_scope
 from dss.celery.settings import OUTAGE
+from dss.client.cache.large_values import is_reference
 
 if TYPE_CHECKING:
     from dss.celery.backend import Backend
@@ -62,6 +63,8 @@ class Chord:
         self._backend = backend
         self._cache = backend.cache
         self._group_id = group_id
+        self._references: dict[str, bytes] = {}
+        """The large values that were read, whose chunks are deleted with the chord."""
         self._ttl = backend.ttl(backend.chord_expires and max(backend.chord_expires, UNFINISHED_S))
         self._counter, self._size, self._added, self._nested, self._finished = map(
             self._key, ("counter", "size", "added", "nested", "finished")
@@ -78,7 +81,7 @@ class Chord:
         # is a generator must not be consumed here.
         if type(results) is list and any(isinstance(one, GroupResult) for one in results):
             value = backend.encode(backend.app.GroupResult(self._group_id, results).as_tuple())
-            backend.retrying(self._cache.set, self._nested, value, ttl=self._ttl)
+            backend.write(self._nested, value, self._ttl)
 
     def set_size(self, size: int) -> None:
         """Store the number of tasks in the header."""
@@ -96,7 +99,7 @@ class Chord:
         part = [request.group_index, request.id, state, backend.encode_result(result, state)]
         value = backend.encode(part)
         slot = retrying(self._cache.incr, self._counter, ttl=self._ttl)
-        retrying(self._cache.set, self._key(slot), value, ttl=self._ttl)
+        backend.write(self._key(slot), value, self._ttl)
 
         found = retrying(self._cache.get_many, [self._counter, self._size])
         if self._size not in found or int(found.get(self._counter, 0)) < found[self._size]:
@@ -116,10 +119,17 @@ class Chord:
         """Return the distinct tasks in the slots, in the order of the header."""
         values = self._backend.retrying(self._cache.get_many, slots)
         parts: dict[tuple[int | None, str], _Part] = {}
-        for slot in filter(values.__contains__, slots):
-            part = _Part(*self._backend.decode(values[slot]))
+        for slot in slots:
+            if (value := self._unpack(slot, values.get(slot))) is None:
+                continue
+            part = _Part(*self._backend.decode(value))
             parts.setdefault((part.position, part.task_id), part)
         return sorted(parts.values(), key=lambda p: math.inf if p.position is None else p.position)
+
+    def _unpack(self, key: str, stored: Any) -> Any:
+        if is_reference(stored):
+            self._references[key] = stored
+        return self._backend.unpack(key, stored)
 
     def _finish_once(self, body: Any, parts: list[_Part], slots: list[str]) -> None:
         finished = False
@@ -139,6 +149,8 @@ class Chord:
         )
         if finished:
             self._backend.retrying(self._clean_up, slots)  # This pauses the time limits.
+            for key, reference in self._references.items():
+                self._backend.discard(key, reference)
 
     def _clean_up(self, slots: list[str]) -> None:
         with suppress(*OUTAGE):  # The keys also expire.
@@ -171,7 +183,7 @@ class Chord:
                 # Applications match this text, which Celery's own backends use.
                 raise ChordError(f"Dependency {part.task_id} raised {result!r}") from result
             results.append(result)
-        nested = backend.retrying(self._cache.get, self._nested)
+        nested = self._unpack(self._nested, backend.retrying(self._cache.get, self._nested))
         if nested is None:
             return results
         header = result_from_tuple(backend.decode(nested), backend.app)

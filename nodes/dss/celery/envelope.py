@@ -48,6 +48,17 @@ class Outgoing(NamedTuple):
     priority: int
     dedup_id: str
     headers: dict[str, str] | None
+    task_id: str | None
+    stubs: dict[str, bytes]
+    """For a large message, the stub that each queue may have received. A retry reuses it."""
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The keyword arguments of `Queue.send`."""
+        return {
+            "at": self.at, "ttl": self.ttl, "priority": self.priority, "dedup_id": self.dedup_id,
+            "headers": self.headers,
+        }  # fmt: skip
 
 
 def encode(envelope: Envelope) -> Outgoing:
@@ -71,9 +82,8 @@ def encode(envelope: Envelope) -> Outgoing:
         headers = {"task": str(envelope.headers["task"])[:HEADER_CHARS_MAX]}
     elif properties.get("expiration") is not None:
         ttl = message_ttl(int(properties["expiration"]) / 1_000)
-    return Outgoing(
-        b"%b\n%b" % (head.encode(), envelope.body), at, ttl, priority, dedup_id, headers
-    )
+    body = b"%b\n%b" % (head.encode(), envelope.body)
+    return Outgoing(body, at, ttl, priority, dedup_id, headers, envelope.task_id, {})
 
 
 def _has_json_form(value: object) -> bool:

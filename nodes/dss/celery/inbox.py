@@ -27,9 +27,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal
 
+from dss.base.errors import DssError
 from dss.celery.envelope import Envelope, decode
+from dss.celery.large_messages import LOST_REASON, LargeMessages
 from dss.celery.outbox import Queues
 from dss.celery.revocations import Revocations
+from dss.client.cache.large_values import is_reference
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import Isolation
@@ -97,10 +100,16 @@ class Inbox:
     """
 
     def __init__(
-        self, queues: Queues, revocations: Revocations, lease_s: float, on_ready: Callable[[], None]
+        self,
+        queues: Queues,
+        revocations: Revocations,
+        large: LargeMessages,
+        lease_s: float,
+        on_ready: Callable[[], None],
     ) -> None:
         self._queues = queues
         self._revocations = revocations
+        self._large = large
         self._lease_s = lease_s
         self._on_ready = on_ready
         self._loop = asyncio.get_running_loop()
@@ -177,7 +186,9 @@ class Inbox:
             delivery, outcome = self._outcomes.popleft()
             delivery.consumer.window.unsettled.discard(delivery)
             subscription, message = delivery.subscription, delivery.message
-            if outcome == "ack":
+            if outcome == "ack" and is_reference(message.body_bytes):
+                subscription.spawn(self._large.acknowledge(subscription, message))
+            elif outcome == "ack":
                 subscription.ack(message)
             elif outcome == "release":
                 releases[subscription].append(message)
@@ -265,20 +276,38 @@ class Inbox:
     async def _receive(self, consumer: Consumer, count: int, wait: float | None) -> list[Delivery]:
         subscription, batch = self._subscription_of(consumer), []
         receive = partial(subscription.receive, count, wait)
-        for message in await self._queues.creating(consumer.queue, receive):
-            try:
-                batch.append(Delivery(consumer, subscription, message, decode(message.data)))
-            except ValueError as error:
-                subscription.fail("reject", message, reason=f"not a Celery message: {error}")
+        received = deque(await self._queues.creating(consumer.queue, receive))
         try:
+            while received:
+                if delivery := await self._decode(consumer, received[0]):
+                    batch.append(delivery)
+                received.popleft()
             task_ids = [task_id for one in batch if (task_id := one.envelope.task_id)]
             revoked = await self._revocations.among(task_ids)
         except BaseException:
-            self._release(batch)
+            subscription.release(*[one.message for one in batch], *received)
             raise
         for delivery in batch if revoked else ():
             delivery.revoked = delivery.envelope.task_id in revoked
         return batch
+
+    async def _decode(self, consumer: Consumer, message: Message) -> Delivery | None:
+        """Return the delivery of a message, or else reject or postpone the message."""
+        subscription = self._subscription_of(consumer)
+        try:
+            data = await self._large.load(message) if is_reference(message.data) else message.data
+            if data is not None:
+                return Delivery(consumer, subscription, message, decode(data))
+        except DssError as error:
+            subscription.spawn(self._large.postpone(subscription, message, error))
+        except ValueError as error:
+            subscription.fail("reject", message, reason=f"not a Celery message: {error}")
+        else:
+            if consumer.runs_tasks:  # Celery's thread stores the task's failure.
+                empty = Envelope(None, None, {}, {}, {}, b"")
+                return Delivery(consumer, subscription, message, empty, reason=LOST_REASON)
+            subscription.fail("reject", message, reason=LOST_REASON)
+        return None
 
     def _subscription_of(self, consumer: Consumer) -> Subscription:
         key = name, runs_tasks = consumer.queue, consumer.runs_tasks

@@ -11,10 +11,11 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from dss.base.errors import DssError, Forbidden, NotFound, Unavailable
-from dss.base.limits import BATCH_ITEMS_MAX
+from dss.base.errors import DssError, Forbidden, NotFound, TooLarge, Unavailable
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.celery.bindings import OPTIONAL_S, Binding, Bindings
 from dss.celery.envelope import Outgoing
+from dss.celery.large_messages import LargeMessages
 from dss.celery.settings import OUTAGE
 from dss.client.client import Client
 from dss.client.queues.new_messages import NewMessage
@@ -103,6 +104,13 @@ class Queues:
         self._incomplete.discard(name)
         return ready
 
+    async def consumers(self, name: str) -> int:
+        """Return the number of a queue's consumers, or 0 if the nodes do not report it in time."""
+        with suppress(DssError, TimeoutError):
+            async with asyncio.timeout(OPTIONAL_S):
+                return int((await self[name]._call("queue.consumers", {}))["total"])
+        return 0
+
     async def create(self, name: str) -> None:
         """Create the queue. Default settings need no right to manage it."""
         expires_s = self.declaration(name).expires_s
@@ -122,7 +130,8 @@ class Queues:
 class Outbox:
     """Routes and sends messages in the I/O thread. `send` also works as a direct call."""
 
-    def __init__(self, queues: Queues, bindings: Bindings) -> None:
+    def __init__(self, queues: Queues, bindings: Bindings, large: LargeMessages) -> None:
+        self._large = large
         self._queues = queues
         self._bindings = bindings
         self._events: deque[tuple[str, str, Outgoing]] = deque(maxlen=EVENTS_MAX)
@@ -133,12 +142,21 @@ class Outbox:
     async def send(self, name: str, message: Outgoing, *, create: bool) -> None:
         """Send a message to one queue. If that is missing, `create` it or else drop the message."""
         ttl = _shortest(message.ttl, self._queues.declaration(name).message_ttl_s)
-        send = partial(self._queues[name].send, **message._replace(ttl=ttl)._asdict())
-        if create:
-            await self._queues.creating(name, send)
-        else:
-            with suppress(NotFound):
-                await send()
+        message = message._replace(ttl=ttl)
+
+        def send(body: bytes) -> Awaitable[str]:
+            request = partial(self._queues[name].send, body, **message.options)
+            return self._queues.creating(name, request) if create else request()
+
+        try:
+            if len(message.body) <= BODY_BYTES_MAX:
+                with suppress(TooLarge):  # The limit also covers the request's encoding.
+                    await send(message.body)
+                    return
+            await self._large.send(name, message, send)
+        except NotFound:
+            if create:
+                raise
 
     async def publish(
         self, exchange: str, routing_key: str, message: Outgoing, *, is_task: bool
@@ -224,7 +242,8 @@ class Outbox:
         batches = defaultdict(list)
         for exchange, routing_key, message in events:
             for binding in _matching(bindings[exchange], routing_key):
-                batches[binding.queue].append(NewMessage(**_bounded(message, binding)._asdict()))
+                options = _bounded(message, binding).options
+                batches[binding.queue].append(NewMessage(message.body, **options))
         sends = [self._queues[name].send_many(one, check=False) for name, one in batches.items()]
         for results in await asyncio.gather(*sends):
             for result in results:

@@ -17,6 +17,7 @@ from kombu.utils.url import parse_url
 
 from dss.base.errors import Indeterminate
 from dss.base.names import has_dot_segment
+from dss.celery import ignored_options
 from dss.client import sync
 from dss.client.errors import RETRYABLE
 from dss.client.forks import in_child
@@ -167,5 +168,7 @@ def _tls_of(ssl: Any) -> tuple[bool, str | None]:
                 f"DSS does not support the TLS option {unknown[0]}. It always verifies the node's "
                 "certificate, against the CAs in the option ca_certs or in DSS_CA_FILE"
             )
+        if ssl.get("cert_reqs", ssl.get("ssl_cert_reqs")) in (0, "none", "CERT_NONE"):
+            ignored_options.warn("the TLS options", "cert_reqs")
         return True, next((str(ssl[name]) for name in _CA_OPTIONS if ssl.get(name)), None)
     return bool(ssl) and str(ssl).lower() not in ("0", "false"), None

@@ -8,15 +8,17 @@ import socket
 from contextlib import suppress
 from importlib import metadata
 from typing import Any, Final
+from urllib.parse import quote
 
 from kombu.exceptions import ChannelError
 from kombu.transport import base
 
 from dss.base.errors import DssError, Unavailable
-from dss.celery import backports, revocations, starts, worker
+from dss.celery import backports, ignored_options, revocations, starts, worker
 from dss.celery.bindings import Bindings
 from dss.celery.channel import EXCHANGE_TYPES, SETTLE_S, Channel
 from dss.celery.inbox import Inbox
+from dss.celery.large_messages import LargeMessages
 from dss.celery.outages import wait_out
 from dss.celery.outbox import Outbox, Queues
 from dss.celery.settings import DRIVER, OUTAGE, Cluster, broker_cluster, without_login
@@ -63,8 +65,9 @@ class Connection:
         await self.queues.probe()
         self.bindings = Bindings(client, self._prefix)
         self.revocations = revocations.Revocations(client.cache, self._prefix, expires_s)
-        self.outbox = Outbox(self.queues, self.bindings)
-        self.inbox = Inbox(self.queues, self.revocations, lease_s, self._wake)
+        large = LargeMessages(client.cache, self._prefix)
+        self.outbox = Outbox(self.queues, self.bindings, large)
+        self.inbox = Inbox(self.queues, self.revocations, large, lease_s, self._wake)
 
     @property
     def is_open(self) -> bool:
@@ -194,6 +197,16 @@ class Transport(base.Transport):  # type: ignore[misc]
         # Before Celery 5.7, `inspect stats` hides the password, but prints the list of URLs.
         client.password = self._cluster.token
         client.alt = [without_login(url) for url in client.alt]
+        # On an instance, this flag only selects `as_uri`. kombu still parses the URL.
+        self.can_parse_url = True
+
+    def as_uri(self, uri: str | None, include_password: bool = False, mask: str = "**") -> str:
+        """Return the broker's first URL for logs. kombu would invent a host and a password."""
+        token, endpoints = self._cluster.token, self._cluster.endpoints
+        login = f":{quote(token, safe='') if include_password else mask}@" if token else ""
+        address = endpoints[0].partition("://")[2] if endpoints else ""
+        path = (self.client.virtual_host or "").strip("/")
+        return f"{DRIVER}://{login}{address}{'/' if path else ''}{path}"
 
     def driver_version(self) -> str:
         """Return the version of DSS."""
@@ -201,6 +214,7 @@ class Transport(base.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> Connection:
         """Return a new connection, once a queue node has responded."""
+        ignored_options.check("broker_transport_options", self.client.transport_options)
         return wait_out(Connection, self.client, self._cluster)
 
     def verify_connection(self, connection: Connection) -> bool:

@@ -49,6 +49,10 @@ def install() -> None:
         parts = (consumer.conninfo.transport, consumer.app.backend)
         if all(getattr(part, "driver_type", None) != DRIVER for part in parts):
             return start(consumer)
+        if type(consumer.pool).__module__ == "celery.concurrency.eventlet":
+            # The client's event loop would run in a green thread, where a busy task stops it from
+            # extending leases, and where Django refuses the queries of all other green threads.
+            raise SystemExit("DSS does not support the eventlet pool. Use --pool=gevent instead")
         _hold_acknowledgements()
         worker = _Worker(consumer)
         try:

@@ -12,10 +12,14 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any
 
+from dss.base import celery_scheme
+
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
 
 __all__ = ["DssInstrumentor", "instrument", "uninstrument"]
+
+celery_scheme.register()
 
 
 def instrument(tracer_provider: TracerProvider | None = None) -> None:

@@ -49,9 +49,13 @@ async def defer(leases: Leases, message: Message, reason: str, retries: int) -> 
         "message %s of queue %r is left for another worker: %s",
         message.id, leases.queue.name, reason,
     )  # fmt: skip
-    delay_s = BACKOFF.delay_s(offers)
+    await postpone(leases, message, BACKOFF.delay_s(offers), reason)
+    return True
+
+
+async def postpone(leases: Leases, message: Message, delay_s: float, reason: str) -> None:
+    """Requeue a message after a delay, if possible without using up an attempt."""
     if message.lost_leases is not None:
         await leases.settle(leases.queue._release, message, delay_ms=round(1_000 * delay_s))
     elif not leases.release_later(message, delay_s):
         await leases.settle(leases.queue.nack, message, delay=BACKOFF.max_s, reason=reason)
-    return True

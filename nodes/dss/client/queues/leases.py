@@ -210,6 +210,10 @@ class Leases:
                 if receipts := [one for one in refused if isinstance(refused[one], _OUTAGE)]:
                     await asyncio.sleep(OUTAGE_S)
 
+    def valid_until_s(self, message: Message) -> float:
+        """Return the time on `clock_s` before which the message's lease cannot expire."""
+        return self._until_s.get(message.receipt, 0.0)
+
     def is_certainly_leased(self, message: Message, now_s: float) -> bool:
         """Return True if the message's lease cannot have expired by `now_s`. Send no request."""
         return now_s < self._until_s.get(message.receipt, 0.0)

@@ -1,0 +1,89 @@
+"""Stores the integrations' messages and results that exceed the size limit of the nodes.
+
+This is the claim-check pattern. The data is split into chunks, which are cache values with the keys
+`OWNER/ID/0`, `OWNER/ID/1` and so on. A short reference then takes the place of the data. The chunks
+are written first and never change, so a reader gets either all of the data or nothing.
+
+A reference has no key in it. Its reader supplies the owner, so a forged reference cannot make the
+reader fetch or delete unrelated keys.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from typing import Final
+
+from dss.base.errors import DssError, TooLarge
+from dss.base.limits import CACHE_TTL_MS_MAX, KIB, LARGE_VALUE_BYTES_MAX
+from dss.client.cache.cache import Cache
+from dss.client.cache.values import fitting_key
+
+CHUNK_BYTES: Final = 512 * KIB
+"""Part of the stored format. One chunk is in flight at a time, so other requests can pass."""
+MARGIN_S: Final = 60.0
+"""How much longer than their reference the chunks are kept, because they are written first."""
+
+_REFERENCE: Final = re.compile(rb"\0dss-large ([0-9a-f]{32}) ([0-9]{1,9})\n")
+
+
+def is_reference(value: object) -> bool:
+    """Return True if the value starts with a reference. The owner may append data of its own."""
+    return isinstance(value, bytes) and _REFERENCE.match(value) is not None
+
+
+async def store(cache: Cache, owner: str, data: bytes, ttl_s: float | None) -> bytes:
+    """Write the chunks of `data`, and return its reference."""
+    if len(data) > LARGE_VALUE_BYTES_MAX:
+        raise TooLarge(
+            f"the data has {len(data):,} bytes, and DSS stores at most {LARGE_VALUE_BYTES_MAX:,}. "
+            "Compress it, or store it elsewhere and pass a reference",
+            limit=LARGE_VALUE_BYTES_MAX,
+        )
+    reference = b"\0dss-large %b %d\n" % (os.urandom(16).hex().encode(), len(data))
+    try:
+        for start, key in _keys(owner, reference).items():
+            await cache.set(key, data[start : start + CHUNK_BYTES], ttl=_with_margin(ttl_s))
+    except DssError:
+        await discard(cache, owner, reference)
+        raise
+    return reference
+
+
+async def load(cache: Cache, owner: str, reference: bytes) -> bytes | None:
+    """Return the data of a reference, or None if a chunk is missing."""
+    chunks = []
+    for key in _keys(owner, reference).values():
+        entry = await cache.entry(key)
+        if entry is None or not isinstance(entry.value, bytes):
+            return None
+        chunks.append(entry.value)
+    return b"".join(chunks) or None
+
+
+async def touch(cache: Cache, owner: str, reference: bytes, ttl_s: float | None) -> None:
+    """Set a new TTL on the chunks of a reference."""
+    for key in _keys(owner, reference).values():
+        await cache.touch(key, _with_margin(ttl_s))
+
+
+async def discard(cache: Cache, owner: str, reference: bytes) -> None:
+    """Delete the chunks of a reference. If that fails, leave them to expire."""
+    with suppress(DssError):
+        await cache.delete_many(_keys(owner, reference).values())
+
+
+def _keys(owner: str, reference: bytes) -> dict[int, str]:
+    """Return the key of each chunk, by its offset in the data."""
+    found = _REFERENCE.match(reference)
+    if found is None or int(found[2]) > LARGE_VALUE_BYTES_MAX:
+        return {}
+    starts = enumerate(range(0, int(found[2]), CHUNK_BYTES))
+    return {start: fitting_key(f"{owner}/{found[1].decode()}/{n}") for n, start in starts}
+
+
+def _with_margin(ttl_s: float | None) -> float | None:
+    if ttl_s is None or ttl_s + MARGIN_S > CACHE_TTL_MS_MAX / 1_000:
+        return None
+    return ttl_s + MARGIN_S
