@@ -14,10 +14,10 @@ LOGGING = {
     "root": {"handlers": ["stderr"]},
 }
 
+INSTALLED_APPS = ["dss.django"]
 CACHES = {"default": {"BACKEND": "dss.django.DssCache", "KEY_PREFIX": "shop"}}
 SESSION_ENGINE = "dss.django"
 
-CELERY_BROKER_TRANSPORT = "dss.celery:Transport"
 CELERY_BROKER_URL = "dss:///shop"
 CELERY_RESULT_BACKEND = "dss://"
 CELERY_BEAT_SCHEDULER = "dss"

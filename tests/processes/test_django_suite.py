@@ -6,7 +6,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -38,8 +37,7 @@ def source(pytestconfig: pytest.Config) -> Path:
         if "No matching distribution" in got.stderr:
             pytest.skip(f"no package index has the source of {requirement}")
         assert got.returncode == 0, got.stderr
-        with tarfile.open(folder / f"{name}.tar.gz") as archive:
-            archive.extractall(folder, filter="data")
+        subprocess.run(["tar", "-xf", f"{name}.tar.gz"], cwd=folder, check=True)
     return folder / name / "tests"
 
 

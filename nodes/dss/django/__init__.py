@@ -1,10 +1,13 @@
 """A Django cache backend and session engine on the DSS cache.
 
+    INSTALLED_APPS += ["dss.django"]
     CACHES = {"default": {"BACKEND": "dss.django.DssCache", "LOCATION": "http://127.0.0.1:8021"}}
     SESSION_ENGINE = "dss.django"
 
 Importing this package needs Django.
 """
+
+from dss.base import celery_scheme
 
 try:
     from dss.django.cache import DssCache
@@ -18,3 +21,5 @@ except ModuleNotFoundError as error:
     ) from error
 
 __all__ = ["DssCache", "SessionStore"]
+
+celery_scheme.register()

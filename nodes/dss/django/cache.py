@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Final
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
@@ -16,22 +18,27 @@ from django.conf import settings
 from django.contrib.sessions.backends import cache as cache_sessions
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 from dss.base.errors import Conflict, Invalid, TooLarge
-from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN
+from dss.base.limits import BATCH_ITEMS_MAX, CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
 from dss.client.cache.requests import OUTAGE_ERRORS
 from dss.client.cache.values import fitting_key
 from dss.client.checks import Duration
 from dss.client.sync import Cache, Client, connect
 from dss.client.transport.older_nodes import OlderNode
+from dss.django.checks import IGNORED_OPTIONS, check_caches
+from dss.django.key_patterns import KeyPattern, escape, shortened_head
 from dss.django.signing import MISSING, decode, encode, is_counter
+
+if TYPE_CHECKING:
+    from dss.django.locks import Lock
 
 _OPTIONS: Final = {
     "token": "token", "name": "name", "headers": "headers", "ca_file": "ca_file",
     "wait": "cache_wait", "on_error": "cache_on_error", "near": "near_cache",
 }  # fmt: skip
 """Maps the OPTIONS of a CACHES entry to the arguments of `connect`."""
-_DJANGO_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
 _FAIL_FAST_OPTIONS: Final = ("cache_wait", "cache_on_error")
 """The arguments of `connect` that make a cache call give up, instead of waiting, while a failed
 cache node's keys move to another node.
@@ -56,7 +63,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         given = {
             name: value
             for name, value in params.get("OPTIONS", {}).items()
-            if name not in _DJANGO_OPTIONS
+            if name not in IGNORED_OPTIONS
         }
         unknown = sorted(given.keys() - _OPTIONS.keys())
         if unknown:
@@ -69,7 +76,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         self._connect |= {_OPTIONS[name]: value for name, value in given.items()}
         self._client_key = repr(sorted(self._connect.items()))
         self._errors_are_misses = given.get("on_error") == "miss"
-        self._prefix = f"django:{quote(str(self.key_prefix), safe='')}:"
+        self._holds_sessions = False
+        reverse = params.get("REVERSE_KEY_FUNCTION")
+        self._reverse_key = import_string(reverse) if isinstance(reverse, str) else reverse
+        self._prefix = _prefix_of(self.key_prefix)
         """The prefix of all keys of this Django cache. It is added outside KEY_FUNCTION, so caches
         with different KEY_PREFIX settings never share a key.
         """
@@ -92,8 +102,8 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             client = _clients.setdefault(key, made)
             if client is not made:  # another thread was faster
                 made.close()
-            elif "cache_wait" in self._connect:
-                _warn_of_logouts()
+            else:
+                _log_checks()
         return client
 
     def _strict(self) -> DssCache:
@@ -199,10 +209,20 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return True
 
     def set(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> None:
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+    ) -> bool | None:
+        """Store a value. With django-redis's `nx`, do as `add` does."""
+        if nx:
+            return self.add(key, value, timeout, version)
         key = self._key(key, version)
         self._put({key: encode(key, value)}, self._ttl(timeout))
+        return None
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -221,6 +241,12 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
                 self._cache.set_many(values, ttl=ttl)
         except TooLarge as error:
             failed: list[str] = error.extra.get("failed", list(values))
+            if self._holds_sessions or any(map(_is_session, failed)):
+                raise TooLarge(
+                    f"the session was not saved, because it exceeds {VALUE_BYTES_MAX:,} bytes. "
+                    "Keep large data in the database, or use Django's cached_db engine",
+                    limit=VALUE_BYTES_MAX,
+                ) from None
             self._cache.delete_many(failed)  # readers must not keep getting the old values
             # The error names the key, which may contain a session id, so it is not logged.
             _log.warning("%d values are not cached, because they are too large", len(failed))
@@ -290,6 +316,84 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         """Delete all keys of this KEY_PREFIX. Other keys in the cluster remain."""
         self._cache.delete_prefix(self._prefix)
 
+    # --- django-redis's calls -------------------------------------------------------------
+
+    def lock(
+        self,
+        key: Any,
+        version: int | None = None,
+        timeout: Duration | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: Duration | None = None,
+        *,
+        thread_local: bool = True,
+    ) -> Lock:
+        """Return a DSS lock with redis-py's interface. It needs no `sleep`, as it does not poll."""
+        from dss.django.locks import Lock  # It imports redis-py, which is slow to load.
+
+        # A key may be a URL, whose empty segment a lock's name must not have.
+        escaped = self.make_key(key, version=version).replace("%", "%25").replace("/", "%2F")
+        name = fitting_key(self._prefix + escaped)
+        return Lock(self._client, name, timeout, blocking, blocking_timeout, thread_local)
+
+    def ttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return the seconds until a key expires: 0 if it is missing, and None if it never does."""
+        with suppress(*(OUTAGE_ERRORS if self._errors_are_misses else ())):
+            if entry := self._cache.entry(self._key(key, version)):
+                return None if entry.ttl is None else math.ceil(entry.ttl)
+        return 0
+
+    def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+        """Set a new timeout. Return False if the key is missing."""
+        return self.touch(key, timeout, version)
+
+    def persist(self, key: Any, version: int | None = None) -> bool:
+        """Remove a key's timeout. Return False if the key is missing or had none."""
+        return self.ttl(key, version) is not None and self.touch(key, None, version)
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match a Redis pattern. This scans the whole backing store."""
+        return list(dict.fromkeys(self.iter_keys(search, version=version)))
+
+    def iter_keys(
+        self, search: str, itersize: int | None = None, *, version: int | None = None
+    ) -> Iterator[str]:
+        """Yield the keys that match a Redis pattern. The nodes choose the page size."""
+        start = self.make_key("", version=version)
+        for key in self._matching(self._pattern(search, version, None)):
+            if shortened_head(key) is None:
+                made = key.removeprefix(self._prefix)
+                yield self._reverse_key(made) if self._reverse_key else made.removeprefix(start)
+
+    def delete_pattern(
+        self,
+        pattern: str,
+        version: int | None = None,
+        prefix: str | None = None,
+        *,
+        itersize: int | None = None,
+    ) -> int:
+        """Delete the keys that match a Redis pattern, and return their number."""
+        parsed, cache = self._pattern(pattern, version, prefix), self._strict()._cache
+        if parsed.is_prefix:
+            return cache.delete_prefix(parsed.prefix)
+        keys, deleted = self._matching(parsed), 0
+        while batch := list(islice(keys, BATCH_ITEMS_MAX)):
+            deleted += cache.delete_many(batch)
+        return deleted
+
+    def _pattern(self, pattern: str, version: int | None, prefix: str | None) -> KeyPattern:
+        prefix = str(self.key_prefix) if prefix is None else prefix
+        made = self.key_func(pattern, escape(prefix), self.version if version is None else version)
+        return KeyPattern(_prefix_of(prefix) + made)
+
+    def _matching(self, pattern: KeyPattern) -> Iterator[str]:
+        # The option `wait` is meant for single keys, and would cut a scan short.
+        return filter(pattern.matches, self._strict()._cache.keys(pattern.prefix))
+
+    # --- async calls ----------------------------------------------------------------------
+
     # Django builds these from several simpler calls, which loses their guarantees. Its other async
     # methods run the blocking ones. All run in a thread, because pickling may query the database.
 
@@ -323,11 +427,17 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         await sync_to_async(self.delete_many)(keys, version)
 
 
-def _warn_of_logouts() -> None:
-    """Log a warning if Django is configured so that a cache node failure would log visitors out."""
-    cache = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
-    if cache_sessions.__name__ == settings.SESSION_ENGINE and "wait" in cache.get("OPTIONS", {}):
-        _log.warning(
-            'the cache of sessions has the option "wait", so visitors are logged out when a cache '
-            'node fails: set SESSION_ENGINE = "dss.django"'
-        )
+def _prefix_of(key_prefix: object) -> str:
+    return f"django:{quote(str(key_prefix), safe='')}:"
+
+
+def _is_session(key: str) -> bool:
+    """Return True for a key of Django's cache engine. The `cached_db` engine survives a miss."""
+    return cache_sessions.KEY_PREFIX in key and f"{cache_sessions.KEY_PREFIX}d_db" not in key
+
+
+def _log_checks() -> None:
+    """Log the warnings of the system checks, which a production server does not run."""
+    for warning in check_caches():
+        if not warning.is_silenced():
+            _log.warning("%s %s (%s)", warning.msg, warning.hint, warning.id)

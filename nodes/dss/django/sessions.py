@@ -31,6 +31,7 @@ class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc] # Django 
                 f"{settings.SESSION_CACHE_ALIAS!r} is not one: set SESSION_CACHE_ALIAS"
             )
         self._cache = cache._strict()
+        self._cache._holds_sessions = True
 
     def load(self) -> Any:
         data = self._cache.get(self.cache_key)

@@ -437,3 +437,36 @@ def test_import_without_django__names_the_extra() -> None:
     program = "import sys; sys.modules['asgiref'] = None; import dss.django"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert "pip install django" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("store", [SessionStore, sessions.cache_sessions.SessionStore])
+def test_oversized_session__raises_and_keeps_the_visitor_logged_in(tmp_path: Path, store) -> None:
+    def scenario(cache: DssCache, _: sync.Cache) -> None:
+        default = {"BACKEND": "dss.django.DssCache", "LOCATION": cache._connect["endpoints"]}
+        with override_settings(CACHES={"default": default}):
+            session = store()
+            session["user"] = 7
+            session.save()
+            session["upload"] = bytes(2**20)
+            with pytest.raises(sync.TooLarge, match="session was not saved") as caught:
+                session.save()
+            assert session.session_key not in str(caught.value)
+            assert store(session.session_key).load() == {"user": 7}
+
+    run_with_backend(tmp_path, scenario)
+
+
+def test_system_checks__report_shared_keys_and_ignored_options(tmp_path: Path) -> None:
+    dss = {"BACKEND": "dss.django.DssCache"}
+    aliases = {
+        "default": dss,
+        "sessions": {**dss, "VERSION": 2},
+        "pages": {**dss, "KEY_PREFIX": "pages", "OPTIONS": {"MAX_ENTRIES": 5}},
+        "local": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
+    }
+    (tmp_path / "shop.py").write_text(f"INSTALLED_APPS = ['dss.django']\nCACHES = {aliases}")
+    command = [sys.executable, "-m", "django", "check", "--settings", "shop"]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stderr
+    assert "(dss.W001) The caches 'default' and 'sessions'" in output
+    assert "(dss.W002) DSS ignores the option MAX_ENTRIES of the cache 'pages'" in output
+    assert "identified 2 issues" in output
