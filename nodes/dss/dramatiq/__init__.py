@@ -1,32 +1,38 @@
-"""`DssBroker`, which runs Dramatiq's actors on DSS queues.
+"""Dramatiq on DSS: a broker, a result backend and a rate limiter backend.
 
     import dramatiq
     from dss.dramatiq import DssBroker
 
     dramatiq.set_broker(DssBroker())
 
-This module can be imported without Dramatiq. Accessing `DssBroker` then raises ImportError.
+This module can be imported without Dramatiq. Accessing one of its classes then raises ImportError.
 """
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from dss.base import celery_scheme
+
 if TYPE_CHECKING:
+    from dss.dramatiq.backends import DssRateLimiterBackend, DssResultBackend
     from dss.dramatiq.broker import DssBroker
 
-__all__ = ["DssBroker"]
+__all__ = ["DssBroker", "DssRateLimiterBackend", "DssResultBackend"]
+
+celery_scheme.register()
 
 
 def __getattr__(name: str) -> Any:
-    if name != "DssBroker":
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    module = "broker" if name == "DssBroker" else "backends"
     try:
-        from dss.dramatiq import broker
+        return getattr(import_module(f"{__name__}.{module}"), name)
     except ModuleNotFoundError as error:
-        if error.name != "dramatiq":
+        if (error.name or "").partition(".")[0] != "dramatiq":
             raise
         raise ImportError(
-            "DssBroker needs Dramatiq, which is not installed here: pip install dramatiq"
+            f"{name} needs Dramatiq, which is not installed here: pip install dramatiq"
         ) from error
-    return broker.DssBroker

@@ -26,8 +26,9 @@ from dramatiq.broker import Broker, Consumer
 from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
 from dramatiq.worker import WorkerThread
 
-from dss.base.errors import DssError, Indeterminate, NotFound, TooLarge
+from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
 from dss.base.limits import DELAY_MS_MAX
+from dss.base.names import has_dot_segment
 from dss.client import sync
 from dss.client.affinity import to_io_thread
 from dss.client.checks import Duration
@@ -57,11 +58,23 @@ TRACEBACK_CHARS: Final = 2_000
 T = TypeVar("T")
 
 
+def prefix_of(namespace: str) -> str:
+    """Return the start of the queue names or cache keys in a namespace, or raise Invalid."""
+    if not isinstance(namespace, str) or not namespace or has_dot_segment(namespace):
+        raise Invalid(
+            f'namespace is a name such as "shop", without empty, . or .. segments; not '
+            f"{namespace!r:.60}"
+        )
+    return f"{namespace}/"
+
+
 class DssBroker(Broker):
     """A Dramatiq broker on DSS queues. Pass it to `dramatiq.set_broker`.
 
     Args:
         client: a client from `dss.client.sync`; default: `sync.connect()`.
+        namespace: separates applications. With "shop", Dramatiq's queue `default` is the DSS queue
+            `shop/default`. By default, both have the same name.
         middleware: the list of middleware, as for every Dramatiq broker.
         lease: seconds until the messages of a crashed or stalled worker are redelivered; default:
             15.
@@ -73,10 +86,12 @@ class DssBroker(Broker):
         self,
         client: sync.Client | None = None,
         *,
+        namespace: str | None = None,
         middleware: list[Middleware] | None = None,
         lease: Duration | None = None,
         unknown_retries: int = 0,
     ) -> None:
+        self._prefix = "" if namespace is None else prefix_of(namespace)
         self._lease = lease_seconds(lease)
         self._unknown_retries = check_unknown_retries(unknown_retries)
         self._isolation = Isolation()
@@ -264,7 +279,7 @@ class DssBroker(Broker):
         return DssConsumer(
             self, partial(self.ask, queue_name), self._subscriptions[queue_name],
             self._running[queue_name], prefetch=prefetch, timeout_s=timeout / 1_000,
-            unknown_retries=self._unknown_retries,
+            unknown_retries=self._unknown_retries, queue_name=queue_name,
         )  # fmt: skip
 
     def flush(self, queue_name: str) -> None:
@@ -311,7 +326,7 @@ class DssBroker(Broker):
         """
 
         async def made(client: Client) -> T:
-            queue = client.queue(queue_name)
+            queue = client.queue(self._prefix + queue_name)
             try:
                 return await work(queue)
             except NotFound:

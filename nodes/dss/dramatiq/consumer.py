@@ -79,12 +79,15 @@ class DssConsumer(Consumer):
         prefetch: int,
         timeout_s: float,
         unknown_retries: int,
+        queue_name: str,
     ) -> None:
         self._broker = broker
         self._run = run
         self._subscription = subscription
         self._leases = subscription.leases
         self._queue = self._leases.queue
+        self._queue_name = queue_name
+        """Dramatiq's name for the queue, which lacks the namespace."""
         self._running = running
         self._changed = threading.Condition()
         self._prefetch = prefetch
@@ -156,7 +159,7 @@ class DssConsumer(Consumer):
     def _decode(self, received: dss_messages.Message) -> Received | None:
         """Decode a received message. If it is not a Dramatiq message, reject it and return None."""
         try:
-            message = Received(self, self._queue.name, received)
+            message = Received(self, self._queue_name, received)
             hash(message.actor_name)
         except (DecodeError, TypeError) as error:
             cause = error.error if isinstance(error, DecodeError) else error

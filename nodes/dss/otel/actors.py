@@ -32,7 +32,8 @@ def _emit_before(emit: Function) -> Function:
         if signal == "process_message" and args and isinstance(args[0], Received) and is_enabled():
             message = args[0]
             actor = message.actor_name if message.actor_name in self.actors else ""
-            span, current = start_processing(message.queue_name, message.received, actor)
+            queue = message.consumer._queue.name
+            span, current = start_processing(queue, message.received, actor)
             scope = Scope(current, span)
             _thread.processing = span, scope
             scope.__enter__()
