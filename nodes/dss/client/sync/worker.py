@@ -101,6 +101,11 @@ class Task(SendableTask[P, R]):
         body = self.body(args, kwargs)
         return self._worker.connected().run(partial(self._send, body))
 
+    def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Enqueue a call once the transaction on Django's default database has committed."""
+        client = self._worker.connected()
+        self._on_commit(self.body(args, kwargs), lambda body: client.run(partial(self._send, body)))
+
     def result(self, message_id: str, *, wait: Duration | None = RESULT_WAIT_S) -> R:
         """Wait for a call of the task to end, and return its value. The task needs `result_ttl`."""
         value: R = self._worker.connected().run(partial(self._result, message_id, wait))

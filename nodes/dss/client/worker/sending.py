@@ -7,13 +7,19 @@ from collections.abc import Callable, Mapping
 from itertools import count
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from dss.base.backoff import Backoff
-from dss.base.errors import Invalid, NotFound
+from dss.base.errors import Invalid, NotFound, TooLarge
+from dss.base.limits import BODY_BYTES_MAX
 from dss.client.checks import Duration, check_wait, seconds_of
 from dss.client.client import Client
+from dss.client.json_text import json_text
+from dss.client.worker.django_connections import django_has_databases
 from dss.client.worker.errors import TaskFailed
 from dss.client.worker.results import Outcome, dead_letter_outcome, result_key
 from dss.client.worker.tasks import P, R, RetryPolicy, TaskBase
+from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
 
 RESULT_WAIT_S: Final = 60.0
 """How long `Task.result` waits by default. There is a limit because a result may never arrive: it
@@ -59,6 +65,24 @@ class SendableTask(TaskBase[P, R]):
     ) -> str:
         options = {**self._options, **more} if more else self._options
         return await send_task(self.queue, body, options, client)
+
+    def _on_commit(self, body: dict[str, Any], send: Callable[[dict[str, Any]], object]) -> None:
+        """Call `send` after Django's transaction, with a copy that later changes do not affect."""
+        if not django_has_databases():
+            raise Invalid(
+                f"task {self.name!r}: send_on_commit needs Django with a database. Without Django, "
+                "call send after the commit"
+            )
+        from django.db import transaction
+
+        text = json_text(with_plain_ids(body, ID_DEPTH_MAX + 1))
+        if len(text) > BODY_BYTES_MAX:
+            raise TooLarge(
+                f"task {self.name!r}: its arguments have {len(text):,} bytes, and a message has at "
+                f"most {BODY_BYTES_MAX:,}. Store them elsewhere, and pass a reference",
+                limit=BODY_BYTES_MAX,
+            )
+        transaction.on_commit(lambda: send(msgspec.json.decode(text)))
 
     async def _result(self, message_id: str, wait: Duration | None, client: Client) -> Any:
         if self.retry_policy.result_ttl is None:

@@ -70,6 +70,22 @@ class Task(SendableTask[P, R]):
         body = self.body(args, kwargs)
         return await self._send(body, self._worker.connected())
 
+    def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Enqueue a call once the transaction on Django's default database has committed.
+
+        A rollback discards the call. Outside a transaction, it is sent at once. Like Django's
+        transactions, this method blocks, so use it in a `def` task or through `sync_to_async`.
+        """
+        client = self._worker.connected()
+        where = WorkerLoop(client._locks.affinity.loop, client._locks.affinity._pid)
+        if asyncio._get_running_loop() is not None or not where.loop.is_running():
+            raise Invalid(
+                "send_on_commit blocks while the client's event loop sends the task: call it in a "
+                "`def` task or through sync_to_async, or use dss.client.sync"
+            )
+        send = BlockingInThreads.of(self._send, lambda: where)
+        self._on_commit(self.body(args, kwargs), lambda body: send(body, client))
+
     @overload
     async def result(
         self: Task[..., Coroutine[Any, Any, T]], message_id: str, *, wait: Duration | None = ...
