@@ -84,6 +84,7 @@ nav:
       - reference/options.md
       - reference/timeouts.md
       - reference/tasks.md
+      - reference/applications.md
       - reference/spans.md
       - Command line: reference/cli.md
       - reference/http.md

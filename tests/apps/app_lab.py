@@ -1,0 +1,101 @@
+"""Runs an application from an environment of its own, with the files that the manual shows."""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+
+import psutil
+import psycopg
+from cluster_process import environment
+from manual import ROOT, examples
+from waiting import wait_until
+
+from dss.client import sync
+
+PAGE = ROOT / "docs/reference/applications.md"
+TIMEOUT_S = 600
+NO_TELEMETRY = {"DO_NOT_TRACK": "1", "SCARF_ANALYTICS": "false", "OTEL_SDK_DISABLED": "true"}
+
+
+class AppLab:
+    def __init__(self, cluster, database, folder):
+        self.cluster, self.database, self.folder = cluster, database, folder
+        foreign = ("AIRFLOW", "PRETIX", "CELERY", "DJANGO")
+        self.env = {k: v for k, v in environment().items() if not k.startswith(foreign)}
+        self.env |= NO_TELEMETRY | {"DSS_ENDPOINTS": cluster.endpoints()}
+        self.logs = {}
+        print(f"\nthe logs are in {folder}")
+
+    def install(self, venv, requirements):
+        self.env["PATH"] = f"{venv / 'bin'}{os.pathsep}{self.env['PATH']}"
+        self.run(sys.executable, "-m", "venv", venv)
+        self.run("python", "-m", "pip", "install", "uv")
+        self.run("uv", "pip", "install", "--python", venv, *requirements, "--editable", ROOT)
+
+    def save_from_manual(self, name, folder="."):
+        [text] = [example.text for example in examples(PAGE) if example.file == name]
+        (self.folder / folder).mkdir(exist_ok=True)
+        (self.folder / folder / name).write_text(text)
+
+    def start(self, *command):
+        print("running", " ".join(map(str, command)).partition("\n")[0], flush=True)
+        log = self.folder / f"{len(self.logs)}.log"
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                command, cwd=self.folder, env=self.env, stdout=output, stderr=output
+            )
+        self.logs[process] = log
+        return process
+
+    def run(self, *command):
+        process = self.start(*command)
+        assert process.wait(TIMEOUT_S) == 0, self.output(process)[-5_000:]
+        return self.output(process)
+
+    def output(self, process):
+        return self.logs[process].read_text()
+
+    def wait_until(self, description, condition):
+        def check():
+            for process in self.logs:
+                assert not process.poll(), self.output(process)[-5_000:]
+            return condition()
+
+        print("waiting until", description, flush=True)
+        return wait_until(description, check, TIMEOUT_S)
+
+    def query(self, sql):
+        with psycopg.connect(**self.database) as connection:
+            return connection.execute(sql).fetchall()
+
+    def stats(self, queue):
+        with sync.connect(self.cluster.endpoints()) as client:
+            return client.queue(queue).stats()
+
+    def busiest_queue_node(self):
+        """Return the leader of the partition with the longest log."""
+        groups = self.cluster.raft_groups("queue-1")
+        return max(groups, key=lambda group: group["commit_index"])["leader"]
+
+    @contextmanager
+    def without(self, *nodes):
+        """Kill nodes, and keep `dss up` from restarting them during the block."""
+        print("killing", *nodes, flush=True)
+        self.cluster.process.send_signal(signal.SIGSTOP)
+        try:
+            for node in nodes:
+                self.cluster.kill(node)
+            yield
+        finally:
+            self.cluster.process.send_signal(signal.SIGCONT)
+
+    def close(self):
+        for process in self.logs:
+            if process.poll() is None:
+                parent = psutil.Process(process.pid)
+                for each in (parent, *parent.children(recursive=True)):
+                    with suppress(psutil.NoSuchProcess):
+                        each.kill()
+                process.wait()
