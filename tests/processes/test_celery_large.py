@@ -9,7 +9,8 @@ from kombu import Exchange, Queue
 from kombu.exceptions import DecodeError
 from waiting import wait_until
 
-from dss.base.control_keys import is_control_key
+from dss.base.control_keys import is_message_chunk
+from dss.celery.large_messages import LargeMessages
 from dss.celery.outages import Waiter, bound, waiter
 from dss.client import Indeterminate
 from dss.client import Queue as DssQueue
@@ -45,7 +46,7 @@ def test_message__arrives_whole_until_it_is_acknowledged(lab, connection, size):
     publish(connection, body, routing_key="q")
     if not MIB - 2_000 < size < MIB:  # In between, it depends on the size of the envelope.
         assert bool(keys(lab, "message")) == (size >= MIB)
-    assert all(map(is_control_key, keys(lab, "message")))
+    assert all(map(is_message_chunk, keys(lab, "message")))
     queue.get().requeue()
     message = queue.get()
     assert message.body == body
@@ -98,6 +99,23 @@ def test_result_with_an_evicted_chunk__is_pending_and_can_be_stored_again(lab):
     assert lab.app.AsyncResult("id").state == "PENDING"
     lab.app.backend.store_result("id", 1, "SUCCESS")
     assert lab.app.AsyncResult("id").result == 1
+
+
+def test_stalled_consumer__does_not_report_a_message_that_another_has_finished(
+    lab, connection, monkeypatch
+):
+    load, failures = LargeMessages.load, []
+
+    async def overtaken(large, stub):
+        await large.discard(stub.data)
+        [subscription] = connection.connection.inbox._subscriptions.values()
+        subscription.leases.drop(stub)
+        subscription.fail = lambda *args, **options: failures.append(args)
+        return await load(large, stub)
+
+    monkeypatch.setattr(LargeMessages, "load", overtaken)
+    publish(connection, bytes(MIB), routing_key="q")
+    assert (Queue("q")(connection).get(), failures) == (None, [])
 
 
 @pytest.mark.slow

@@ -287,6 +287,7 @@ def test_restored_backup__keeps_revocations_and_finishes_a_half_done_chord(lab, 
     lab.wait_until_empty()
     lab.stop(worker)
     lab.app.control.revoke([lab.task("note", "revoked").delay().id for _ in range(20)])
+    large = lab.task("length", "x" * 2**21).delay()
     # In a backup that is older than `revoke_expires`, all entries of the summary have expired.
     lab.client.cache.set(f"{lab.namespace}/revoked", {"digest": 1})
     env = {"DSS_ENDPOINTS": lab.cluster.url("lock-1")}
@@ -304,6 +305,7 @@ def test_restored_backup__keeps_revocations_and_finishes_a_half_done_chord(lab, 
             assert new.app.AsyncResult(result.id).get(TIMEOUT_S) == 10
             new.wait_until_empty()
             assert not new.runs()["revoked done"]
+            assert new.app.AsyncResult(large.id).get(TIMEOUT_S) == 2**21
     finally:
         restored.stop()
 
@@ -319,3 +321,17 @@ def test_cache_outage__a_large_task_waits_and_small_ones_overtake_it(lab):
         with pytest.raises(OperationalError):
             lab.task("length", "x" * 2**21).delay()
     assert large.get(TIMEOUT_S) == 2**21
+
+
+def test_backlog_of_large_tasks__is_refused_before_it_fills_redis_and_drains(own_cluster, tmp_path):
+    with redis_server(tmp_path, "--maxmemory", "32mb") as port:
+        own_cluster.options = ("--memory", f"redis://127.0.0.1:{port}/0")
+        with lab_on(own_cluster, tmp_path) as lab:
+            results = []
+            with pytest.raises(OperationalError, match="does not fit"):
+                results.extend(lab.task("length", "x" * 2**20).delay() for _ in range(32))
+            assert len(results) > 8
+            lab.app.backend.set("other", bytes(2**20))
+            lab.worker()
+            assert {result.get(TIMEOUT_S) for result in results} == {2**20}
+            assert lab.task("length", "x" * 2**22).delay().get(TIMEOUT_S) == 2**22

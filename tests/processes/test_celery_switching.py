@@ -130,14 +130,15 @@ def test_eventlet_pool__is_refused(lab):
     assert "--pool=gevent" in lab.output(worker).splitlines()[-1]
 
 
-def run_beat(lab, names, hours):
+def run_beat(lab, names, hours, kind=Scheduler):
     """Run a new scheduler with hourly entries at a later time. Return the number of sent tasks."""
     lab.app.conf.beat_schedule = {name: {"task": "tick", "schedule": 3_600} for name in names}
     lab.app.now = lambda: type(lab.app).now(lab.app) + timedelta(hours=hours)
     lab.queue().create()
-    with closing(Scheduler(lab.app)) as scheduler, scheduler.connection:
+    lab.queue().purge()
+    with closing(kind(lab.app)) as scheduler, scheduler.connection:
         wait_until("no task is due", lambda: scheduler.tick() > 1, TIMEOUT_S)
-    return lab.queue().purge()
+    return lab.queue().stats()["ready"]
 
 
 def test_beat__forgets_a_removed_entry_and_all_after_a_change_of_time_zone(lab):
@@ -155,8 +156,29 @@ def test_beat__a_wrapper_of_apply_entry_sees_each_run(lab, monkeypatch):
 
     def monitored(scheduler, entry, **options):
         seen.append(entry.name)
+        entry.options["headers"] = {"check-in": 7}
         return apply_entry(scheduler, entry, **options)
 
     monkeypatch.setattr(beat.Scheduler, "apply_entry", monitored)
     assert [run_beat(lab, ["report"], hours) for hours in (0, 2)] == [0, 1]
     assert seen == ["report"]
+    assert b"check-in" in lab.queue().peek()[0].data
+
+
+def test_beat__a_subclass_can_send_several_tasks_per_entry(lab):
+    class PerTenant(Scheduler):
+        def apply_entry(self, entry, producer=None):
+            for _ in range(3):
+                self.apply_async(entry, producer=producer, advance=False)
+
+    assert [run_beat(lab, ["report"], hours, PerTenant) for hours in (0, 2)] == [0, 3]
+
+
+@pytest.mark.slow
+def test_rpc_client_that_reads_a_large_result_and_exits__leaves_nothing(lab):
+    lab.settings["result_backend"] = "rpc://"
+    lab.worker(pool="solo")
+    read = "app.send_task('large', [2**21]).get(60)"
+    queue = script(lab, "import dss.celery", read, "print(app.thread_oid)").strip()
+    assert not lab.queue(queue).delete()
+    assert list(lab.client.cache.keys(f"{lab.namespace}/message/")) == []

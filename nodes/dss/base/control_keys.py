@@ -6,7 +6,6 @@ Celery namespace, optionally followed by a `global_keyprefix`:
     NS/revoked, NS/revoked/TASK_ID    revocations
     NS/chord/GROUP_ID/PART            chords
     NS/exchange/NAME                  bindings
-    NS/message/ID/CHUNK               large messages
     NS/beat/APP/ENTRY                 last runs of beat
     dss/schedules/QUEUE/NAME          last runs of Worker schedules
 """
@@ -26,32 +25,33 @@ _CELERY: Final = re.compile(
     r"(?:revoked(?:/.+)?"
     r"|chord/.+(?:/(?:\d+|counter|size|added|nested|finished)|#[0-9a-f]{64})"
     r"|exchange/[^/]+"
-    r"|message/[0-9a-f]{32}/\d+"
     r"|beat/[^/]+/.+)",
     re.DOTALL,
 )
+_MESSAGE_CHUNK: Final = re.compile(r"message/[0-9a-f]{32}/[0-9]+\Z")
 
 
 def is_control_key(key: str) -> bool:
-    """Return True if the key has one of the forms that this module lists."""
+    """Return True if the key has the form of a revocation, chord, binding or last run."""
     if key.startswith(SCHEDULES_PREFIX):
         return True
     # The store calls this on every write, so ordinary keys skip the regular expression.
-    if (
-        "revoked" in key
-        or "chord/" in key
-        or "exchange/" in key
-        or "beat/" in key
-        or "message/" in key
-    ):
+    if "revoked" in key or "chord/" in key or "exchange/" in key or "beat/" in key:
         return not key.startswith(_OTHER_PREFIXES) and _CELERY.fullmatch(key) is not None
     return False
+
+
+def is_message_chunk(key: str) -> bool:
+    """Return True if the key holds a part of a large Celery message.
+
+    Backups include such keys too. They are not control state, whose reserve they would use up.
+    """
+    return "message/" in key and _MESSAGE_CHUNK.search(key) is not None
 
 
 def deletion_warning(count: int, option: str) -> str:
     """Return the warning that a deletion by prefix included control state."""
     return (
-        f"{count:,} of the deleted cache keys held control state (revocations, chords, bindings, "
-        "large messages or last runs), so revoked tasks may run and chords may never finish. "
-        f"{option} spares them"
+        f"{count:,} of the deleted cache keys held control state (revocations, chords, bindings or "
+        f"last runs), so revoked tasks may run and chords may never finish. {option} spares them"
     )

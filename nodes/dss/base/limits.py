@@ -681,6 +681,10 @@ MEMORY_JOURNAL_SLOT_BYTES: Final = 16 * KIB
 """The memory in which a cache node remembers the latest written keys of one hash slot: about 100
 keys, and 16 MiB for all slots. If the store loses more writes, the whole slot is discarded.
 """
+MEMORY_MESSAGES_PERCENT: Final = 75
+"""A Redis that does not evict accepts large Celery messages only up to this share of its limit.
+Workers need the rest for results, or they could not finish the tasks that have filled the store.
+"""
 MEMORY_CONTROL_RESERVE_BYTES: Final = 8 * MIB
 """How far control state may take Redis beyond its `maxmemory`. It fits thousands of revocations
 and bindings, and stays well within the headroom that Redis needs anyway.

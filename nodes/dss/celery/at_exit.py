@@ -6,43 +6,48 @@ import asyncio
 import atexit
 import os
 from collections import defaultdict
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
-from weakref import WeakKeyDictionary
+from typing import TYPE_CHECKING, Final
+from weakref import WeakSet
 
 from dss.base.errors import DssError
-from dss.celery.outbox import Outbox
-from dss.client import sync
 from dss.client.clock import clock_s
+
+if TYPE_CHECKING:
+    from dss.celery.transport import Connection
 
 EXIT_S: Final = 3.0
 """How long an outage can delay the exit. Events may be lost, and the queues also expire."""
 
-# Both are keyed by pid, because a forked child must leave its parent's entries alone.
-_outboxes: Final[dict[int, WeakKeyDictionary[Outbox, sync.Client]]] = defaultdict(WeakKeyDictionary)
-_queues: Final[dict[int, set[tuple[sync.Client, str]]]] = defaultdict(set)
+# These are keyed by pid, because a forked child must leave its parent's entries alone.
+_publishers: Final[dict[int, WeakSet[Connection]]] = defaultdict(WeakSet)
+_readers: Final[dict[int, WeakSet[Connection]]] = defaultdict(WeakSet)
+_queues: Final[dict[int, dict[str, Connection]]] = defaultdict(dict)
 
 
-def flush_events(client: sync.Client, outbox: Outbox) -> None:
-    """Send the remaining events of an outbox at exit."""
-    _outboxes[os.getpid()][outbox] = client
+def flush_events(connection: Connection) -> None:
+    """Send the connection's remaining events at exit."""
+    _publishers[os.getpid()].add(connection)
 
 
-def delete_queue(client: sync.Client, name: str) -> None:
-    """Delete a queue at exit, because no other process reads it."""
-    _queues[os.getpid()].add((client, name))
+def delete_result_queue(connection: Connection, name: str) -> None:
+    """Delete an `rpc://` queue at exit, because no other process reads it."""
+    _readers[os.getpid()].add(connection)
+    _queues[os.getpid()][name] = connection
 
 
 @atexit.register
 def _clean_up() -> None:
-    deadline_s = clock_s() + EXIT_S
+    pid, deadline_s = os.getpid(), clock_s() + EXIT_S
 
-    def run(client: sync.Client, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
+    def run(connection: Connection, work: Callable[..., Awaitable[None]], *args: str) -> None:
         with suppress(DssError, TimeoutError):
-            client.run(lambda _: asyncio.wait_for(work(), deadline_s - clock_s()))
+            connection.dss.run(lambda _: asyncio.wait_for(work(*args), deadline_s - clock_s()))
 
-    for outbox, client in list(_outboxes[os.getpid()].items()):
-        run(client, outbox.close)
-    for client, name in list(_queues[os.getpid()]):
-        run(client, client.queue(name)._inner.delete)
+    for connection in list(_publishers[pid]):
+        run(connection, connection.outbox.close)
+    for connection in list(_readers[pid]):  # A consumer would create its queue again.
+        run(connection, connection.stop_consuming)
+    for name, connection in list(_queues[pid].items()):
+        run(connection, connection.delete_result_queue, name)

@@ -161,7 +161,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def set(self, key: str, value: bytes) -> None:
         """Store a value for `result_expires`."""
-        self.write(self.cache_key(key), value, self.ttl(self.expires))
+        name = self.cache_key(key)
+        old = self.retrying(self.cache.get, name)
+        self.write(name, value, self.ttl(self.expires))
+        self.discard(name, old)
 
     def delete(self, key: str) -> None:
         """Delete a key."""

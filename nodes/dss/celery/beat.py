@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final
 
 import msgspec
@@ -75,6 +76,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._unsent: dict[str, Any] = {}
         """The due entries that the broker has not accepted yet, by name."""
         self._unsaved: set[str] = set()
+        self._outage = ""
         super().__init__(app, *args, **options)
 
     @property
@@ -98,7 +100,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._load()
         self.sync()  # A successor needs a new entry's start to deduplicate its first run.
         for entry in list(self._unsent.values()):
-            self._send(entry)
+            if self._is_leader():
+                self._send(entry, partial(self.apply_async, advance=False))
         delay_s: float = super().tick(*args, **options)
         self.sync()
         return min(delay_s, RETRY_S) if self._unsent or self._unsaved else delay_s
@@ -180,40 +183,39 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
         """Send a due task. Runs that fall due while the broker is unavailable become one."""
         self._loaded.add(entry.name)  # This run is newer than the stored one.
-        if entry.name not in self._unsent:
-            # Monitoring tools such as Sentry wrap the base method, which calls `apply_async`.
-            super().apply_entry(entry, producer=producer)
-            self._unsaved.add(entry.name)
+        if entry.name in self._unsent or not self._is_leader():
+            return
+        run = f"{self._key(entry.name)} {entry.last_run_at.timestamp()}"
+        # `copy.copy` would detach the entry's schedule from its application.
+        sent = self._unsent[entry.name] = type(entry)(**dict(entry))
+        sent.options = {**entry.options, "dedup_id": hashlib.sha256(run.encode()).hexdigest()}
+        # Monitoring tools such as Sentry wrap the base method, so it sees each run once.
+        self._send(sent, super().apply_entry)
 
-    def apply_async(
-        self, entry: Any, producer: Any = None, advance: bool = True, **options: Any
-    ) -> Any:
-        """Send an entry's task. The leader deduplicates a due run, and retries it if necessary."""
-        if advance or self._held is None:
-            return super().apply_async(entry, producer, advance, **options)
-        self._unsent[entry.name] = entry
-        return self._send(entry)
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        """Send a task, and note an outage, because the base `apply_entry` swallows all errors."""
+        try:
+            return super().apply_async(*args, **options)
+        except beat.SchedulingError as error:
+            if isinstance(error.__context__, OperationalError):
+                self._outage = str(error)
+            raise
 
     def _is_leader(self) -> bool:
         return self._held is not None and self._held.is_safe
 
-    def _send(self, entry: Any) -> Any:
-        if not self._is_leader():
-            return None
-        run = f"{self._key(entry.name)} {entry.last_run_at.timestamp()}"
-        sent = type(entry)(**dict(entry))  # `copy.copy` would detach the schedule from its app.
-        sent.options = {**entry.options, "dedup_id": hashlib.sha256(run.encode()).hexdigest()}
-        result = None
+    def _send(self, entry: Any, send: Callable[..., object]) -> None:
+        self._outage = ""
         try:
-            result = super().apply_async(sent, producer=self.producer, advance=False)
-        except beat.SchedulingError as error:
-            if isinstance(error.__context__, OperationalError):
-                _log.warning("beat: will retry: %s", error)
-                return None
-            _log.exception("beat: skipped a run of %s", entry.name)
-        self._unsent.pop(entry.name, None)
-        self._unsaved.add(entry.name)
-        return result
+            send(entry, producer=self.producer)
+        except beat.SchedulingError:
+            if not self._outage:
+                _log.exception("beat: skipped a run of %s", entry.name)
+        if self._outage:
+            _log.warning("beat: will retry: %s", self._outage)
+        else:
+            self._unsent.pop(entry.name, None)
+            self._unsaved.add(entry.name)
 
     def sync(self) -> None:
         """Store the times of the runs that were sent. After a failure, a later tick retries."""

@@ -21,6 +21,7 @@ from contextlib import suppress
 from typing import Final
 
 import msgspec
+from celery.utils.nodenames import WORKER_DIRECT_EXCHANGE
 from kombu.transport.virtual.exchange import TopicExchange
 
 from dss.base.errors import Conflict, DssError, Forbidden, NotFound
@@ -33,6 +34,8 @@ from dss.client.transport.older_nodes import OlderNode
 
 EXPIRES_S: Final = 60.0
 """How long the binding of a temporary queue lasts without renewal."""
+DIRECT_EXPIRES_S: Final = 3 * 86_400.0
+"""The same for the binding of a `worker_direct` queue, which only older clients need."""
 RENEW_S: Final = 10.0
 """How often a consumer checks its bindings. It renews those that have less than two thirds of
 EXPIRES_S left, which tolerates a difference of 30 s between the clocks of two clients.
@@ -56,10 +59,18 @@ class Binding(msgspec.Struct, frozen=True):
     message_ttl_s: float | None
 
     @property
+    def expires_s(self) -> float | None:
+        """How long the binding lasts without renewal, or None if it is permanent."""
+        if self.temporary:
+            return EXPIRES_S
+        is_direct = self.exchange == WORKER_DIRECT_EXCHANGE.name and is_direct_queue(self.queue)
+        return DIRECT_EXPIRES_S if is_direct else None
+
+    @property
     def needs_record(self) -> bool:
         """False for a temporary binding, and for a default one, which Celery's sends bypass."""
         has_default_names = {self.exchange, self.routing_key} <= {self.queue, DEFAULT}
-        return not (self.temporary or (self.exchange_type == "direct" and has_default_names))
+        return not (self.expires_s or (self.exchange_type == "direct" and has_default_names))
 
     def matches(self, routing_key: str) -> bool:
         """Return True if a message with this routing key goes to the queue."""
@@ -209,10 +220,10 @@ class Bindings:
 
     async def _store(self, binding: Binding) -> Table:
         def with_binding(table: Table) -> Table:
-            now = time.time()
-            if binding.temporary and (table.get(binding) or 0) > now + EXPIRES_S * 2 / 3:
+            now, expires_s = time.time(), binding.expires_s
+            if expires_s and (table.get(binding) or 0) > now + expires_s * 2 / 3:
                 return table
-            return {**table, binding: now + EXPIRES_S if binding.temporary else None}
+            return {**table, binding: now + expires_s if expires_s else None}
 
         return await self._update(binding.exchange, with_binding)
 

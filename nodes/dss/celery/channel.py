@@ -174,7 +174,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         queue = queue or f"amq.gen-{uuid4()}"
         ignored_options.check("a queue's arguments", arguments)
         if auto_delete and any(queue == oid_from(app) for app in list(_get_active_apps())):
-            at_exit.delete_queue(self._connection.dss, queues[queue].name)
+            at_exit.delete_result_queue(self._connection, queue)
         expires_ms, ttl_ms = map((arguments or {}).get, ("x-expires", "x-message-ttl"))
         # Celery declares its control queues as exclusive only since 5.7. A queue that outlives its
         # worker would pass old commands, such as `shutdown`, to the next worker of that name.
@@ -197,10 +197,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         """Route the exchange's messages with a matching routing key to the queue."""
         connection = self._connection
         declared = connection.queues.declaration(queue)
-        temporary = declared.expires_s is not None or _direct_queue(exchange, routing_key) == queue
         binding = Binding(
             exchange, connection.exchange_types.get(exchange, "direct"), routing_key or "", queue,
-            temporary, declared.message_ttl_s,
+            declared.expires_s is not None, declared.message_ttl_s,
         )  # fmt: skip
         # A producer declares the direct binding of each queue that it sends to, without using it.
         may_defer = in_main_loop.get() or binding.temporary or binding.exchange_type == "direct"
@@ -277,7 +276,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             send = partial(outbox.send, routing_key, outgoing, create=create)
             wait_out(connection.dss._run_direct, lambda _: send())
         elif expendable and connection.exchange_types.get(exchange) == "topic":
-            at_exit.flush_events(connection.dss, outbox)
+            at_exit.flush_events(connection)
             with suppress(RuntimeError):  # The process is exiting, and has closed its client.
                 publish = partial(outbox.publish_event, exchange, routing_key, outgoing)
                 connection.loop.call_soon_threadsafe(publish)

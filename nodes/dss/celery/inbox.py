@@ -219,7 +219,9 @@ class Inbox:
 
     async def unsubscribe(self, consumer: Consumer) -> None:
         """Stop receiving, and release the messages that the consumer has not taken."""
-        receiver = self._receivers.pop(consumer)
+        receiver = self._receivers.pop(consumer, None)
+        if receiver is None:  # The process is exiting, and has closed this inbox.
+            return
         receiver.cancel()
         await asyncio.wait([receiver])
         with suppress(ValueError):
@@ -298,6 +300,8 @@ class Inbox:
             data = await self._large.load(message) if is_reference(message.data) else message.data
             if data is not None:
                 return Delivery(consumer, subscription, message, decode(data))
+            if not await subscription.leases.is_leased(message):
+                return None  # Another consumer has acknowledged the message, and deleted its body.
         except DssError as error:
             subscription.spawn(self._large.postpone(subscription, message, error))
         except ValueError as error:

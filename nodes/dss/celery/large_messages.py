@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from kombu.exceptions import DecodeError
 
-from dss.base.errors import DssError, Indeterminate
+from dss.base.errors import DssError, Indeterminate, Overloaded, Unavailable
 from dss.base.limits import NAME_BYTES_MAX
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import Outgoing
@@ -28,14 +28,22 @@ from dss.client.queues.subscription import Subscription
 
 KEEP_S: Final = 7 * 86_400
 """How long a message is kept after it has become due. Nothing else deletes it after a purge."""
+REPLY_KEEP_S: Final = 86_400
+"""The same for a message to a temporary queue, such as an `rpc://` result."""
 RETRY_S: Final = 5.0
 """How long a stub waits in its queue if the cache is unavailable. Other messages overtake it."""
 LOST_REASON: Final = (
-    "the body of this large message is no longer in the cache: it has expired or was deleted, or "
+    "the body of this large message is no longer in the cache: it has expired or was evicted, or "
     "the backing store has lost data. Send it again"
 )
 
 _log = logging.getLogger("dss.client")
+
+
+class _NoHeadroom(Overloaded):
+    """As with a full queue, a task must not wait this out, because only workers free the space."""
+
+    code = "queue_full"
 
 
 def fail_lost_task(stub: Message, reject: Callable[[], Any]) -> None:
@@ -56,9 +64,16 @@ class LargeMessages:
     def __init__(self, cache: Cache, prefix: str) -> None:
         self._cache = cache
         self._owner = f"{prefix}message"
+        self._retry_at_s = 0.0
+        """Until this time, loads fail at once, because each attempt delays the other messages."""
 
     async def send(
-        self, queue: str, message: Outgoing, send: Callable[[bytes], Awaitable[object]]
+        self,
+        queue: str,
+        message: Outgoing,
+        send: Callable[[bytes], Awaitable[object]],
+        *,
+        is_durable: bool,
     ) -> None:
         """Store a message in the cache, and pass its stub to `send`."""
         await to_io_thread()
@@ -66,20 +81,38 @@ class LargeMessages:
             await send(stub)
             return
         delay_s = max(0.0, (message.at or 0) - time.time())
-        ttl_s = delay_s + min(message.ttl or KEEP_S, KEEP_S)
-        stub = await large_values.store(self._cache, self._owner, message.body, ttl_s)
+        ttl_s = delay_s + min(message.ttl or KEEP_S, KEEP_S if is_durable else REPLY_KEEP_S)
+        try:
+            stub = await large_values.store(self._cache, self._owner, message.body, ttl_s)
+        except DssError as error:
+            if error.code != "memory_full":
+                raise
+            raise _NoHeadroom(
+                f"a message of {len(message.body):,} bytes does not fit into the cache's backing "
+                "store. Wait until workers have run the large tasks, or raise its maxmemory"
+            ) from error
         stub += (message.task_id or "").encode(errors="replace")[:NAME_BYTES_MAX]
         message.stubs[queue] = stub
         try:
             await send(stub)
         except DssError as error:
             if not isinstance(error, Indeterminate):
-                await large_values.discard(self._cache, self._owner, message.stubs.pop(queue))
+                await self.discard(message.stubs.pop(queue))
             raise
 
     async def load(self, stub: Message) -> bytes | None:
         """Return the message that a stub stands for, or None if it is lost."""
-        return await large_values.load(self._cache, self._owner, stub.data)
+        if clock_s() < self._retry_at_s:
+            raise Unavailable("the cache has just failed to return another large message")
+        try:
+            return await large_values.load(self._cache, self._owner, stub.data)
+        except DssError:
+            self._retry_at_s = clock_s() + RETRY_S
+            raise
+
+    async def discard(self, data: bytes) -> None:
+        """If `data` is a stub, delete its message."""
+        await large_values.discard(self._cache, self._owner, data)
 
     @staticmethod
     async def postpone(subscription: Subscription, stub: Message, error: DssError) -> None:
@@ -90,6 +123,13 @@ class LargeMessages:
     async def acknowledge(self, subscription: Subscription, stub: Message) -> None:
         """Acknowledge a stub, and then delete its message unless the stub may be redelivered."""
         valid_until_s = subscription.leases.valid_until_s(stub)
-        await subscription.leases.acknowledge([stub])
-        if clock_s() < valid_until_s:
-            await large_values.discard(self._cache, self._owner, stub.data)
+        is_gone = False
+
+        async def ack(message: Message) -> None:
+            nonlocal is_gone
+            await subscription.queue.ack(message)
+            is_gone = clock_s() < valid_until_s  # A retry also reports an expired lease as success.
+
+        await subscription.leases.settle(ack, stub)
+        if is_gone:
+            await self.discard(stub.data)

@@ -25,6 +25,8 @@ EVENTS_MAX: Final = BATCH_ITEMS_MAX
 """The most events that wait to be sent. Beyond that, the oldest are dropped."""
 EVENTS_LINGER_S: Final = 0.02
 """How long events are collected, so that a busy worker sends them in batches."""
+REPLY_S: Final = 300.0
+"""The TTL of a reply to a control command. A large one stays in the cache if nobody reads it."""
 
 T = TypeVar("T")
 
@@ -153,7 +155,7 @@ class Outbox:
                 with suppress(TooLarge):  # The limit also covers the request's encoding.
                     await send(message.body)
                     return
-            await self._large.send(name, message, send)
+            await self._large.send(name, message, send, is_durable=create)
         except NotFound:
             if create:
                 raise
@@ -214,6 +216,7 @@ class Outbox:
         An outage drops the reply, because kombu would retry it forever in the worker's main loop.
         """
         try:
+            message = message._replace(ttl=REPLY_S)
             await self.send(f"{caller}.{exchange}", message, create=False)
         except OUTAGE as error:
             _log.warning("the reply to a Celery control command was dropped: %s", error)

@@ -14,6 +14,7 @@ from kombu.exceptions import ChannelError
 from kombu.transport import base
 
 from dss.base.errors import DssError, Unavailable
+from dss.base.limits import BATCH_ITEMS_MAX
 from dss.celery import backports, ignored_options, revocations, starts, worker
 from dss.celery.bindings import Bindings
 from dss.celery.channel import EXCHANGE_TYPES, SETTLE_S, Channel
@@ -65,7 +66,7 @@ class Connection:
         await self.queues.probe()
         self.bindings = Bindings(client, self._prefix)
         self.revocations = revocations.Revocations(client.cache, self._prefix, expires_s)
-        large = LargeMessages(client.cache, self._prefix)
+        large = self._large = LargeMessages(client.cache, self._prefix)
         self.outbox = Outbox(self.queues, self.bindings, large)
         self.inbox = Inbox(self.queues, self.revocations, large, lease_s, self._wake)
 
@@ -143,6 +144,20 @@ class Connection:
         await self.bindings.remove_queue(name)
         await self.queues[name].delete()
 
+    async def delete_result_queue(self, name: str) -> None:
+        """Delete the queue of an `rpc://` client, and the large results that it has not read."""
+        unread = await self.queues[name].receive(BATCH_ITEMS_MAX)
+        await self.queues[name].delete()
+        for message in unread:
+            await self._large.discard(message.data)
+
+    async def stop_consuming(self) -> None:
+        """Send the pending acknowledgements, and release the other messages."""
+        try:
+            await self.inbox.settled(SETTLE_S)
+        finally:
+            await self.inbox.close()
+
     def close(self) -> None:
         """Release the unacknowledged messages, and delete the exclusive queues."""
         was_open, self._closed = self.is_open, True
@@ -160,10 +175,7 @@ class Connection:
 
     async def _close(self) -> None:
         self.bindings.stop_renewing()
-        try:
-            await self.inbox.settled(SETTLE_S)
-        finally:
-            await self.inbox.close()
+        await self.stop_consuming()
         await self.outbox.close()
         for name in [name for name, one in self.queues.declared.items() if one.exclusive]:
             await self.delete_queue(name)

@@ -241,12 +241,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
                 self._cache.set_many(values, ttl=ttl)
         except TooLarge as error:
             failed: list[str] = error.extra.get("failed", list(values))
-            if self._holds_sessions or any(map(_is_session, failed)):
-                raise TooLarge(
-                    f"the session was not saved, because it exceeds {VALUE_BYTES_MAX:,} bytes. "
-                    "Keep large data in the database, or use Django's cached_db engine",
-                    limit=VALUE_BYTES_MAX,
-                ) from None
+            self._refuse_sessions(failed)
             self._cache.delete_many(failed)  # readers must not keep getting the old values
             # The error names the key, which may contain a session id, so it is not logged.
             _log.warning("%d values are not cached, because they are too large", len(failed))
@@ -259,11 +254,22 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             return list(failed)
         return []
 
+    def _refuse_sessions(self, oversized: list[str]) -> None:
+        """Raise if one of these keys is a session. Unlike the node's error, this names no key."""
+        if self._holds_sessions or any(map(_is_session, oversized)):
+            raise TooLarge(
+                f"the session was not saved, because it exceeds {VALUE_BYTES_MAX:,} bytes. Keep "
+                "large data in the database, or use Django's cached_db engine",
+                limit=VALUE_BYTES_MAX,
+            ) from None
+
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         key = self._key(key, version)
         raw, ttl = encode(key, value), self._ttl(timeout)
+        if isinstance(raw, bytes) and len(raw) > VALUE_BYTES_MAX:
+            self._refuse_sessions([key])
         if self._cache.add(key, raw, ttl=ttl):
             return True
         return self._delete_unreadable(key) and self._cache.add(key, raw, ttl=ttl)
@@ -385,7 +391,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     def _pattern(self, pattern: str, version: int | None, prefix: str | None) -> KeyPattern:
         prefix = str(self.key_prefix) if prefix is None else prefix
-        made = self.key_func(pattern, escape(prefix), self.version if version is None else version)
+        number = self.version if version is None else version
+        made = self.key_func(
+            pattern, escape(prefix), escape(number) if isinstance(number, str) else number
+        )
         return KeyPattern(_prefix_of(prefix) + made)
 
     def _matching(self, pattern: KeyPattern) -> Iterator[str]:

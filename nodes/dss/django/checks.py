@@ -38,6 +38,14 @@ def _problems(caches: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str
                 "Give each cache its own KEY_PREFIX.",
             )
     for alias, cache in caches.items():
+        if any(
+            scheme in str(cache.get("LOCATION")) for scheme in ("redis://", "rediss://", "unix://")
+        ):
+            yield (
+                "dss.W004",
+                f"The LOCATION of the cache {alias!r} is a Redis server, so every call fails.",
+                "Remove it to use DSS_ENDPOINTS, or list the URLs of DSS nodes.",
+            )
         for name in IGNORED_OPTIONS:
             if name in cache.get("OPTIONS", {}):
                 yield (

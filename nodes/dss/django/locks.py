@@ -156,6 +156,6 @@ class Lock:
 
     def _not_owned(self, action: str) -> LockError:
         return LockNotOwnedError(
-            f"Cannot {action} a lock that's no longer owned: {self.name!r} has timed out, or its "
-            "session has expired"
+            f"Cannot {action} a lock that's no longer owned: {self.name!r} has timed out, was "
+            "lost with its session, or belongs to the parent process"
         )

@@ -11,7 +11,7 @@ def test_celery_state_in_any_namespace__is_control_state(prefix: str) -> None:
     names = [
         "revoked", "revoked/4f1c", "revoked/order/7", "chord/4f1c/12", "chord/4f1c/counter",
         "results_chord/4f1c/size", f"chord/{'x' * 300}/size", "exchange/reply.celery.pidbox",
-        "beat/shop/send reports", f"message/{'0' * 32}/12",
+        "beat/shop/send reports",
     ]  # fmt: skip
     assert [name for name in names if not is_control_key(fitting_key(prefix + name))] == []
 
@@ -24,7 +24,6 @@ def test_results_sessions_and_similar_application_keys__are_not_control_state() 
     keys = [
         "celery/task/4f1c", "celery/group/4f1c", "dss/results/exchange/1", "revoked/7",
         "django::1:page/exchange/usd", "hosts/heartbeat/eu/1", "songs/chord/c/minor",
-        "chat/message/7/1",
         "songs/beat/7", "rates/exchange/usd/eur", "exchange/usd", "users/7/revoked_at",
     ]  # fmt: skip
     assert list(filter(is_control_key, keys)) == []

@@ -460,7 +460,7 @@ def test_system_checks__report_shared_keys_and_ignored_options(tmp_path: Path) -
     dss = {"BACKEND": "dss.django.DssCache"}
     aliases = {
         "default": dss,
-        "sessions": {**dss, "VERSION": 2},
+        "sessions": {**dss, "VERSION": 2, "LOCATION": "redis://:secret@cache/1"},
         "pages": {**dss, "KEY_PREFIX": "pages", "OPTIONS": {"MAX_ENTRIES": 5}},
         "local": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
     }
@@ -469,4 +469,6 @@ def test_system_checks__report_shared_keys_and_ignored_options(tmp_path: Path) -
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stderr
     assert "(dss.W001) The caches 'default' and 'sessions'" in output
     assert "(dss.W002) DSS ignores the option MAX_ENTRIES of the cache 'pages'" in output
-    assert "identified 2 issues" in output
+    assert "(dss.W004) The LOCATION of the cache 'sessions'" in output
+    assert "identified 3 issues" in output
+    assert "secret" not in output

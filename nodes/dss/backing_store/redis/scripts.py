@@ -38,6 +38,7 @@ from dss.base import limits
 CONTROL: Final = "control "
 """The prefix of the names of the scripts that write and delete control state."""
 RESERVE: Final = "reserve"
+MESSAGE_CHUNK: Final = "message chunk"
 
 _ALLOW_OOM: Final = "#!lua flags=allow-oom\n"
 _DENY_OOM: Final = "#!lua\n"
@@ -107,12 +108,21 @@ if ARGV[10] ~= '0' then
 end
 """
 _UNINDEX: Final = "redis.pcall('ZREM', KEYS[#KEYS], KEYS[2])\n"
-_CHECK_RESERVE: Final = f"""
+_MEMORY: Final = """
 local info = redis.pcall('INFO', 'memory')
 local function field(name) return tonumber(string.match(info, '%c' .. name .. ':(%d+)') or 0) end
-if type(info) ~= 'string' or field('used_memory') - field('mem_not_counted_for_evict') + #ARGV[8]
-  > field('maxmemory') + {limits.MEMORY_CONTROL_RESERVE_BYTES}
+local function needed()
+  return field('used_memory') - field('mem_not_counted_for_evict') + #ARGV[8]
+end
+"""
+_CHECK_RESERVE: Final = f"""{_MEMORY}
+if type(info) ~= 'string' or needed() > field('maxmemory') + {limits.MEMORY_CONTROL_RESERVE_BYTES}
 then return redis.error_reply('OOM the reserve for control state is used up') end
+"""
+_CHECK_HEADROOM: Final = f"""{_MEMORY}
+if type(info) == 'string' and field('maxmemory') > 0 and string.find(info, 'policy:noeviction')
+  and 100 * needed() > {limits.MEMORY_MESSAGES_PERCENT} * field('maxmemory')
+then return redis.error_reply('OOM the remaining memory is kept for results') end
 """
 _SWEEP: Final = """
 local due = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', ARGV[1], 'LIMIT', 0, ARGV[2])
@@ -159,6 +169,7 @@ SCRIPTS: Final = {
     batching.SWEEP: _ALLOW_OOM + _SWEEP,
     CONTROL + batching.WRITE: _DENY_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _INDEX + _WRITE,
     CONTROL + batching.DELETE: _ALLOW_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _UNINDEX + _DELETE,
+    MESSAGE_CHUNK: _DENY_OOM + _CHECK_HEADROOM + _CHECK_AND_RENEW + _REFUSE_STALE + _WRITE,
     RESERVE: _ALLOW_OOM + _CHECK_RESERVE + _CHECK_AND_RENEW + _REFUSE_STALE + _INDEX + _WRITE,
 }
 

@@ -34,13 +34,13 @@ from dss.backing_store.batching import Operation, OperationQueue, retention_ms, 
 from dss.backing_store.listing import SCANNED_KEYS_MAX, ScannedLine
 from dss.backing_store.ports import KeyPage, Owner, Stored, StoreFull, StoreUnavailable
 from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, OnReplies, Pipeline
-from dss.backing_store.redis.scripts import CONTROL, RESERVE, SCRIPTS, without_flags
+from dss.backing_store.redis.scripts import CONTROL, MESSAGE_CHUNK, RESERVE, SCRIPTS, without_flags
 from dss.backing_store.redis.sentinel import SentinelServer
 from dss.backing_store.redis.server import RedisServer
 from dss.backing_store.redis.settings import CHECKED_SETTINGS, parse_info, usage_of, warnings_of
 from dss.base import limits
 from dss.base.clock import boottime_ms
-from dss.base.control_keys import is_control_key
+from dss.base.control_keys import is_control_key, is_message_chunk
 from dss.base.errors import DssError, Invalid
 from dss.base.slots import SLOTS
 from dss.base.tasks import TaskSet
@@ -354,6 +354,8 @@ class RedisStore(OperationQueue):
         if is_change and self._can_sweep and is_control_key(operation.key):
             script = RESERVE if operation.uses_reserve else CONTROL + script
             keys.append(self._expiries)
+        elif stored is not None and is_message_chunk(operation.key):
+            script = MESSAGE_CHUNK
         return ("EVALSHA", self._shas[script], len(keys), *keys, *arguments)
 
     def _complete(self, operation: Operation, replies: list[Any]) -> ResponseError | None:
