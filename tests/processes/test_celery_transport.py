@@ -111,7 +111,7 @@ def test_forked_child__publishes_on_its_own_connection_and_settles_nothing(lab, 
     assert (stats["ready"], stats["leased"]) == (1, 1)
 
 
-def test_rejected_and_foreign_messages__become_dead_letters(lab, connection):
+def test_rejected_and_foreign_messages__become_dead_letters(lab, connection, caplog):
     next_message = consume(connection, Queue("q"))
     lab.queue("q").send("not from kombu")
     connection.Producer().publish("unwanted", routing_key="q")
@@ -119,6 +119,7 @@ def test_rejected_and_foreign_messages__become_dead_letters(lab, connection):
     wait_until("both are dead", lambda: lab.queue("q").stats()["dead"] == 2, 30)
     reasons = sorted(letter.reason for letter in lab.queue("q").dead_letters())
     assert reasons[0].startswith("not a Celery message")
+    assert caplog.text.count("is a dead letter (not a Celery message") == 1
     assert reasons[1].startswith("the Celery worker rejected it")
 
 

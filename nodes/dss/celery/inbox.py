@@ -305,7 +305,8 @@ class Inbox:
         except DssError as error:
             subscription.spawn(self._large.postpone(subscription, message, error))
         except ValueError as error:
-            subscription.fail("reject", message, reason=f"not a Celery message: {error}")
+            reason = f"not a Celery message: {error}"
+            subscription.spawn(subscription.reject_foreign(message, reason))
         else:
             if consumer.runs_tasks:  # Celery's thread stores the task's failure.
                 empty = Envelope(None, None, {}, {}, {}, b"")

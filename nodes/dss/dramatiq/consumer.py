@@ -164,7 +164,7 @@ class DssConsumer(Consumer):
         except (DecodeError, TypeError) as error:
             cause = error.error if isinstance(error, DecodeError) else error
             reason = f"not a Dramatiq message: {reason_of(cause)}"
-            self._run(lambda _: self._leases.settle(self._queue.reject, received, reason=reason))
+            self._run(lambda _: self._subscription.reject_foreign(received, reason))
             return None
         return message
 

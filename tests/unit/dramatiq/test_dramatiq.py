@@ -84,7 +84,7 @@ def test_unknown_actor__dead_lettered_with_the_reason(caplog: pytest.LogCaptureF
         with_broker(scenario)
 
 
-def test_foreign_message__dead_lettered_and_the_worker_continues() -> None:
+def test_foreign_message__dead_lettered_and_the_worker_continues(caplog) -> None:
     def scenario(broker: DssBroker) -> None:
         got: list[int] = []
 
@@ -101,6 +101,7 @@ def test_foreign_message__dead_lettered_and_the_worker_continues() -> None:
         reasons = sorted(str(letter.reason) for letter in dead_letters(broker))
         assert [reason.startswith("not a Dramatiq message: ") for reason in reasons] == [True, True]
         assert "hello" in reasons[0]
+        assert caplog.text.count("is a dead letter (not a Dramatiq message") == 2
 
     with_broker(scenario)
 

@@ -15,6 +15,7 @@ thread to run them. They leave these rules to a `Subscription`:
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Sequence
@@ -39,6 +40,8 @@ END_S: Final = 1.0
 
 Request = asyncio.Task[None]
 """A request that is retried in the background until a node has responded."""
+
+_log = logging.getLogger("dss.client")
 
 
 class Subscription:
@@ -236,6 +239,15 @@ class Subscription:
     def fail(self, outcome: Literal["nack", "reject"], message: Message, **more: Any) -> Request:
         """Nack or reject a message, with the options of that method of `Queue`."""
         return self.spawn(self.leases.settle(getattr(self.queue, outcome), message, **more))
+
+    async def reject_foreign(self, message: Message, reason: str) -> None:
+        """Log and reject a message that the consumer's framework cannot decode."""
+        _log.error(
+            "message %s of queue %r is a dead letter (%s). If another application or framework "
+            "sent it, give each its own namespace, and redrive the message",
+            message.id, self.queue.name, reason,
+        )  # fmt: skip
+        await self.leases.settle(self.queue.reject, message, reason=reason)
 
     def release(self, *messages: Message) -> Request:
         """Requeue messages that have not started."""
