@@ -38,6 +38,8 @@ def view(task):
         for args, error in [((), aio.Invalid), ([view], TypeError), (["x" * 2**20], aio.TooLarge)]:
             with raises(error):
                 task.send_on_commit(*args)
+        with raises(aio.Invalid, match="priority"):
+            task.with_options(priority=99).send_on_commit("urgent")
         assert queue.stats()["ready"] == before
 
 async def main():

@@ -12,7 +12,7 @@ import msgspec
 from dss.base.backoff import Backoff
 from dss.base.errors import Invalid, NotFound, TooLarge
 from dss.base.limits import BODY_BYTES_MAX
-from dss.client.checks import Duration, check_wait, seconds_of
+from dss.client.checks import Duration, check_priority, check_wait, seconds_of
 from dss.client.client import Client
 from dss.client.json_text import json_text
 from dss.client.worker.django_connections import django_has_databases
@@ -75,6 +75,7 @@ class SendableTask(TaskBase[P, R]):
             )
         from django.db import transaction
 
+        check_priority(self._options.get("priority") or 0)
         text = json_text(with_plain_ids(body, ID_DEPTH_MAX + 1))
         if len(text) > BODY_BYTES_MAX:
             raise TooLarge(
