@@ -27,7 +27,7 @@ from dss.client.cache.values import fitting_key
 from dss.client.checks import Duration
 from dss.client.sync import Cache, Client, connect
 from dss.client.transport.older_nodes import OlderNode
-from dss.django.checks import IGNORED_OPTIONS, check_caches
+from dss.django.checks import IGNORE_EXCEPTIONS_HINT, IGNORED_OPTIONS, check_caches, location_of
 from dss.django.key_patterns import KeyPattern, escape, shortened_head
 from dss.django.signing import MISSING, decode, encode, is_counter
 
@@ -67,12 +67,12 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         }
         unknown = sorted(given.keys() - _OPTIONS.keys())
         if unknown:
+            hint = f". {IGNORE_EXCEPTIONS_HINT}" if "IGNORE_EXCEPTIONS" in unknown else ""
             raise ImproperlyConfigured(
-                f"CACHES: DssCache has no option {unknown[0]!r}; it has: {', '.join(_OPTIONS)}"
+                f"CACHES: DssCache has no option {' or '.join(map(repr, unknown))}; it has: "
+                f"{', '.join(_OPTIONS)}{hint}"
             )
-        # Django's own backends accept both ";" and "," between servers.
-        endpoints = location.replace(";", ",") if isinstance(location, str) else list(location)
-        self._connect: dict[str, Any] = {"endpoints": endpoints or None}
+        self._connect: dict[str, Any] = {"endpoints": location_of(location) or None}
         self._connect |= {_OPTIONS[name]: value for name, value in given.items()}
         self._client_key = repr(sorted(self._connect.items()))
         self._errors_are_misses = given.get("on_error") == "miss"

@@ -1,8 +1,8 @@
-"""Django's system checks of the CACHES setting."""
+"""Django's system checks of the cache and session settings."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import combinations
 from typing import Any, Final
 
@@ -11,7 +11,12 @@ from django.contrib.sessions.backends import cache as cache_sessions
 from django.core import checks
 from django.utils.module_loading import import_string
 
+from dss.base.errors import Invalid
+from dss.client.cache.requests import CacheLimits
+from dss.client.transport.discovery import endpoints_of
+
 IGNORED_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
+IGNORE_EXCEPTIONS_HINT: Final = 'Instead of IGNORE_EXCEPTIONS, use the option "on_error": "miss".'
 
 
 def check_caches(**_: Any) -> list[Any]:
@@ -38,22 +43,11 @@ def _problems(caches: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str
                 "Give each cache its own KEY_PREFIX.",
             )
     for alias, cache in caches.items():
-        if any(
-            scheme in str(cache.get("LOCATION")) for scheme in ("redis://", "rediss://", "unix://")
-        ):
-            yield (
-                "dss.W004",
-                f"The LOCATION of the cache {alias!r} is a Redis server, so every call fails.",
-                "Remove it to use DSS_ENDPOINTS, or list the URLs of DSS nodes.",
-            )
-        for name in IGNORED_OPTIONS:
-            if name in cache.get("OPTIONS", {}):
-                yield (
-                    "dss.W002",
-                    f"DSS ignores the option {name} of the cache {alias!r}.",
-                    "Remove it. The size of the backing store limits the cache.",
-                )
-    options = caches.get(settings.SESSION_CACHE_ALIAS, {}).get("OPTIONS", {})
+        yield from _cache_problems(alias, cache)
+    if caches and getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False):
+        yield "dss.W002", "DSS ignores DJANGO_REDIS_IGNORE_EXCEPTIONS.", IGNORE_EXCEPTIONS_HINT
+    alias = settings.SESSION_CACHE_ALIAS
+    options = caches.get(alias, {}).get("OPTIONS", {})
     if cache_sessions.__name__ == settings.SESSION_ENGINE and "wait" in options:
         yield (
             "dss.W003",
@@ -61,6 +55,47 @@ def _problems(caches: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str
             "node fails.",
             'Set SESSION_ENGINE = "dss.django".',
         )
+    if settings.SESSION_ENGINE == "dss.django" and alias not in caches:
+        yield (
+            "dss.W005",
+            f"The cache {alias!r} is not a DssCache, so every request with a session fails.",
+            "Set SESSION_CACHE_ALIAS to the alias of a DssCache.",
+        )
+
+
+def _cache_problems(alias: str, cache: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
+    # No warning quotes the location, because a Redis URL may have a password.
+    try:
+        endpoints_of(location_of(cache.get("LOCATION", "")) or ())
+    except Invalid:
+        yield (
+            "dss.W004",
+            f"The LOCATION of the cache {alias!r} is not a list of http:// or https:// URLs, so "
+            "every call fails.",
+            "Remove it to use DSS_ENDPOINTS, or list the URLs of DSS nodes.",
+        )
+    options = cache.get("OPTIONS", {})
+    try:
+        CacheLimits.of(options.get("wait"), options.get("on_error", "raise"))
+    except Invalid as error:
+        yield (
+            "dss.W004",
+            f"The cache {alias!r} has an invalid option, so every call fails: "
+            f"{error.message.removeprefix('cache_')}.",
+            "Correct its OPTIONS.",
+        )
+    for name in IGNORED_OPTIONS:
+        if name in options:
+            yield (
+                "dss.W002",
+                f"DSS ignores the option {name} of the cache {alias!r}.",
+                "Remove it. The size of the backing store limits the cache.",
+            )
+
+
+def location_of(location: str | Iterable[str]) -> str | list[str]:
+    """Return a LOCATION as endpoints. Django's backends accept ";" and "," between servers."""
+    return location.replace(";", ",") if isinstance(location, str) else list(location)
 
 
 checks.register(check_caches, checks.Tags.caches)

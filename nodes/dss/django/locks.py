@@ -151,7 +151,10 @@ class Lock:
     def _hold(self, action: str) -> _Hold:
         hold: _Hold | None = getattr(self._local, "hold", None)
         if hold is None:
-            raise LockError(f"Cannot {action} an unlocked lock")
+            raise LockError(
+                f"Cannot {action} an unlocked lock: this object has not acquired {self.name!r}. If "
+                "another thread has, create the lock with thread_local=False"
+            )
         return hold
 
     def _not_owned(self, action: str) -> LockError:

@@ -456,6 +456,13 @@ def test_oversized_session__raises_and_keeps_the_visitor_logged_in(tmp_path: Pat
     run_with_backend(tmp_path, scenario)
 
 
+def system_check(folder, **values):
+    lines = [f"{name} = {value!r}" for name, value in values.items()]
+    (folder / "shop.py").write_text("\n".join(["INSTALLED_APPS = ['dss.django']", *lines]))
+    command = [sys.executable, "-m", "django", "check", "--settings", "shop"]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True).stderr
+
+
 def test_system_checks__report_shared_keys_and_ignored_options(tmp_path: Path) -> None:
     dss = {"BACKEND": "dss.django.DssCache"}
     aliases = {
@@ -464,11 +471,37 @@ def test_system_checks__report_shared_keys_and_ignored_options(tmp_path: Path) -
         "pages": {**dss, "KEY_PREFIX": "pages", "OPTIONS": {"MAX_ENTRIES": 5}},
         "local": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
     }
-    (tmp_path / "shop.py").write_text(f"INSTALLED_APPS = ['dss.django']\nCACHES = {aliases}")
-    command = [sys.executable, "-m", "django", "check", "--settings", "shop"]
-    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stderr
+    output = system_check(tmp_path, CACHES=aliases)
     assert "(dss.W001) The caches 'default' and 'sessions'" in output
     assert "(dss.W002) DSS ignores the option MAX_ENTRIES of the cache 'pages'" in output
     assert "(dss.W004) The LOCATION of the cache 'sessions'" in output
     assert "identified 3 issues" in output
     assert "secret" not in output
+
+
+def test_system_checks__report_the_settings_that_would_fail_at_first_use(tmp_path):
+    aliases = {
+        "default": {"LOCATION": "http://a:1;https://b:2", "OPTIONS": {"wait": 0.2}},
+        "url": {"LOCATION": ["dss://:secret@a:1"]},
+        "text": {"OPTIONS": {"wait": "0.2"}},
+        "word": {"OPTIONS": {"on_error": "ignore"}},
+    }
+    for alias, cache in aliases.items():
+        cache |= {"BACKEND": "dss.django.DssCache", "KEY_PREFIX": alias}
+    output = system_check(
+        tmp_path, CACHES=aliases, SESSION_ENGINE="dss.django", SESSION_CACHE_ALIAS="missing",
+        DJANGO_REDIS_IGNORE_EXCEPTIONS=True,
+    )  # fmt: skip
+    assert "(dss.W002) DSS ignores DJANGO_REDIS_IGNORE_EXCEPTIONS" in output
+    assert "(dss.W004) The LOCATION of the cache 'url'" in output
+    assert "'text' has an invalid option, so every call fails: wait is" in output
+    assert "'word' has an invalid option, so every call fails: on_error is" in output
+    assert "(dss.W005) The cache 'missing' is not a DssCache" in output
+    assert "identified 5 issues" in output
+    assert "secret" not in output
+
+
+def test_leftover_options_of_django_redis__are_all_named_with_the_replacement():
+    options = {"CLIENT_CLASS": "a.Client", "IGNORE_EXCEPTIONS": True}
+    with pytest.raises(ImproperlyConfigured, match=r"CLASS' or 'IGNORE.*\"on_error\": \"miss\""):
+        DssCache("", {"OPTIONS": options})
