@@ -50,7 +50,8 @@ class Console:
         if text is not None:
             dialog.get_by_role("textbox").fill(text)
         self.button(name, dialog).click()
-        dialog.wait_for(state="detached")
+        # A closed dialog loses its role before its text leaves the page, so wait for the element.
+        self.page.locator("dialog").wait_for(state="detached")
 
     def check(self):
         """Check for script errors, CSP violations, tokens in URLs and HTML from user text."""
