@@ -305,8 +305,7 @@ class Inbox:
         except DssError as error:
             subscription.spawn(self._large.postpone(subscription, message, error))
         except ValueError as error:
-            reason = f"not a Celery message: {error}"
-            subscription.spawn(subscription.reject_foreign(message, reason))
+            subscription.spawn(subscription.reject_foreign(message, "Celery", str(error)))
         else:
             if consumer.runs_tasks:  # Celery's thread stores the task's failure.
                 empty = Envelope(None, None, {}, {}, {}, b"")

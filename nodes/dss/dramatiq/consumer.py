@@ -162,9 +162,8 @@ class DssConsumer(Consumer):
             message = Received(self, self._queue_name, received)
             hash(message.actor_name)
         except (DecodeError, TypeError) as error:
-            cause = error.error if isinstance(error, DecodeError) else error
-            reason = f"not a Dramatiq message: {reason_of(cause)}"
-            self._run(lambda _: self._subscription.reject_foreign(received, reason))
+            cause = reason_of(error.error if isinstance(error, DecodeError) else error)
+            self._run(lambda _: self._subscription.reject_foreign(received, "Dramatiq", cause))
             return None
         return message
 

@@ -102,6 +102,7 @@ def test_foreign_message__dead_lettered_and_the_worker_continues(caplog) -> None
         assert [reason.startswith("not a Dramatiq message: ") for reason in reasons] == [True, True]
         assert "hello" in reasons[0]
         assert caplog.text.count("is a dead letter (not a Dramatiq message") == 2
+        assert "hello" not in caplog.text
 
     with_broker(scenario)
 

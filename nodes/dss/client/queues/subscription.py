@@ -240,14 +240,15 @@ class Subscription:
         """Nack or reject a message, with the options of that method of `Queue`."""
         return self.spawn(self.leases.settle(getattr(self.queue, outcome), message, **more))
 
-    async def reject_foreign(self, message: Message, reason: str) -> None:
-        """Log and reject a message that the consumer's framework cannot decode."""
+    async def reject_foreign(self, message: Message, framework: str, cause: str) -> None:
+        """Reject an undecodable message. The log omits `cause`, which may quote the body."""
+        problem = f"not a {framework} message"
         _log.error(
             "message %s of queue %r is a dead letter (%s). If another application or framework "
             "sent it, give each its own namespace, and redrive the message",
-            message.id, self.queue.name, reason,
+            message.id, self.queue.name, problem,
         )  # fmt: skip
-        await self.leases.settle(self.queue.reject, message, reason=reason)
+        await self.leases.settle(self.queue.reject, message, reason=f"{problem}: {cause}")
 
     def release(self, *messages: Message) -> Request:
         """Requeue messages that have not started."""
