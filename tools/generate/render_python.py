@@ -169,6 +169,7 @@ def _alias_of(member: Any) -> str:
 
 def _field(attribute: Any) -> str:
     annotation = f": {attribute.annotation}" if attribute.annotation else ""
+    annotation = ": Any" if annotation == ": V" else annotation  # the type variable of Entry
     meaning = f": {_one_line(attribute.docstring.value)}" if attribute.docstring else ""
     return f"- `{attribute.name}{annotation}`{meaning}\n"
 
@@ -201,12 +202,23 @@ def _parameters(function: Any) -> Iterator[str]:
     for each in function.parameters:
         if each.name == "self":
             continue
+        if str(each.annotation).startswith("Unpack["):
+            yield from () if starred else ("*",)
+            yield from _keywords(function, each.annotation.slice)
+            continue
         stars = {kinds.var_positional: "*", kinds.var_keyword: "**"}.get(each.kind, "")
         if each.kind is kinds.keyword_only and not starred:
             yield "*"
         starred = starred or each.kind in (kinds.keyword_only, kinds.var_positional)
         default = "" if stars or each.default is None else f" = {_default(function, each.default)}"
         yield f"{stars}{each.name}: {each.annotation}{default}"
+
+
+def _keywords(function: Any, name: Any) -> Iterator[str]:
+    """Yield the fields of the TypedDict `name` as optional parameters."""
+    kind = function.modules_collection[name.canonical_path]
+    for base in (kind, *kind.mro()):
+        yield from (f"{each.name}: {each.annotation} = ..." for each in base.members.values())
 
 
 def _default(function: Any, expression: object) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, ParamSpec, TypeVar
+from functools import partial
+from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
 
 from dss.base.control_keys import deletion_warning
 from dss.base.errors import Conflict, Invalid, NotFound, TooLarge
@@ -22,6 +23,7 @@ from dss.client.cache.requests import NO_LIMITS, OUTAGE_ERRORS, CacheLimits, Cac
 from dss.client.cache.single_flight import LoadOptions, Loads, checked_tags
 from dss.client.cache.values import (
     Entry,
+    NotNone,
     TypeMismatch,
     check_ttl,
     entry_of,
@@ -32,10 +34,12 @@ from dss.client.cache.values import (
 from dss.client.cache.waits import Waits
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import now_s
+from dss.client.keywords import LoadKeywords
 from dss.client.transport.channel import Channel
 
 P = ParamSpec("P")
 T = TypeVar("T")
+D = TypeVar("D")
 _NOTHING: Final = object()
 _TTL_FROM: Final = ("now", "created")
 _log = logging.getLogger("dss.client")
@@ -69,6 +73,18 @@ class Cache:
 
     # --- one value ------------------------------------------------------------------------
 
+    @overload
+    async def get(self, key: str, default: Any = None, *, type: None = None) -> Any: ...
+
+    @overload
+    async def get(self, key: str, default: None = None, *, type: type[T]) -> T | None: ...
+
+    @overload
+    async def get(self, key: str, default: D, *, type: type[T]) -> T | D: ...
+
+    @overload
+    async def get(self, key: str, default: Any = None, *, type: Any = None) -> Any: ...
+
     async def get(self, key: str, default: Any = None, *, type: Any = None) -> Any:
         """Return the most recently stored value of `key`, or `default` on a miss."""
         copies = self._copies
@@ -91,6 +107,12 @@ class Cache:
                 raise
             _log.debug("cache key %r counts as a miss: %s", key, error.message)
         return default
+
+    @overload
+    async def entry(self, key: str, *, type: type[T]) -> Entry[T] | None: ...
+
+    @overload
+    async def entry(self, key: str, *, type: Any = None) -> Entry | None: ...
 
     async def entry(self, key: str, *, type: Any = None) -> Entry | None:
         """Return the value with its version and remaining TTL, or None on a miss.
@@ -212,6 +234,36 @@ class Cache:
 
     # --- single-flight loading ------------------------------------------------------------
 
+    @overload
+    async def get_or_load(
+        self,
+        key: str,
+        load: Callable[[], NotNone | Awaitable[NotNone]],
+        *,
+        type: type[T],
+        **options: Unpack[LoadKeywords],
+    ) -> T: ...
+
+    @overload
+    async def get_or_load(
+        self,
+        key: str,
+        load: Callable[[], object],
+        *,
+        type: type[T],
+        **options: Unpack[LoadKeywords],
+    ) -> T | None: ...
+
+    @overload
+    async def get_or_load(
+        self,
+        key: str,
+        load: Callable[[], Any],
+        *,
+        type: Any = None,
+        **options: Unpack[LoadKeywords],
+    ) -> Any: ...
+
     async def get_or_load(
         self,
         key: str,
@@ -327,6 +379,16 @@ class Cache:
 
     # --- waiting for values ---------------------------------------------------------------
 
+    @overload
+    async def wait_for(
+        self, key: str, *, wait: Duration | None = None, after: str = "", type: type[T]
+    ) -> Entry[T] | None: ...
+
+    @overload
+    async def wait_for(
+        self, key: str, *, wait: Duration | None = None, after: str = "", type: Any = None
+    ) -> Entry | None: ...
+
     async def wait_for(
         self, key: str, *, wait: Duration | None = None, after: str = "", type: Any = None
     ) -> Entry | None:
@@ -341,6 +403,16 @@ class Cache:
             type: the type to decode the value to. A value that does not match it is ignored.
         """
         return (await self.wait_for_any({key: after}, wait=wait, type=type)).get(key)
+
+    @overload
+    async def wait_for_any(
+        self, keys: Iterable[str], *, wait: Duration | None = None, type: type[T]
+    ) -> dict[str, Entry[T]]: ...
+
+    @overload
+    async def wait_for_any(
+        self, keys: Iterable[str], *, wait: Duration | None = None, type: Any = None
+    ) -> dict[str, Entry]: ...
 
     async def wait_for_any(
         self,
@@ -362,8 +434,18 @@ class Cache:
 
     # --- several keys ---------------------------------------------------------------------
 
-    async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """Return the values of these keys as a dict. Missing keys are left out."""
+    @overload
+    async def get_many(self, keys: Iterable[str], *, type: type[T]) -> dict[str, T]: ...
+
+    @overload
+    async def get_many(self, keys: Iterable[str], *, type: Any = None) -> dict[str, Any]: ...
+
+    async def get_many(self, keys: Iterable[str], *, type: Any = None) -> dict[str, Any]:
+        """Return the values of these keys as a dict. Missing keys are left out.
+
+        Args:
+            type: the type to decode each value to. A value that does not match it is left out.
+        """
         found: dict[str, Any] = {}
         listed = key_list(keys)
         starts = range(0, len(listed), BATCH_ITEMS_MAX)
@@ -383,15 +465,12 @@ class Cache:
                     raise
                 _log.debug("cache keys count as misses: %s", error.message)
                 continue
-            found |= {
-                r["key"]: value_of(r["value"], r["content_type"]) for r in results if "value" in r
-            }
+            found |= _values(results, type)
             left = [r["key"] for r in results if "value" not in r and r.get("code") != "not_found"]
             if not left:
                 continue
-            values = checked(
-                await one_by_one(left, lambda key: self.get(key, _NOTHING), SINGLE_READS_MAX)
-            )
+            read = partial(self.get, default=_NOTHING, type=type)
+            values = checked(await one_by_one(left, read, SINGLE_READS_MAX))
             found |= {key: value for key, value in values.items() if value is not _NOTHING}
         return found
 
@@ -511,6 +590,18 @@ def _item(value: Any, ttl_ms: int | None, tags: Iterable[str]) -> dict[str, Any]
         args["tags"] = given
     args["value"], args["content_type"] = stored(value)
     return args
+
+
+def _values(results: list[dict[str, Any]], type: Any) -> dict[str, Any]:
+    """Decode the values of a `get_many` response, except those that do not match `type`."""
+    values = {}
+    for result in results:
+        if "value" in result:
+            try:
+                values[result["key"]] = value_of(result["value"], result["content_type"], type)
+            except TypeMismatch as mismatch:
+                _log.debug("cache key %r counts as a miss: %s", result["key"], mismatch)
+    return values
 
 
 def _deleted(result: dict[str, Any]) -> bool | None:

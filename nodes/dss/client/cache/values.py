@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import re
-from typing import Any, Final, NamedTuple
+from collections.abc import Collection
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol
+from uuid import UUID
 
 import msgspec
 
@@ -16,11 +21,33 @@ from dss.client.json_text import from_json, json_text
 from dss.client.pydantic_models import mentions_model, validate_plain
 from dss.client.transport.http_codecs import BYTES_TYPE, TEXT_TYPE
 
+if TYPE_CHECKING:  # With a default, a bare `Entry` is valid under strict checking.
+    from typing_extensions import TypeVar
+
+    V = TypeVar("V", default=Any, covariant=True)
+else:  # Before Python 3.13, a type variable cannot have a default.
+    from typing import TypeVar
+
+    V = TypeVar("V", covariant=True)
+
 _JSON: Final = "application/json"
 _VERSION: Final = re.compile(r'"(\d{1,19})"')
 
 
-class Entry(NamedTuple):
+class _Dataclass(Protocol):
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+class _PydanticModel(Protocol):
+    def model_dump_json(self) -> str: ...
+
+
+_Scalar = int | float | Decimal | date | time | timedelta | UUID | Enum
+NotNone = _Scalar | Collection[Any] | _Dataclass | _PydanticModel | msgspec.Struct
+"""The values that the cache stores, except None. Python's types have no negation."""
+
+
+class Entry(NamedTuple, Generic[V]):
     """A cached value with its metadata.
 
     Example:
@@ -29,7 +56,7 @@ class Entry(NamedTuple):
         await client.cache.set("cart", [*entry.value, "milk"], ttl=60, if_version=entry.version)
     """
 
-    value: Any
+    value: V
     version: str
     """The value's version, which `set(if_version=…)` takes for compare-and-swap."""
     ttl: float | None = None

@@ -6,15 +6,16 @@ Durations are seconds or timedeltas in this API, and milliseconds on the wire.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, Unpack
 
 from dss.base.errors import DssError, NotFound
 from dss.base.limits import REASON_CHARS_MAX, VISIBILITY_MS_DEFAULT, WAIT_MS_MAX
 from dss.client.checks import Duration, check_seconds, check_wait
 from dss.client.clock import clock_s
+from dss.client.keywords import DeadLetterKeywords, QueueKeywords, WireSendKeywords
 from dss.client.queues.batches import Result, checked, in_order, one_batch, slices
 from dss.client.queues.consumer import Consumer
 from dss.client.queues.messages import (
@@ -76,9 +77,11 @@ class Queue:
         priority: int = 0,
         dedup_id: str | None = None,
         headers: dict[str, str] | None = None,
-        **more: Any,
+        **more: Unpack[WireSendKeywords],
     ) -> str:
         """Send one message, and return its id once a quorum of replicas has it on disk.
+
+        The HTTP API's names for the times, such as `delay_ms`, are accepted too.
 
         Args:
             body: bytes, or any JSON value. Dates, UUIDs and Decimals arrive as strings.
@@ -90,7 +93,6 @@ class Queue:
             dedup_id: further sends with this id are ignored within the queue's `dedup_window`. The
                 SDK then also retries a send whose outcome is unknown.
             headers: up to 32 string headers.
-            more: further fields of the HTTP API, passed on unchanged.
 
         Raises:
             ValueError: the body contains NaN or Infinity.
@@ -171,30 +173,55 @@ class Queue:
         return await self._settle("ack", messages, check)
 
     async def nack(
-        self, *messages: Message | str, delay: Duration = 0.0, reason: str = "", check: bool = True
+        self,
+        *messages: Message | str,
+        delay: Duration = 0.0,
+        reason: str = "",
+        report: Mapping[str, Any] | None = None,
+        check: bool = True,
     ) -> list[Result]:
         """Report a failed attempt, so that the messages are redelivered after `delay` seconds.
 
         A message that has used its last attempt becomes a dead letter.
 
         Args:
-            reason: the first 1,024 characters are stored with the dead letter.
+            reason: the first 1,024 characters are stored with the message or its dead letter.
+            report: the `traceback`, `worker`, `host` and `pid` that the console shows for the
+                failure. The HTTP API describes these fields.
         """
         more: dict[str, Any] = {"delay_ms": check_seconds("delay", delay)} if delay else {}
         if reason:
             more["reason"] = _sendable(reason)
         try:
-            return await self._settle("nack", messages, check, **more)
+            return await self._fail("nack", messages, check, report, **more)
         except OlderNode:  # older nodes do not store a reason
             more.pop("reason", None)
             return await self._settle("nack", messages, check, **more)
 
     async def reject(
-        self, *messages: Message | str, reason: str = "", check: bool = True
+        self,
+        *messages: Message | str,
+        reason: str = "",
+        report: Mapping[str, Any] | None = None,
+        check: bool = True,
     ) -> list[Result]:
         """Make the messages dead letters now, even if they have attempts left."""
         more = {"reason": _sendable(reason)} if reason else {}
-        return await self._settle("reject", messages, check, **more)
+        return await self._fail("reject", messages, check, report, **more)
+
+    async def _fail(
+        self,
+        op: str,
+        messages: Sequence[Message | str],
+        check: bool,
+        report: Mapping[str, Any] | None,
+        **more: Any,
+    ) -> list[Result]:
+        """Nack or reject messages with a report, or without it on an older node."""
+        if report:
+            with suppress(OlderNode):
+                return await self._settle(op, messages, check, report=dict(report), **more)
+        return await self._settle(op, messages, check, **more)
 
     async def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
         """Requeue unprocessed messages for immediate redelivery, without using up an attempt.
@@ -257,7 +284,7 @@ class Queue:
 
     # --- administration -------------------------------------------------------------------
 
-    async def create(self, **settings: Any) -> None:
+    async def create(self, **settings: Unpack[QueueKeywords]) -> None:
         """Create the queue, or change the given settings of an existing queue and keep the others.
 
         The settings are below. The HTTP API's names, such as `visibility_ms`, are accepted too.
@@ -274,15 +301,15 @@ class Queue:
         * `dedup_window`: seconds for which a `dedup_id` is remembered (default 300).
         * `expires`: delete the queue after this many seconds without use.
         """
+        fields: dict[str, Any] = dict(settings)
         for name in _IN_SECONDS:
-            if name in settings:
-                seconds = settings.pop(name)
-                ms = None if seconds is None else check_seconds(name, seconds)
-                settings[f"{name}_ms"] = ms
+            if name in fields:
+                seconds = fields.pop(name)
+                fields[f"{name}_ms"] = None if seconds is None else check_seconds(name, seconds)
         try:
-            await self._call("queue.change", {"settings": settings})
+            await self._call("queue.change", {"settings": fields})
         except OlderNode:
-            await older_nodes.change(self._call, settings)
+            await older_nodes.change(self._call, fields)
 
     async def settings(self) -> dict[str, Any]:
         """Return the queue's settings, named as in the HTTP API, such as `visibility_ms`.
@@ -337,44 +364,46 @@ class Queue:
 
     # --- dead letters ---------------------------------------------------------------------
 
-    async def dead_letters(self, **match: str) -> AsyncIterator[DeadLetter]:
-        """Yield all dead letters, or those that meet all conditions in `match`, page by page.
+    async def dead_letters(self, **match: Unpack[DeadLetterKeywords]) -> AsyncIterator[DeadLetter]:
+        """Yield all dead letters, or those that meet all given conditions, page by page.
 
         * `reason`: the exact reason, or "" for none.
         * `contains`: a text that the reason contains.
         * `cause`: "nacked", "rejected", "expired" or "ttl".
+        * `group`: the id of a group in the HTTP API's summary of reasons.
         * `source`: select the messages that this other queue has moved to its `dead_letter_queue`.
         """
+        args: dict[str, Any] = dict(match)
         while True:
-            page = await self._call("dead.list", match)
+            page = await self._call("dead.list", args)
             for one in page["items"]:
                 yield dead_letter_of(one)
             if page.get("next") is None:
                 return
-            match["cursor"] = page["next"]
+            args["cursor"] = page["next"]
 
     async def redrive(
         self,
         letters: Iterable[DeadLetter | str] | None = None,
         *,
         to: str | None = None,
-        **match: str,
+        **match: Unpack[DeadLetterKeywords],
     ) -> int:
         """Requeue the given dead letters (or ids), by default all, and return their number.
 
+        Instead of `letters`, you can give conditions as for `dead_letters`.
+
         Args:
             to: the destination queue, if not this one.
-            match: conditions as for `dead_letters`, instead of `letters`.
         """
         return await self._dead("dead.redrive", letters, match, _given(to=to))
 
     async def drop_dead(
-        self, letters: Iterable[DeadLetter | str] | None = None, **match: str
+        self, letters: Iterable[DeadLetter | str] | None = None, **match: Unpack[DeadLetterKeywords]
     ) -> int:
         """Delete the given dead letters (or ids), by default all, and return their number.
 
-        Args:
-            match: conditions as for `dead_letters`, instead of `letters`.
+        Instead of `letters`, you can give conditions as for `dead_letters`.
         """
         return await self._dead("dead.drop", letters, match, {})
 
@@ -382,7 +411,7 @@ class Queue:
         self,
         op: str,
         letters: Iterable[DeadLetter | str] | None,
-        match: dict[str, str],
+        match: DeadLetterKeywords,
         more: dict[str, Any],
     ) -> int:
         if letters is None:

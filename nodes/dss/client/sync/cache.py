@@ -10,17 +10,19 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, Unpack, overload
 
 from dss.client.cache import cache as caches
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.cache.single_flight import LoadOptions, checked_tags
-from dss.client.cache.values import Entry
+from dss.client.cache.values import Entry, NotNone
 from dss.client.checks import Duration
+from dss.client.keywords import LoadKeywords
 from dss.client.sync.loop_thread import Wrapper
 
 P = ParamSpec("P")
 T = TypeVar("T")
+D = TypeVar("D")
 
 
 class Cache(Wrapper[caches.Cache]):
@@ -31,6 +33,18 @@ class Cache(Wrapper[caches.Cache]):
         assert client.cache.get("price/42") == {"eur": 7}
     """
 
+    @overload
+    def get(self, key: str, default: Any = None, *, type: None = None) -> Any: ...
+
+    @overload
+    def get(self, key: str, default: None = None, *, type: type[T]) -> T | None: ...
+
+    @overload
+    def get(self, key: str, default: D, *, type: type[T]) -> T | D: ...
+
+    @overload
+    def get(self, key: str, default: Any = None, *, type: Any = None) -> Any: ...
+
     def get(self, key: str, default: Any = None, *, type: Any = None) -> Any:
         """Return the last committed value of `key`, or `default` on a miss."""
         cache = self._inner
@@ -40,6 +54,12 @@ class Cache(Wrapper[caches.Cache]):
             if copy is not None:
                 return copy.read(None)
         return self._loop.run_direct(cache.get(key, default, type=type))
+
+    @overload
+    def entry(self, key: str, *, type: type[T]) -> Entry[T] | None: ...
+
+    @overload
+    def entry(self, key: str, *, type: Any = None) -> Entry | None: ...
 
     def entry(self, key: str, *, type: Any = None) -> Entry | None:
         """Return the value with its version and remaining TTL, or None on a miss."""
@@ -83,6 +103,36 @@ class Cache(Wrapper[caches.Cache]):
     ) -> int:
         """Add `by` to a counter atomically, and return the sum."""
         return self._loop.run_direct(self._inner.incr(key, by, ttl=ttl, ttl_from=ttl_from))
+
+    @overload
+    def get_or_load(
+        self,
+        key: str,
+        load: Callable[[], NotNone],
+        *,
+        type: type[T],
+        **options: Unpack[LoadKeywords],
+    ) -> T: ...
+
+    @overload
+    def get_or_load(
+        self,
+        key: str,
+        load: Callable[[], object],
+        *,
+        type: type[T],
+        **options: Unpack[LoadKeywords],
+    ) -> T | None: ...
+
+    @overload
+    def get_or_load(
+        self,
+        key: str,
+        load: Callable[[], Any],
+        *,
+        type: Any = None,
+        **options: Unpack[LoadKeywords],
+    ) -> Any: ...
 
     def get_or_load(
         self,
@@ -158,11 +208,31 @@ class Cache(Wrapper[caches.Cache]):
         """
         self._loop.run(self._inner.give_back(key, claim))
 
+    @overload
+    def wait_for(
+        self, key: str, *, wait: Duration | None = None, after: str = "", type: type[T]
+    ) -> Entry[T] | None: ...
+
+    @overload
+    def wait_for(
+        self, key: str, *, wait: Duration | None = None, after: str = "", type: Any = None
+    ) -> Entry | None: ...
+
     def wait_for(
         self, key: str, *, wait: Duration | None = None, after: str = "", type: Any = None
     ) -> Entry | None:
         """Wait until `key` has a value, and return its entry. Return None if `wait` runs out."""
         return self._loop.run(self._inner.wait_for(key, wait=wait, after=after, type=type))
+
+    @overload
+    def wait_for_any(
+        self, keys: Iterable[str], *, wait: Duration | None = None, type: type[T]
+    ) -> dict[str, Entry[T]]: ...
+
+    @overload
+    def wait_for_any(
+        self, keys: Iterable[str], *, wait: Duration | None = None, type: Any = None
+    ) -> dict[str, Entry]: ...
 
     def wait_for_any(
         self,
@@ -175,9 +245,15 @@ class Cache(Wrapper[caches.Cache]):
         versions = caches.versions_by_key(keys)
         return self._loop.run(self._inner.wait_for_any(versions, wait=wait, type=type))
 
-    def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
+    @overload
+    def get_many(self, keys: Iterable[str], *, type: type[T]) -> dict[str, T]: ...
+
+    @overload
+    def get_many(self, keys: Iterable[str], *, type: Any = None) -> dict[str, Any]: ...
+
+    def get_many(self, keys: Iterable[str], *, type: Any = None) -> dict[str, Any]:
         """Return the values of these keys as a dict. Missing keys are left out."""
-        return self._loop.run_direct(self._inner.get_many(caches.key_list(keys)))
+        return self._loop.run_direct(self._inner.get_many(caches.key_list(keys), type=type))
 
     def set_many(
         self, values: Mapping[str, Any], *, ttl: Duration | None = None, tags: Iterable[str] = ()

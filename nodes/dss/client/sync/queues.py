@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import Any
+from typing import Any, Unpack
 
 from dss.client.checks import Duration
+from dss.client.keywords import DeadLetterKeywords, QueueKeywords, WireSendKeywords
 from dss.client.queues import queue as queues
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
@@ -40,7 +41,7 @@ class Queue(Wrapper[queues.Queue]):
         priority: int = 0,
         dedup_id: str | None = None,
         headers: dict[str, str] | None = None,
-        **more: Any,
+        **more: Unpack[WireSendKeywords],
     ) -> str:
         """Send one message, and return its id once a quorum of replicas has it on disk."""
         return self._loop.run_direct(
@@ -80,17 +81,31 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run(self._inner.ack(*messages, check=check))
 
     def nack(
-        self, *messages: Message | str, delay: Duration = 0.0, reason: str = "", check: bool = True
+        self,
+        *messages: Message | str,
+        delay: Duration = 0.0,
+        reason: str = "",
+        report: Mapping[str, Any] | None = None,
+        check: bool = True,
     ) -> list[Result]:
         """Report a failed attempt. Messages with attempts left are redelivered after `delay`."""
         reason = str(reason or "")  # an exception's `__str__` is the caller's code
-        return self._loop.run(self._inner.nack(*messages, delay=delay, reason=reason, check=check))
+        return self._loop.run(
+            self._inner.nack(*messages, delay=delay, reason=reason, report=report, check=check)
+        )
 
     def reject(
-        self, *messages: Message | str, reason: str = "", check: bool = True
+        self,
+        *messages: Message | str,
+        reason: str = "",
+        report: Mapping[str, Any] | None = None,
+        check: bool = True,
     ) -> list[Result]:
         """Make the messages dead letters now, even if they have attempts left."""
-        return self._loop.run(self._inner.reject(*messages, reason=str(reason or ""), check=check))
+        reason = str(reason or "")
+        return self._loop.run(
+            self._inner.reject(*messages, reason=reason, report=report, check=check)
+        )
 
     def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
         """Requeue unprocessed messages for immediate redelivery, without using up an attempt."""
@@ -102,7 +117,7 @@ class Queue(Wrapper[queues.Queue]):
         """Make the messages' leases end `visibility` seconds from now, which may shorten them."""
         return self._loop.run(self._inner.extend(*messages, visibility=visibility, check=check))
 
-    def create(self, **settings: Any) -> None:
+    def create(self, **settings: Unpack[QueueKeywords]) -> None:
         """Create the queue, or change the given settings and keep the others."""
         self._loop.run(self._inner.create(**settings))
 
@@ -136,7 +151,7 @@ class Queue(Wrapper[queues.Queue]):
         """Delete the queue with all its messages. Return False if it did not exist."""
         return self._loop.run(self._inner.delete())
 
-    def dead_letters(self, **match: str) -> Iterator[DeadLetter]:
+    def dead_letters(self, **match: Unpack[DeadLetterKeywords]) -> Iterator[DeadLetter]:
         """Yield all dead letters, or those that meet all conditions in `match`, page by page."""
         yield from self._loop.iterate(self._inner.dead_letters(**match))
 
@@ -145,12 +160,14 @@ class Queue(Wrapper[queues.Queue]):
         letters: Iterable[DeadLetter | str] | None = None,
         *,
         to: str | None = None,
-        **match: str,
+        **match: Unpack[DeadLetterKeywords],
     ) -> int:
         """Requeue the given dead letters (or ids), by default all, and return their number."""
         return self._loop.run(self._inner.redrive(_listed(letters), to=to, **match))
 
-    def drop_dead(self, letters: Iterable[DeadLetter | str] | None = None, **match: str) -> int:
+    def drop_dead(
+        self, letters: Iterable[DeadLetter | str] | None = None, **match: Unpack[DeadLetterKeywords]
+    ) -> int:
         """Delete the given dead letters (or ids), by default all, and return their number."""
         return self._loop.run(self._inner.drop_dead(_listed(letters), **match))
 

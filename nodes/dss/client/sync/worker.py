@@ -6,10 +6,11 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, nullcontext
 from functools import partial
 from types import TracebackType
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, TypeVar, Unpack, overload
 
 from dss.client.checks import Duration
 from dss.client.client import Client
+from dss.client.keywords import Scalar, TaskKeywords, TaskSendKeywords
 from dss.client.queues import consumer
 from dss.client.queues.messages import Message
 from dss.client.sync.loop_thread import LoopThread
@@ -106,15 +107,30 @@ class Task(SendableTask[P, R]):
         client = self._worker.connected()
         self._on_commit(self.body(args, kwargs), lambda body: client.run(partial(self._send, body)))
 
-    def result(self, message_id: str, *, wait: Duration | None = RESULT_WAIT_S) -> R:
-        """Wait for a call of the task to end, and return its value. The task needs `result_ttl`."""
-        value: R = self._worker.connected().run(partial(self._result, message_id, wait))
-        return value
+    @overload
+    def result(
+        self: Task[..., Scalar], message_id: str, *, wait: Duration | None = ...
+    ) -> Scalar: ...
 
-    def with_options(self, **options: Any) -> Task[P, R]:
+    @overload
+    def result(self, message_id: str, *, wait: Duration | None = ...) -> Any: ...
+
+    def result(self, message_id: str, *, wait: Duration | None = RESULT_WAIT_S) -> Any:
+        """Wait for a call of the task to end, and return its value. The task needs `result_ttl`."""
+        return self._worker.connected().run(partial(self._result, message_id, wait))
+
+    def with_options(self, **options: Unpack[TaskSendKeywords]) -> Self:
         """Return a copy of the task whose `send` uses these options of `Queue.send`."""
         merged = {**self._options, **options}
-        return Task(self.name, self.function, self.retry_policy, self._worker, **merged)
+        return type(self)(self.name, self.function, self.retry_policy, self._worker, **merged)
+
+
+class ConvertingTask(Task[P, R]):
+    """A task with `convert=True`, whose result has the function's return type instead of JSON."""
+
+    if TYPE_CHECKING:
+
+        def result(self, message_id: str, *, wait: Duration | None = ...) -> R: ...
 
 
 class Worker(WorkerBase[BlockingClient]):
@@ -127,6 +143,16 @@ class Worker(WorkerBase[BlockingClient]):
         def resize(path: str) -> None:
             print("resizing", path)
     """
+
+    @overload
+    def task(
+        self, name: str, *, convert: Literal[True], **options: Unpack[TaskKeywords]
+    ) -> Callable[[Callable[P, R]], ConvertingTask[P, R]]: ...
+
+    @overload
+    def task(
+        self, name: str, *, convert: bool = False, **options: Unpack[TaskKeywords]
+    ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
     def task(
         self,
@@ -145,7 +171,9 @@ class Worker(WorkerBase[BlockingClient]):
         options = {} if queue is None else {"queue": queue}
 
         def add(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(name, function, retry_policy, self, **options)
+            task = (ConvertingTask if convert else Task)(
+                name, function, retry_policy, self, **options
+            )
             self.add(task)
             return task
 

@@ -158,6 +158,17 @@ def test_values_exceed_one_response__get_many_returns_all(tmp_path: Path) -> Non
     run_with_cache_clients(tmp_path, scenario)
 
 
+def test_get_many_with_a_type__decodes_values_and_leaves_out_those_that_do_not_match(
+    tmp_path: Path,
+) -> None:
+    async def scenario(one: Client, two: Client) -> None:
+        await one.cache.put_many({"pair": [1, 2], "text": "no pair", "triple": [1, 2, 3]})
+        keys = ["pair", "text", "triple", "missing"]
+        assert await two.cache.get_many(keys, type=tuple[int, int]) == {"pair": (1, 2)}
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
 def test_put_many_with_an_invalid_key__names_it_and_stores_the_others(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
         with pytest.raises(Invalid) as refused:

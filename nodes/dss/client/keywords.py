@@ -1,0 +1,110 @@
+"""Types for type checkers, mainly of the keyword arguments that methods take as `**options`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from os import PathLike
+from typing import TypedDict, TypeVar
+
+from dss.client.checks import Duration
+
+Scalar = TypeVar("Scalar", bound=str | int | float | None)
+"""A type whose values JSON leaves unchanged, so that a task's result has it without `convert`."""
+
+
+class ConnectKeywords(TypedDict, total=False):
+    """The options of `connect`."""
+
+    token: str | None
+    name: str
+    headers: Mapping[str, str] | None
+    cache_wait: Duration | None
+    cache_on_error: str
+    near_cache: str | int | None
+    ca_file: str | PathLike[str] | None
+
+
+class WireSendKeywords(TypedDict, total=False):
+    """The HTTP API's names for the times of a message."""
+
+    delay_ms: int
+    at_ms: int | None
+    ttl_ms: int | None
+
+
+class TaskSendKeywords(WireSendKeywords, total=False):
+    """The options of `Queue.send`, and the queue to send a task to."""
+
+    queue: str
+    key: str | None
+    delay: Duration
+    at: datetime | float | None
+    ttl: Duration | None
+    priority: int
+    dedup_id: str | None
+    headers: dict[str, str] | None
+
+
+class QueueKeywords(TypedDict, total=False):
+    """The settings of a queue. Each duration also has the HTTP API's name."""
+
+    visibility: Duration
+    max_deliveries: int
+    max_length: int
+    max_bytes: int | None
+    max_dead_letters: int
+    dead_letter_queue: str | None
+    ordered: bool
+    partitions: int | None
+    paused: bool
+    dedup_window: Duration
+    expires: Duration | None
+    visibility_ms: int
+    dedup_window_ms: int
+    expires_ms: int | None
+
+
+class DeadLetterKeywords(TypedDict, total=False):
+    """The conditions that select dead letters."""
+
+    reason: str
+    contains: str
+    cause: str
+    group: str
+    source: str
+
+
+class WorkerKeywords(TypedDict, total=False):
+    """The options of a worker that can change after its construction."""
+
+    queues: Sequence[str] | None
+    concurrency: int | None
+    grace: Duration
+    lease: Duration | None
+    unknown_retries: int
+    processes: int | None
+    max_tasks: int | None
+    max_memory_mib: int | None
+
+
+class LoadKeywords(TypedDict, total=False):
+    """The options of `Cache.get_or_load`, except `type`."""
+
+    ttl: Duration | None
+    stale: Duration
+    tags: Iterable[str]
+    load_time: Duration
+    cache_none: bool | Duration
+    stale_if_error: bool
+
+
+class TaskKeywords(TypedDict, total=False):
+    """The options of `Worker.task`, except `convert`."""
+
+    retries: int
+    pause: Duration
+    pause_max: Duration
+    timeout: Duration | None
+    queue: str | None
+    result_ttl: Duration | None

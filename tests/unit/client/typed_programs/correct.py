@@ -1,0 +1,130 @@
+"""A program that type checkers accept. It is never run."""
+
+import asyncio
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, assert_type
+
+import msgspec
+import pydantic
+
+from dss.client import Client, Entry, Task, Worker, sync
+
+
+@dataclass
+class Item:
+    price: int
+
+
+class Model(pydantic.BaseModel):
+    price: int
+
+
+class Record(msgspec.Struct):
+    price: int
+
+
+def find() -> Item | None: ...
+
+
+async def find_async() -> Item | None: ...
+
+
+async def load() -> Item:
+    return Item(1)
+
+
+def version_of(entry: Entry | None) -> str:
+    return entry.version if entry else ""
+
+
+def blocking_cache(cache: sync.Cache) -> None:
+    assert_type(cache.get("k"), Any)
+    assert_type(cache.get("k", 0), Any)
+    assert_type(cache.get("k", type=Item), Item | None)
+    assert_type(cache.get("k", Item(0), type=Item), Item)
+    assert_type(cache.get("k", type=list[Item]), list[Item] | None)
+    assert_type(cache.get_many(["k"]), dict[str, Any])
+    assert_type(cache.get_many(["k"], type=Item), dict[str, Item])
+    assert_type(cache.get_or_load("k", lambda: Item(1), type=Item, ttl=60), Item)
+    assert_type(cache.get_or_load("k", lambda: {"price": 1}, type=Item), Item)
+    assert_type(cache.get_or_load("k", lambda: Model(price=1), type=Model), Model)
+    assert_type(cache.get_or_load("k", lambda: Record(1), type=Record), Record)
+    assert_type(cache.get_or_load("k", find, type=Item, cache_none=True), Item | None)
+    assert_type(cache.get_or_load("k", lambda: Item(1)), Any)
+    assert_type(cache.entry("k", type=Item), Entry[Item] | None)
+    assert_type(cache.wait_for("k", wait=1, type=Item), Entry[Item] | None)
+    assert_type(cache.wait_for_any({"k": ""}, type=Item), dict[str, Entry[Item]])
+    version_of(cache.entry("k", type=Item))
+    cache.get("k", type=list[Item] | None)
+
+
+async def asyncio_cache(client: Client, blocking: sync.Cache) -> None:
+    cache = client.cache
+    assert_type(await cache.get("k"), Any)
+    assert_type(await cache.get("k", type=Item), Item | None)
+    assert_type(await cache.get("k", "none", type=Item), Item | str)
+    assert_type(await cache.get_many(["k"], type=Item), dict[str, Item])
+    assert_type(await cache.get_or_load("k", load, type=Item, stale=timedelta(1)), Item)
+    assert_type(await cache.get_or_load("k", lambda: Item(1), type=Item), Item)
+    assert_type(await cache.get_or_load("k", find_async, type=Item), Item | None)
+    assert_type(await cache.entry("k", type=Item), Entry[Item] | None)
+    assert_type(await cache.wait_for("k", type=Item), Entry[Item] | None)
+    assert_type(await cache.wait_for_any(["k"], type=Item), dict[str, Entry[Item]])
+    assert_type(await cache.cached("k")(load)(), Item)
+    int(await asyncio.to_thread(blocking.get, "k", 0))
+
+
+def queues(queue: sync.Queue, settings: dict[str, Any]) -> None:
+    queue.create(visibility=timedelta(minutes=1), max_deliveries=3, expires_ms=None)
+    queue.create(**settings)
+    queue.send({"order": 1}, delay=3, ttl_ms=60_000)
+    queue.redrive(to="other", contains="timeout")
+    queue.drop_dead(queue.dead_letters(cause="ttl"))
+
+
+def blocking_worker(worker: sync.Worker) -> None:
+    @worker.task("converted", convert=True, result_ttl=60)
+    def converted(price: int) -> Item:
+        return Item(price)
+
+    @worker.task("plain", result_ttl=60)
+    def plain(price: int) -> Item:
+        return Item(price)
+
+    @worker.task("count", result_ttl=60)
+    def count() -> int:
+        return 1
+
+    assert_type(converted.with_options(delay=3, queue="slow").result(converted.send(1)), Item)
+    assert_type(plain.result(plain.send(1)), Any)
+    assert_type(count.result(count.send()), int)
+    worker.schedule(converted, "0 * * * *", args=[1])
+    worker.configure(concurrency=4)
+
+
+async def asyncio_worker(worker: Worker) -> None:
+    @worker.task("converted", convert=True, result_ttl=60)
+    async def converted(price: int) -> Item:
+        return Item(price)
+
+    @worker.task("plain", result_ttl=60)
+    async def plain(price: int) -> Item:
+        return Item(price)
+
+    @worker.task("count", result_ttl=60)
+    async def count() -> int:
+        return 1
+
+    @worker.task("in-thread", convert=True, result_ttl=60)
+    def in_thread() -> Item:
+        assert_type(converted.send_blocking(1), str)
+        return Item(1)
+
+    assert_type(await converted.with_options(priority=9).result(await converted.send(1)), Item)
+    assert_type(await plain.result(await plain.send(1)), Any)
+    assert_type(await count.result(await count.send()), int)
+    assert_type(await in_thread.result(await in_thread.send()), Item)
+    tasks: list[Task[..., Any]] = [converted, plain]
+    await asyncio.create_task(tasks[0].send(1))
+    worker.main(name="worker", near_cache="64MiB")
