@@ -70,6 +70,7 @@ nav:
       - operations/backing-store.md
       - operations/security.md
       - operations/tokens.md
+      - operations/single-process.md
       - operations/compose.md
       - operations/systemd.md
       - operations/kubernetes.md

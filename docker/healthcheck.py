@@ -9,13 +9,25 @@ import socket
 import sys
 
 
-def connect(port: int) -> socket.socket:
-    plain = socket.create_connection(("127.0.0.1", port), timeout=3)
+def target() -> tuple[str, int, bool]:
+    """Return the host and port to check, and True if they use TLS."""
+    url_file = os.path.join(os.environ.get("DATA_DIR", ""), "serve.url")
+    if len(sys.argv) == 1 and os.path.exists(url_file):  # written by dss serve
+        with open(url_file, encoding="utf-8") as file:
+            scheme, _, address = file.read().partition("://")
+        host, _, port = address.rpartition(":")
+        return host.strip("[]"), int(port), scheme == "https"
     mode = os.environ.get("TLS", "")
     if mode_file := os.environ.get("TLS_FILE"):
         with open(mode_file, encoding="utf-8-sig") as file:
             mode = file.read()
-    if mode.strip().lower() in ("", "off"):
+    uses_tls = mode.strip().lower() not in ("", "off")
+    return "127.0.0.1", int(sys.argv[1]) if len(sys.argv) > 1 else 8000, uses_tls
+
+
+def connect(host: str, port: int, uses_tls: bool) -> socket.socket:
+    plain = socket.create_connection((host, port), timeout=3)
+    if not uses_tls:
         return plain
     import ssl
 
@@ -26,9 +38,8 @@ def connect(port: int) -> socket.socket:
     return context.wrap_socket(plain)
 
 
-port = int(sys.argv[1]) if len(sys.argv) > 1 else 8000
 try:
-    with connect(port) as connection:
+    with connect(*target()) as connection:
         connection.sendall(b"GET /readyz HTTP/1.0\r\nHost: localhost\r\n\r\n")
         answer = b""
         while chunk := connection.recv(4096):

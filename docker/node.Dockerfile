@@ -1,4 +1,5 @@
 # The image of every node (lock, queue, cache): `dss node`, all settings from the environment.
+# With the argument `serve`, it runs all three roles in one process instead.
 # `make images` builds it, with the repository's root as the context.
 
 FROM python:3.11-slim-bookworm AS build
@@ -34,8 +35,9 @@ ENV PATH=/opt/dss/bin:$PATH \
     DATA_DIR=/data
 USER 10001:10001
 VOLUME /data
-EXPOSE 8000 9000
+EXPOSE 8000 8001 9000
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=6 \
     CMD ["python", "-I", "-S", "/opt/dss/healthcheck.py"]
-ENTRYPOINT ["dss", "node"]
+ENTRYPOINT ["dss"]
+CMD ["node"]

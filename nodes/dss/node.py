@@ -13,7 +13,8 @@ import logging
 import signal
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -75,6 +76,7 @@ from dss.transport.ports import CacheList
 from dss.transport.tls import Tls
 
 if TYPE_CHECKING:
+    from dss.api.server.shared_port import RequestHandler
     from dss.services.cache.service import CacheService
     from dss.services.cache.store_monitor import StoreMonitor
     from dss.services.locks.service import LockService
@@ -101,6 +103,29 @@ class Service(Protocol):
     def readiness(self) -> str | None: ...
 
 
+@dataclass(frozen=True, kw_only=True)
+class SharedProcess:
+    """What a node needs to know if other nodes run in its process (local/single_process.py)."""
+
+    plaintext: PlaintextClients | None
+    """The TLS state of the port for clients, or None if TLS is off."""
+    lock_bytes: int
+    """The lock node's share of the memory."""
+    reserved_bytes: int
+    """The part of the process's memory limit that the queue node must not use."""
+    drain: Callable[[], Awaitable[None]]
+    """Waits for the connections of the port for clients to close."""
+
+
+def prepare_process(config: NodeConfig, name: str, *, has_queues: bool) -> None:
+    """Configure the logging and the interpreter of a process, before it starts any thread."""
+    logs.configure(config.log_level, config.log_format, node_id=name)
+    # By default, a thread that returns from fsync may wait 5 ms for the GIL.
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    if has_queues:
+        resources.use_one_heap()
+
+
 def run(environ: Mapping[str, str]) -> int:
     """Run a node until SIGTERM or SIGINT, and return the exit code (78 for bad configuration)."""
     try:
@@ -108,11 +133,7 @@ def run(environ: Mapping[str, str]) -> int:
     except ConfigProblem as problem:
         print(problem.message, file=sys.stderr)
         return EXIT_CONFIG
-    logs.configure(config.log_level, config.log_format, node_id=config.node_id)
-    # By default, a thread that returns from fsync may wait 5 ms for the GIL.
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    if config.role == "queue":
-        resources.use_one_heap()
+    prepare_process(config, config.node_id, has_queues=config.role == "queue")
     try:
         return uvloop.run(Node(config).run())
     except ConfigProblem as problem:
@@ -126,8 +147,10 @@ def run(environ: Mapping[str, str]) -> int:
 class Node:
     """A lock, queue or cache node process: builds its services, runs them and shuts them down."""
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(self, config: NodeConfig, shared: SharedProcess | None = None) -> None:
         self.config = config
+        self.handler: RequestHandler | None = None
+        self._shared = shared
         self.registry = Registry()
         self._started = False
         self._stop = asyncio.Event()
@@ -156,17 +179,27 @@ class Node:
         self._memory_limit = resources.memory_limit(config.queue_memory_mib * limits.MIB)
 
     async def run(self) -> int:
+        """Run as the only node of the process until SIGTERM or SIGINT, and return the exit code."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._stop.set)
-        loop.set_exception_handler(self._on_unhandled_exception)
+            loop.add_signal_handler(number, self.stop)
+        loop.set_exception_handler(self.on_unhandled_exception)
+        return await self.serve()
+
+    def stop(self) -> None:
+        """Request a graceful shutdown."""
+        self._stop.set()
+
+    async def serve(self) -> int:
+        """Run until `stop` is called or the node fails, and return the exit code."""
         config = self.config
         data_dir = DataDir.open(config.data_dir, config.cluster_id, config.node_id)
         try:
             async with contextlib.AsyncExitStack() as stack:
                 await self._start(stack, data_dir)
                 self._started = True
-                log.info(
+                log.log(
+                    logging.DEBUG if self._shared else logging.INFO,  # its ports are then internal
                     "%s node %s listens on %s:%d (peers on %d), data in %s",
                     config.role,
                     config.node_id,
@@ -176,7 +209,8 @@ class Node:
                     config.data_dir,
                 )
                 await self._stop.wait()
-                log.info("stopping%s", f": {self._failure}" if self._failure else "")
+                name = f" {config.node_id}" if self._shared else ""
+                log.info("stopping%s%s", name, f": {self._failure}" if self._failure else "")
         finally:
             data_dir.close()
         if self._host is not None and self._host.unsupported:
@@ -234,6 +268,8 @@ class Node:
         self._routes += cluster.routes(admin) + cluster.member_routes(config, self._members)
         if host is not None:
             self._routes += cluster.event_routes(admin)
+        plaintext = self._shared.plaintext if self._shared else self._plaintext
+        plaintext_peers: Callable[[], list[str]] = list if self._shared else links.plaintext_peers
         reporter = NodeReporter(
             nodes=lambda: self._peer_lists.applied_to(self._nodes(), links),
             boot_id=data_dir.boot_id,
@@ -243,17 +279,18 @@ class Node:
             tokens_reload_failed=lambda: self._tokens is not None and self._tokens.reload_failed,
             service=service_status,
             memory_limit=self._memory_limit
-            if config.role == "queue"
+            if config.role == "queue" or self._shared
             else resources.container_memory_limit(),
             traffic=self._traffic,
-            tls=lambda: tls_status.report(self._plaintext, links) if self._plaintext else None,
+            tls=lambda: tls_status.report(plaintext, plaintext_peers()) if plaintext else None,
             problems=self._problems,
         )
         node_status.register_metrics(self.registry, self._problems)
         member_metrics.register(self.registry, self._nodes, self._peer_lists, links)
-        if self._plaintext is not None:
-            self._services.append(self._plaintext.tls)
-            tls_status.register_metrics(self.registry, self._plaintext, links)
+        if self._tls is not None:
+            self._services.append(self._tls)
+        if plaintext is not None:
+            tls_status.register_metrics(self.registry, plaintext, plaintext_peers)
         self._routes += node_status.routes(reporter)
         self._services.append(self._traffic)
         monitor = ProcessMonitor(
@@ -274,6 +311,8 @@ class Node:
             await service.start()
             stack.push_async_callback(service.stop)
         stack.push_async_callback(self._drain, host, runner)
+        assert runner.server is not None
+        self.handler = runner.server.request_handler
         # Objects that exist now live as long as the process, so exclude them from GC.
         gc.collect()
         gc.freeze()
@@ -291,7 +330,7 @@ class Node:
         await web_app.stop_accepting(runner)
         if self._locks is not None:
             await self._locks.end_waits()
-        await web_app.drain(runner)
+        await (self._shared.drain() if self._shared else web_app.drain(runner))
         if self._locks is not None:  # end waits that arrived on open connections meanwhile
             await self._locks.end_waits()
 
@@ -306,7 +345,7 @@ class Node:
             cluster=lambda scheme: cluster.cluster_view(
                 self._peer_lists.applied_to(self._nodes(), links),
                 links.links(),
-                scheme,
+                "http" if self._shared else scheme,  # the internal ports have no TLS
                 self._heartbeats.problems_of,
             ),
             guard=self._tokens.guard if self._tokens is not None else None,
@@ -408,7 +447,7 @@ class Node:
         raft_metrics.register(self.registry, host)
         return host
 
-    def _on_unhandled_exception(
+    def on_unhandled_exception(
         self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]
     ) -> None:
         """Log an uncaught exception. A failed assertion also stops the node with exit code 1."""
@@ -489,9 +528,11 @@ class Node:
 
         assert host is not None
         view = MetadataView(links, self.config)
-        monitor = resources.ResourceMonitor(self.config.data_dir, self._memory_limit)
+        reserved = self._shared.reserved_bytes if self._shared else 0
+        monitor = resources.ResourceMonitor(self.config.data_dir, self._memory_limit, reserved)
         queues = QueueService(host, links, view, self.config, monitor.resources, self._seeding)
-        log.info("this node's memory limit is %d MiB", self._memory_limit // limits.MIB)
+        if self._shared is None:
+            log.info("this node's memory limit is %d MiB", self._memory_limit // limits.MIB)
         serve_bootstrap_status(host, links, self._seeding)
         queue_metrics.register(self.registry, queues)
         self._nodes = view.nodes

@@ -35,6 +35,7 @@ NEEDS = {
     "systemd": r"\b(systemctl|journalctl|sudo|useradd|systemd)\b",
     "time": r"\b(locust|simulation)\b",
     "installation": r"\b(make|pip install)\b",
+    "server": r"\bdss serve\b",
     "trouble": r"\b(dss|curl|tail)\b",
     "celery": r"\bcelery\b",
     "django": r"\bdjango(_tasks)?\b",
@@ -46,7 +47,7 @@ NEEDS = {
 
 The example must contain that pattern. `time` means that the example is slow, and another test runs
 it. `installation` means that it changes the machine. `trouble` means that it needs a faulty
-cluster, or would damage the shared one.
+cluster, or would damage the shared one. `server` means that it runs until it is stopped.
 """
 
 

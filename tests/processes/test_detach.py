@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cluster_process import Cluster, alive, dss, request
+from cluster_process import Cluster, alive, dss, environment, request
 from free_ports import free_base_port
 from waiting import wait_until
 
@@ -62,6 +62,24 @@ def test_detach__returns_when_ready_and_down_stops_every_process(data: Path) -> 
     assert "all nodes stopped" in log.read_text().splitlines()[-1]
     again = down(data)
     assert (again.returncode, again.stdout.split(" on ")[0]) == (0, "no cluster is running")
+
+
+@pytest.mark.slow
+def test_detach__reader_closes_the_pipe__the_cluster_keeps_running(data, tmp_path) -> None:
+    base = free_base_port()
+    command = [sys.executable, "-m", "dss.cli.main", "up", "-d", "--lock=1", "--queue=1"]
+    command += ["--cache=1", f"--data-dir={data}", f"--base-port={base}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment()) as process:
+        process.stdout.readline()
+        process.stdout.close()
+        assert process.wait(180) == 0
+    assert request("GET", f"http://127.0.0.1:{base + 21}/readyz").status == 200
+    assert "Running in the background" in (data / "logs/up.log").read_text()
+
+    elsewhere = up(tmp_path / "elsewhere", base)
+    assert elsewhere.returncode == 1
+    assert f"in use by the DSS cluster in {data}." in elsewhere.stderr
+    assert f"dss down --data-dir {data}," in elsewhere.stderr
 
 
 @pytest.mark.parametrize(

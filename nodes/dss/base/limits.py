@@ -404,6 +404,10 @@ WAITERS_SHOWN_MAX: Final = 100
 """How many waiters a lock's description lists, and how far its wait queue is searched to report a
 waiter's position.
 """
+SESSION_REVOKED_MAX: Final = 16
+"""How many of a session's force-released locks its keepalives report. They are replicated state,
+and every keepalive's response repeats them.
+"""
 PRIORITY_MAX: Final = 9
 """The highest priority of a lock request. Each priority level counts as one second already spent
 waiting. A request can therefore overtake only waiters that arrived up to nine seconds earlier, so
@@ -500,7 +504,7 @@ reconnect.
 """
 STREAM_WATCHES_MAX: Final = 10_000
 """One WebSocket stream notifies its client of lost locks for at most this many sessions. Further
-sessions learn of their expiry from their next keepalive, and of a force-release only from `verify`.
+sessions learn of their expiry or a force-release from their next keepalive.
 """
 EVENT_STREAMS_MAX: Final = 1_000
 """The number of lock event subscriptions on a node (`locks:events`, or `events` on a stream). Each
@@ -740,6 +744,22 @@ MESSAGE_PRIORITY_MAX: Final = 9
 """Messages have ten priority levels, as is usual with Celery and RabbitMQ."""
 REASON_CHARS_MAX: Final = 1_024
 """A failure reason is long enough for an exception's message. It is stored with the dead letter."""
+TRACEBACK_CHARS_MAX: Final = 4_096
+"""The traceback of a failed attempt keeps about its last 25 frames. Queue nodes hold each distinct
+traceback in memory.
+"""
+TASK_TEXT_CHARS_MAX: Final = 1_024
+"""A listing shows and searches this much of a task's name, id, `args` and `kwargs`. Celery cuts its
+own description of the arguments at the same length.
+"""
+TASK_DECODE_BYTES_MAX: Final = 64 * KIB
+"""A listing decompresses or parses this much of a task's arguments, which takes about 1 ms."""
+SEARCH_MESSAGES_MAX: Final = 10_000
+"""How many messages a node reads for one search request, before it returns a cursor."""
+SEARCH_BYTES_MAX: Final = 32 * MIB
+"""How many bytes of messages a node reads for one search request, because they may be on disk."""
+SEARCH_CHARS_MAX: Final = 256
+"""A search text is long enough for a task's name or id."""
 DEDUP_ID_CHARS_MAX: Final = 128
 """A `dedup_id` is long enough for a UUID or a hash, plus a prefix."""
 DEDUP_WINDOW_MS_MIN: Final = 1_000
@@ -795,6 +815,10 @@ scrape visits them all. Further consumers work, but are not listed or counted.
 """
 CLIENT_NAME_CHARS_MAX: Final = 128
 """A client's name in the list of consumers is cut to this length, which fits a pod's name."""
+QUEUE_HISTORY_ROWS_MAX: Final = 50_000
+"""How many earlier counts of a queue in a partition one node keeps for the console's charts, which
+is about 10 MB. A node on which more of them change keeps less than 15 minutes.
+"""
 RECEIVE_PARTITIONS_MAX: Final = 8
 """How many partitions one receive takes messages from. With one message of the largest size from
 each, the response still fits RECEIVE_BYTES_MAX.
@@ -809,6 +833,18 @@ QUEUE_MEMORY_MIB_MAX: Final = 1_048_576
 """The largest QUEUE_MEMORY_MIB. A larger setting was probably meant as bytes."""
 NODE_BASE_BYTES: Final = 56 * MIB
 """The memory of an idle queue node: the interpreter, its modules and the empty partitions."""
+SERVE_MEMORY_MIB: Final = 512
+"""The memory budget of `dss serve`, unless an option or the container's limit sets another."""
+SERVE_MEMORY_MIB_MIN: Final = 256
+"""The smallest memory budget of `dss serve`. It leaves QUEUE_MEMORY_MIB_MIN for the queues."""
+SERVE_SHARE_DIVISOR: Final = 8
+"""In `dss serve`, the locks and the cached values each get 1/8 of the memory budget, so that a full
+queue cannot starve them. The queues get the rest.
+"""
+SERVE_BASE_BYTES: Final = 16 * MIB
+"""The memory that an idle lock node and an idle cache node add to the process of a queue node."""
+LOCK_ENTRY_BYTES: Final = 1 * KIB
+"""The memory that `dss serve` accounts for each session, lock holder and waiter."""
 LOG_BUDGET_BYTES_MAX: Final = 64 * MIB
 """The memory in which a queue node keeps the recent Raft log of all its partitions. A node with
 less than 512 MiB uses 1/8 of its memory instead, and takes snapshots more often.

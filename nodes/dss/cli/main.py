@@ -103,6 +103,7 @@ def _needs_posix(args: argparse.Namespace) -> bool:
         return not args.check
     return args.run in (
         "dss.cli.cluster.processes:up",
+        "dss.cli.cluster.processes:serve",
         "dss.cli.cluster.processes:down",
         "dss.cli.cluster.processes:node",
     )

@@ -243,7 +243,7 @@ class Settings:
         if role == "cache" and self.values.get("MEMORY_URL") == "":
             self.add("MEMORY_URL", f"is not set: a cache node needs {_expected('MEMORY_URL')}")
         host = self.values.get("BIND_HOST", "")
-        if not _is_loopback(host) and self.values.get("CLUSTER_SECRET") == "":
+        if not is_loopback(host) and self.values.get("CLUSTER_SECRET") == "":
             self.add(
                 "CLUSTER_SECRET",
                 f"is not set, but BIND_HOST is {host}, which other machines may reach: "
@@ -330,7 +330,8 @@ class Settings:
             )
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
+    """Return True if only this machine can connect to a listener on `host`."""
     try:
         return ip_address(host).is_loopback
     except ValueError:

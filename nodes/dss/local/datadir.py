@@ -1,10 +1,11 @@
-"""The data directory of `dss up`.
+"""The data directory of `dss up` and `dss serve`.
 
 ```
-.dss/up.lock        locked with flock while `dss up` runs; contains its pid
-.dss/up.stop        written by `dss down`; contains the pid of the `dss up` that must stop
+.dss/up.lock        locked with flock while the cluster runs; contains its pid
+.dss/up.stop        written by `dss down`; contains the pid of the process that must stop
 .dss/cluster.json   the format version and node counts, written at the first start
 .dss/secret         the cluster secret, mode 0600
+.dss/serve.url      the URL of a running `dss serve`
 .dss/logs/NODE.log  each node's standard output and standard error
 .dss/logs/up.log    the output of `dss up --detach`
 .dss/NODE/          each node's DATA_DIR
@@ -25,9 +26,10 @@ from typing import IO
 import msgspec
 
 from dss.base.errors import ConfigProblem, DssError
-from dss.local.options import UpOptions
+from dss.local.options import Options, UpOptions
 
 _FORMAT = 1
+_URL_FILE = "serve.url"
 _PID_CHARS_MAX = 20
 _SECRET_BYTES = 32
 """The length of the cluster secret: 256 bits, to match the strength of the HMAC that uses it."""
@@ -49,7 +51,7 @@ class NodeCounts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AlreadyRunning(DssError):
-    """Another `dss up` process is using this data directory."""
+    """Another process is using this data directory."""
 
     code = "already_running"
     status = 409
@@ -62,7 +64,7 @@ class DataDir:
         options: the user's options, from which error messages build suggested commands.
     """
 
-    def __init__(self, path: Path, options: UpOptions | None = None) -> None:
+    def __init__(self, path: Path, options: Options | None = None) -> None:
         self.path = path.absolute()
         self._options = options or UpOptions()
         self._lock: IO[str] | None = None
@@ -86,11 +88,11 @@ class DataDir:
             pid = lock.read().strip() or "unknown"
             lock.close()
             raise AlreadyRunning(
-                f"dss up (pid {pid}) is already running on {self.path}. Stop it with: "
+                f"{self.command()} (pid {pid}) is already running on {self.path}. Stop it with: "
                 f"{self._options.down_command()}, or start a second cluster: "
-                f"{self._options.second_cluster_command()}"
+                + self._options.with_other_ports(data_dir=f"{self._options.data_dir}-2")
             ) from None
-        self._remove_stop_request()  # an earlier process may have had the same pid
+        self._remove_process_files()  # an earlier process may have had the same pid
         lock.truncate(0)
         lock.write(f"{os.getpid()}\n")
         lock.flush()
@@ -111,7 +113,7 @@ class DataDir:
     def __exit__(self, *_: object) -> None:
         if self._lock is not None:
             os.umask(self._umask)
-            self._remove_stop_request()
+            self._remove_process_files()
             self._lock.truncate(0)
             self._lock.close()
             self._lock = None
@@ -134,7 +136,7 @@ class DataDir:
         return None
 
     def request_stop(self, pid: str) -> None:
-        """Request a graceful shutdown from the `dss up` process that has this pid."""
+        """Request a graceful shutdown from the process that has this pid."""
         try:
             if pid and self._stop_request() != pid:
                 (self.path / "up.stop").write_text(pid, encoding="ascii")
@@ -156,14 +158,24 @@ class DataDir:
         except OSError:
             return ""
 
-    def _remove_stop_request(self) -> None:
-        with contextlib.suppress(OSError):
-            (self.path / "up.stop").unlink()
+    def _remove_process_files(self) -> None:
+        for name in ("up.stop", _URL_FILE):
+            with contextlib.suppress(OSError):
+                (self.path / name).unlink()
+
+    def save_url(self, url: str) -> None:
+        """Save the URL of `dss serve`, which the image's health check reads."""
+        with contextlib.suppress(OSError):  # A full disk must not prevent draining the queues.
+            (self.path / _URL_FILE).write_text(url, encoding="utf-8")
+
+    def command(self) -> str:
+        """Return the name of the command that holds the directory's lock."""
+        return "dss serve" if (self.path / _URL_FILE).exists() else "dss up"
 
     def _inaccessible(self, error: OSError) -> ConfigProblem:
         return ConfigProblem(
-            f"--data-dir {self.path}: {error.strerror}. Stop dss up with Ctrl-C or kill instead, "
-            "as the user who started it"
+            f"--data-dir {self.path}: {error.strerror}. Stop the cluster with Ctrl-C or kill "
+            "instead, as the user who started it"
         )
 
     def saved_counts(self) -> NodeCounts | None:

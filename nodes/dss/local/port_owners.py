@@ -6,6 +6,7 @@ proc(5). On systems other than Linux, the process is reported as unknown.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket
@@ -14,7 +15,17 @@ from pathlib import Path
 
 import msgspec
 
+from dss.base.errors import DssError
+from dss.local.options import Options
+
 _LISTEN = "0A"
+
+
+class PortInUse(DssError):
+    """A port that a node needs is already in use."""
+
+    code = "port_in_use"
+    status = 409
 
 
 class Holder(msgspec.Struct, frozen=True):
@@ -34,6 +45,34 @@ class PortTaken(msgspec.Struct, frozen=True):
     holder: Holder
 
 
+def check_free(host: str, ports: Iterable[int], options: Options) -> None:
+    """Raise PortInUse if one of `ports` is taken. The message identifies a running DSS cluster."""
+    taken = first_taken(host, ports)
+    if taken is None:
+        return
+    other = options.with_other_ports()
+    if (path := _data_dir_of(taken.holder.pid)) is not None:
+        raise PortInUse(
+            f"port {taken.port} is in use by the DSS cluster in {path}. Use that cluster, stop it "
+            f"with: {options.down_command(path)}, or start a second one: {other}"
+        )
+    raise PortInUse(f"port {taken.port} is in use by {taken.holder}. Stop it, or run: {other}")
+
+
+def _data_dir_of(pid: int) -> Path | None:
+    """Return the directory of the local cluster whose node runs in a process, if there is one.
+
+    Each node keeps a file in its own directory open, to lock that directory.
+    """
+    with contextlib.suppress(OSError):
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(OSError):
+                directory = descriptor.readlink().parent.parent
+                if directory.is_absolute() and (directory / "up.lock").exists():
+                    return directory
+    return None
+
+
 def first_taken(host: str, ports: Iterable[int]) -> PortTaken | None:
     """Return the first of `ports` that cannot be bound on `host`, or None if all are free."""
     for port in ports:
@@ -49,9 +88,8 @@ def _bindable(host: str, port: int) -> bool:
         try:
             probe.bind((host, port))
         except OSError as error:
-            if error.errno in (errno.EADDRINUSE, errno.EACCES):
-                return False
-            raise
+            # The listener itself reports an address that is not an IPv4 address of this machine.
+            return error.errno not in (errno.EADDRINUSE, errno.EACCES)
     return True
 
 

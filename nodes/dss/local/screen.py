@@ -5,6 +5,7 @@ This avoids rich on purpose: `dss up` runs for days and should not keep that lib
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from typing import TextIO
@@ -35,11 +36,10 @@ class Screen:
 
     def line(self, text: str = "") -> None:
         """Print a permanent line, replacing the progress line if there is one."""
-        if self._progress_shown:
-            self._out.write(_CLEAR)
-            self._progress_shown = False
-        self._out.write(text.replace("…", self._ellipsis) + "\n")
-        self._out.flush()
+        self._write(
+            (_CLEAR if self._progress_shown else "") + text.replace("…", self._ellipsis) + "\n"
+        )
+        self._progress_shown = False
         if self._log is not None and text:
             self._log.write(_COLOUR.sub("", text) + "\n")
 
@@ -52,8 +52,7 @@ class Screen:
     def progress(self, text: str) -> None:
         """Print a temporary line that the next output overwrites. Do nothing outside a terminal."""
         if self._terminal:
-            self._out.write(f"{_CLEAR}  {text[:100]}")
-            self._out.flush()
+            self._write(f"{_CLEAR}  {text[:100]}")
             self._progress_shown = True
 
     def table(self, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
@@ -62,6 +61,17 @@ class Screen:
             cells = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))
             text = "  " + "   ".join(cells).rstrip()
             self.line(self._paint("1", text) if index == 0 else text)
+
+    def _write(self, text: str) -> None:
+        try:
+            self._out.write(text)
+            self._out.flush()
+        except BrokenPipeError:
+            if self._log is None:
+                raise
+            # A detached cluster keeps running if its reader exits, as in `dss up -d | head -1`.
+            with open(os.devnull, "wb") as null:
+                os.dup2(null.fileno(), self._out.fileno())
 
     def _paint(self, code: str, text: str) -> str:
         return f"\x1b[{code}m{text}\x1b[0m" if self._colour else text

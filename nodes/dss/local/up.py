@@ -23,7 +23,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.bearer import authorization
-from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, DssError
+from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem
 from dss.base.trust import client_context
 from dss.config.variables import QUEUE_MIB
 from dss.deploy.model import BASE_PORT, cluster_of
@@ -45,13 +45,6 @@ _STOP_POLL_INTERVAL_S = 0.5
 _ROLES = ("lock", "queue", "cache")
 _TEST_VARIABLES = ("TEST_MODE", "ALLOW_TEST_MODE")
 """Variables that inject election faults in DSS's own tests. Only lock nodes inherit them."""
-
-
-class PortInUse(DssError):
-    """A port that a node needs is already in use."""
-
-    code = "port_in_use"
-    status = 409
 
 
 def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
@@ -91,7 +84,7 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
             memory_url=options.memory,
             memory_mib=options.memory_mib,
         )
-        _check_ports_free(nodes, options)
+        port_owners.check_free(HOST, [port for node in nodes for port in node.ports], options)
         if options.tls:
             nodes = _with_tls(nodes, data.path / "tls")
         data.save_counts(options.lock, options.queue, options.cache)
@@ -119,14 +112,6 @@ def _with_tls(nodes: Sequence[LocalNode], path: Path) -> tuple[LocalNode, ...]:
         )
         for node in nodes
     )
-
-
-def _check_ports_free(nodes: Sequence[LocalNode], options: UpOptions) -> None:
-    taken = port_owners.first_taken(HOST, [port for node in nodes for port in node.ports])
-    if taken is None:
-        return
-    other = options.command_line(base_port=options.other_port())
-    raise PortInUse(f"port {taken.port} is in use by {taken.holder}. Stop it, or run: {other}")
 
 
 class _Cluster:

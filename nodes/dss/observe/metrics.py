@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import platform
+import re
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -37,6 +38,8 @@ LAG_SAMPLE_INTERVAL_S: Final = 1.0
 
 SAMPLES_PER_PART: Final = 500
 """How many samples a scrape formats in one event-loop iteration."""
+
+_NODE_LABEL: Final = re.compile(rb'[{,]node="[^,}]')
 
 Value = int | float
 Samples = Mapping[tuple[str, ...], Value]
@@ -229,6 +232,33 @@ class Registry:
         elif (family.kind, family.labels) != (kind, labels):
             raise ValueError(f"metric {name} was registered as {family.kind}{family.labels}")
         return family
+
+
+async def scrape_nodes(registries: Mapping[str, Registry]) -> bytes:
+    """Return the metrics of several nodes of one process, each with its node's id as `node`.
+
+    The text format requires that all samples of a metric follow a single HELP and TYPE line.
+    """
+    families: dict[bytes, list[bytes]] = {}
+    for node_id, registry in registries.items():
+        label = f'node="{node_id}"'.encode()
+        for part in registry._render_parts():
+            for line in part.split(b"\n")[:-1]:
+                if line.startswith(b"#"):
+                    lines = families.setdefault(line.split(b" ", 3)[2], [])
+                    if len(lines) < 2:
+                        lines.append(line)
+                else:
+                    lines.append(_with_label(line, label))
+            await asyncio.sleep(0)
+    return b"".join(b"\n".join(lines) + b"\n" for lines in families.values())
+
+
+def _with_label(sample: bytes, label: bytes) -> bytes:
+    name, brace, rest = sample.partition(b"{")
+    if not brace:
+        return sample.replace(b" ", b"{" + label + b"} ", 1)
+    return sample if _NODE_LABEL.search(sample) else name + brace + label + b"," + rest
 
 
 def _format(metric: Metric) -> bytes:

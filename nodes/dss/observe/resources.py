@@ -37,6 +37,8 @@ class Resources(msgspec.Struct):
     disk_total: int = 2**62
     samples: int = 0
     """How many samples have been taken."""
+    reserved: int = 0
+    """The part of `memory_limit` that belongs to other nodes in this process."""
 
 
 def memory_limit(configured: int, root: Path = Path("/")) -> int:
@@ -138,9 +140,9 @@ class ResourceMonitor(BackgroundService):
     freed by a backlog of large messages could not be reused for small messages.
     """
 
-    def __init__(self, data_dir: str, limit: int) -> None:
+    def __init__(self, data_dir: str, limit: int, reserved: int = 0) -> None:
         super().__init__()
-        self.resources = Resources(limit)
+        self.resources = Resources(limit, reserved=reserved)
         self._data_dir = data_dir
 
     async def start(self) -> None:

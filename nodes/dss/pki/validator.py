@@ -48,7 +48,7 @@ class Purpose(NamedTuple):
     """What a certificate is used for."""
 
     hosts: tuple[str, ...]
-    """The names by which others connect to the certificate's owner. At least one is needed."""
+    """The names by which others connect to the certificate's owner. Empty if they are unknown."""
     role: str = ""
     """The role of a node, which is both server and client. Empty for Redis, a server only."""
 

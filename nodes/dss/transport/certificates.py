@@ -67,8 +67,13 @@ def read_files(config: NodeConfig) -> PemFiles:
     )
 
 
-def load_certificates(config: NodeConfig, files: PemFiles) -> Certificates:
-    """Validate `files` for this node, and build its contexts. Raises ConfigProblem."""
+def load_certificates(
+    config: NodeConfig, files: PemFiles, for_clients_only: bool = False
+) -> Certificates:
+    """Validate `files` for this node, and build its contexts. Raises ConfigProblem.
+
+    With `for_clients_only`, the certificate need not identify the node to its peers.
+    """
     labels = pem.Labels(
         f"TLS_CERT_FILE: {config.tls_cert_file}",
         f"TLS_KEY_FILE: {config.tls_key_file}",
@@ -77,7 +82,8 @@ def load_certificates(config: NodeConfig, files: PemFiles) -> Certificates:
     identity = pem.parse_identity(files.certificate, files.key, labels)
     identity = identity._replace(paths=(config.tls_cert_file, config.tls_key_file))
     bundle = pem.parse_bundle(files.authorities, labels)
-    validate(identity, bundle, Purpose((config.me.host,), config.role), datetime.now(UTC), labels)
+    purpose = Purpose(()) if for_clients_only else Purpose((config.me.host,), config.role)
+    validate(identity, bundle, purpose, datetime.now(UTC), labels)
     chain, authorities = identity.chain, tuple(bundle.values())
     issuers = [ca for ca in authorities if ca.subject in {each.issuer for each in chain}]
     ca_expiries = [*map(_expiry_ms, chain[1:]), max(map(_expiry_ms, issuers or authorities))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import SETTING_FILE_POLL_S
@@ -19,20 +20,26 @@ class Tls(BackgroundService):
 
     The node stays ready if the files break, because the previous certificates stay in use.
 
+    Args:
+        for_clients_only: True if the certificate serves only the HTTP port, as in `dss serve`.
+
     Raises:
         ConfigProblem: the certificate files are not valid for this node.
     """
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(self, config: NodeConfig, *, for_clients_only: bool = False) -> None:
         # A node without TLS saves the memory and time that importing `cryptography` takes.
         from dss.transport import certificates
 
         super().__init__()
         self._config = config
         self._loader = certificates
+        self._load = partial(
+            certificates.load_certificates, config, for_clients_only=for_clients_only
+        )
         self._files = certificates.read_files(config)
         self.required = config.tls == "require"
-        self.certificates = certificates.load_certificates(config, self._files)
+        self.certificates = self._load(self._files)
         self.problem = ""
         """Why the files on disk are not in use, or "" if they are."""
 
@@ -45,7 +52,7 @@ class Tls(BackgroundService):
         try:
             files = self._loader.read_files(self._config)
             if files != self._files:
-                self.certificates = self._loader.load_certificates(self._config, files)
+                self.certificates = self._load(files)
                 self._files = files
                 log.info("TLS: reloaded %s and the CA bundle", self._config.tls_cert_file)
             self.problem = ""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from dss.api.common.plaintext import PlaintextClient, PlaintextClients
 from dss.observe.metrics import Registry
-from dss.transport.links import Links
 
 
 class NodeTls(msgspec.Struct, kw_only=True):
@@ -30,7 +31,7 @@ class NodeTls(msgspec.Struct, kw_only=True):
     """Up to 100 clients that are connected without TLS, or were in the last minute."""
 
 
-def report(clients: PlaintextClients, links: Links) -> NodeTls:
+def report(clients: PlaintextClients, plaintext_peers: list[str]) -> NodeTls:
     """Return the node's current TLS state."""
     tls = clients.tls
     certificates = tls.certificates
@@ -41,12 +42,14 @@ def report(clients: PlaintextClients, links: Links) -> NodeTls:
         ca_sha256=list(certificates.ca_sha256),
         ca_expires_ms=certificates.ca_expires_ms,
         problem=tls.problem or None,
-        plaintext_peers=links.plaintext_peers(),
+        plaintext_peers=plaintext_peers,
         plaintext_clients=clients.recent(),
     )
 
 
-def register_metrics(registry: Registry, clients: PlaintextClients, links: Links) -> None:
+def register_metrics(
+    registry: Registry, clients: PlaintextClients, plaintext_peers: Callable[[], list[str]]
+) -> None:
     """Register the metrics that only a node with TLS exports."""
     tls = clients.tls
     registry.gauge(
@@ -67,7 +70,7 @@ def register_metrics(registry: Registry, clients: PlaintextClients, links: Links
         "dss_tls_plaintext_users",
         "The peers and recent clients that connect without TLS.",
         lambda: {
-            ("peer",): len(links.plaintext_peers()),
+            ("peer",): len(plaintext_peers()),
             ("client",): len(clients.recent()),
         },
         ("kind",),

@@ -26,7 +26,7 @@ from dss.cli.common.http import CliError, HttpClient
 from dss.cli.common.suggestions import program
 from dss.config.config import load_node_config
 from dss.config.nodes import NodeConfig
-from dss.local.options import UpOptions
+from dss.local.options import ServeOptions, UpOptions
 from dss.storage.manifest import Manifest
 from dss.storage.seed import has_data
 
@@ -138,6 +138,9 @@ def restore(args: argparse.Namespace) -> int:
     manifest = restore_all(source, options, _progress("copied"))
     _warn_of_missing_cache(manifest)
     print(f"restored: {_summary(manifest)}\nStart it: {options.command_line()}")
+    if args.lock == args.queue == args.cache == 1:
+        serve = ServeOptions(data_dir=args.data_dir, program=program())
+        print(f"Or, in one process: {serve.command_line()}")
     return 0
 
 

@@ -58,7 +58,7 @@ def add_restore(commands: Commands) -> None:
     target.add_argument(
         "--data-dir", type=Path,
         help="create this data directory for dss up; --lock, --queue and --cache give the "
-        "numbers of nodes",
+        "numbers of nodes, which must all be 1 for dss serve",
     )  # fmt: skip
     target.add_argument("--check", action="store_true", help="only verify the backup")
     add_counts(restore)

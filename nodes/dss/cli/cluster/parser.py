@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from dss.base.limits import (
     MEMORY_MIB_MAX,
     MEMORY_MIB_MIN,
+    QUEUE_MEMORY_MIB_MAX,
+    SERVE_MEMORY_MIB,
+    SERVE_MEMORY_MIB_MIN,
 )
 from dss.cli.common.options import (
     add_aliases,
@@ -30,8 +34,9 @@ _DAYS_MAX: Final = 36_500
 
 
 def add_getting_started(commands: Commands) -> None:
-    """Add `dss up`, `dss down` and `dss status`, which the help lists first."""
+    """Add `dss up`, `dss serve`, `dss down` and `dss status`, which the help lists first."""
     _add_up(commands)
+    _add_serve(commands)
     _add_down(commands)
     _add_status(commands)
 
@@ -90,9 +95,60 @@ def _add_up(commands: Commands) -> None:
     up.set_defaults(run="dss.cli.cluster.processes:up")
 
 
+def _add_serve(commands: Commands) -> None:
+    serve = add_parser(
+        commands, "serve", "run locks, queues and the cache in one process, on one port",
+        "The data is durable, but is not replicated. Variables such as AUTH_TOKENS_FILE, "
+        "TLS_CERT_FILE and LOG_FORMAT apply as they do to a node.",
+    )  # fmt: skip
+    serve.add_argument("--data-dir", type=Path,
+                       help="directory for all data (default: DATA_DIR, or dss-data)")  # fmt: skip
+    serve.add_argument(
+        "--host", type=_host, metavar="ADDRESS",
+        help="the address to listen on; any other than loopback needs bearer tokens or --no-auth "
+        "(default: BIND_HOST, or 127.0.0.1)",
+    )  # fmt: skip
+    serve.add_argument("--port", type=lambda text: bounded_int(text, 1, 65_535), default=8_001,
+                       help="the port for clients and the console (default: 8001)")  # fmt: skip
+    serve.add_argument("--no-auth", action="store_true",
+                       help="allow any --host without bearer tokens")  # fmt: skip
+    serve.add_argument(
+        "--tls", action="store_true",
+        help="require TLS, with a certificate for localhost that is created in DATA_DIR/tls",
+    )  # fmt: skip
+    serve.add_argument(
+        "--tls-name", type=_host, action="append", metavar="NAME",
+        help="like --tls, and add this host name or address to the certificate (repeatable)",
+    )  # fmt: skip
+    serve.add_argument(
+        "--memory-limit-mib", default=0, metavar="MIB",
+        type=lambda text: bounded_int(text, SERVE_MEMORY_MIB_MIN, QUEUE_MEMORY_MIB_MAX),
+        help="the memory that all roles share, in MiB (default: the container's limit, or "
+        f"{SERVE_MEMORY_MIB})",
+    )  # fmt: skip
+    serve.add_argument(
+        "--store-mib", type=lambda text: bounded_int(text, MEMORY_MIB_MIN, MEMORY_MIB_MAX),
+        default=0, metavar="MIB",
+        help="size limit of the cache's SQLite file, in MiB; above it, the least recently written "
+        "values are evicted (default: no limit)",
+    )  # fmt: skip
+    serve.set_defaults(run="dss.cli.cluster.processes:serve")
+
+
+def _host(text: str) -> str:
+    label = r"[A-Za-z0-9_-]{1,63}"
+    if len(text) > 253 or not re.fullmatch(
+        rf"(\*|{label})(\.{label})*|[0-9a-fA-F]*(:[0-9a-fA-F.]*){{2,7}}", text
+    ):
+        raise argparse.ArgumentTypeError(
+            f"expected a host name or an IP address, without a scheme or a port, found {text!r}"
+        )
+    return text
+
+
 def _add_down(commands: Commands) -> None:
     down = add_parser(
-        commands, "down", "stop the cluster that dss up runs",
+        commands, "down", "stop the cluster that dss up or dss serve runs",
         "The nodes stop gracefully and keep their data. Succeeds if no cluster is running.",
     )  # fmt: skip
     _add_data_dir(down)

@@ -1,4 +1,4 @@
-"""The commands that run nodes or check their settings: `up`, `down`, `node` and `config check`."""
+"""The commands `up`, `serve`, `down`, `node` and `config check`, which run or configure nodes."""
 
 from __future__ import annotations
 
@@ -44,6 +44,26 @@ def up(args: argparse.Namespace) -> int:
         program=program(),
     )
     return run_cluster(options, os.environ, sys.stdout)
+
+
+def serve(args: argparse.Namespace) -> int:
+    """Run locks, queues and the cache in this process, until SIGTERM."""
+    from dss.local.options import ServeOptions
+    from dss.local.serve import serve as run_server
+
+    defaults, environ = ServeOptions(), os.environ
+    options = ServeOptions(
+        data_dir=args.data_dir or Path(environ.get("DATA_DIR", "").strip() or defaults.data_dir),
+        host=args.host or environ.get("BIND_HOST", "").strip() or defaults.host,
+        port=args.port,
+        no_auth=args.no_auth,
+        tls=args.tls or bool(args.tls_name),
+        tls_name=tuple(args.tls_name or ()),
+        memory_limit_mib=args.memory_limit_mib,
+        store_mib=args.store_mib,
+        program=program(),
+    )
+    return run_server(options, environ)
 
 
 def down(args: argparse.Namespace) -> int:

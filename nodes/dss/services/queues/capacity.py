@@ -2,7 +2,7 @@
 
 A node divides its memory limit as follows:
 
-    the idle process      NODE_BASE_BYTES
+    the idle process      NODE_BASE_BYTES, plus the shares of the other roles in `dss serve`
     the Raft logs         1/8, at most LOG_BUDGET_BYTES_MAX (engine/log_budget.py)
     requests in flight    1/8
     buffered payloads     half as much as the logs, from feature level 4 (engine/payloads.py)
@@ -207,10 +207,11 @@ class Capacity:
         spilling = [machine.payloads.memory for machine in machines if machine.can_spill]
         buffers = log_budget(limit) // PAYLOAD_BUFFER_DIVISOR if has_buffers else 0
         budgets = log_budget(limit) + buffers + requests
-        capacity = max(CAPACITY_BYTES_MIN, limit - NODE_BASE_BYTES - budgets)
+        base = NODE_BASE_BYTES + self.resources.reserved
+        capacity = max(CAPACITY_BYTES_MIN, limit - base - budgets)
         used = stored - min(buffers, sum(spilling)) + self.largest_copy
         used += max(0, logs - log_budget(limit))
-        self._unexplained = max(0, resident - NODE_BASE_BYTES - logs - stored)
+        self._unexplained = max(0, resident - base - logs - stored)
         # A long backup also looks like fragmentation, so this alone never blocks small queues.
         capacity = max(capacity - min(self._unexplained_history), min(capacity, used), MIB)
         return Usage(max(used, capacity - (limit - requests - resident)), capacity)

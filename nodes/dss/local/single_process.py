@@ -1,0 +1,195 @@
+"""One node of each role in one process, for `dss serve` and the test fixture.
+
+The nodes share an event loop, a memory budget and one port for clients. Otherwise they are ordinary
+nodes, with the data directory of `dss up`. They reach each other through free loopback ports, which
+are not encrypted, and change with every start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from dss.api.common.plaintext import PlaintextClients
+from dss.api.server.shared_port import SharedPort
+from dss.base import limits
+from dss.base.errors import ConfigProblem
+from dss.base.limits import MIB
+from dss.config.config import load_node_config
+from dss.config.nodes import NodeConfig
+from dss.config.variables import PEER_LISTS
+from dss.deploy.model import cluster_of
+from dss.deploy.render_local import HOST, render_local
+from dss.node import Node, SharedProcess
+from dss.transport.tls import Tls
+
+_READY_POLL_S: Final = 0.01
+_RAFT_TIMING: Final = {"HEARTBEAT_MS": "500", "ELECTION_MIN_MS": "1200", "ELECTION_MAX_MS": "1800"}
+"""A Raft group with one member elects it at once, so short timers would only use idle CPU."""
+_OVERRIDABLE: Final = ("CLUSTER_ID", "PARTITIONS", "CACHE_CAPACITY_MIB", "MEMORY_URL")
+"""The variables for which the user's value replaces the one of a local cluster."""
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of the process. `environ` has the variables of `dss node`."""
+
+    data_dir: Path
+    secret: str
+    environ: Mapping[str, str]
+    host: str = HOST
+    port: int = 0
+    """The port for clients. 0 selects a free one."""
+    memory_limit_mib: int = limits.SERVE_MEMORY_MIB
+    store_mib: int = 0
+
+
+class SingleProcess:
+    """Creates, runs and stops the three nodes. Create it on the event loop.
+
+    Raises:
+        ConfigProblem: a setting is invalid.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._reservations = contextlib.ExitStack()
+        self._stop = asyncio.Event()
+        configs = _node_configs(settings, self._reserve_port)
+        self.config = configs[0]
+        """The lock node's settings, with the TLS settings of the port for clients."""
+        self._tls = None if self.config.tls == "off" else Tls(self.config, for_clients_only=True)
+        plaintext = PlaintextClients(self._tls) if self._tls else None
+        lock_bytes = settings.memory_limit_mib * MIB // limits.SERVE_SHARE_DIVISOR
+        shared = SharedProcess(
+            plaintext=plaintext,
+            lock_bytes=lock_bytes,
+            reserved_bytes=_reserved_bytes(settings, self.config, lock_bytes),
+            drain=lambda: self._port.drain(),
+        )
+        self.nodes = [Node(msgspec.structs.replace(each, tls="off"), shared) for each in configs]
+        self._port: SharedPort = SharedPort(self.nodes, plaintext)
+
+    def _reserve_port(self) -> int:
+        """Return a free loopback port.
+
+        On Linux, the socket stays bound without listening, so the kernel gives the port to no other
+        program. Other systems would then refuse the node's own socket.
+        """
+        sock = self._reservations.enter_context(socket.socket())
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind((HOST, 0))
+        return int(sock.getsockname()[1])
+
+    def stop(self) -> None:
+        """Request a graceful shutdown."""
+        self._stop.set()
+
+    def readiness(self) -> str | None:
+        """Return None if all nodes are ready, or else why they are not."""
+        return self._port.readiness()
+
+    async def run(self, on_ready: Callable[[int], None]) -> int:
+        """Run until `stop` is called or one node fails, and return the exit code.
+
+        Args:
+            on_ready: called with the port for clients, once all nodes are ready.
+
+        Raises:
+            ConfigProblem: the port is not available, or a node cannot use its data directory.
+            CorruptData: a node's data is damaged.
+        """
+        asyncio.get_running_loop().set_exception_handler(self.nodes[0].on_unhandled_exception)
+        async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(self._reservations)
+            stack.push_async_callback(self._port.close)
+            port = await self._listen()
+            if self._tls is not None:
+                await self._tls.start()
+                stack.push_async_callback(self._tls.stop)
+            if sys.platform != "linux":
+                self._reservations.close()
+            running = [asyncio.create_task(node.serve()) for node in self.nodes]
+            stopping = asyncio.create_task(self._stop.wait())
+            stack.callback(stopping.cancel)
+            try:
+                await self._wait_for_end([*running, stopping], lambda: on_ready(port))
+            finally:
+                await self._port.stop_accepting()
+                for node in self.nodes:
+                    node.stop()
+                await asyncio.wait(running)
+            return max(await asyncio.gather(*running))
+
+    async def _listen(self) -> int:
+        host, port = self._settings.host, self._settings.port
+        try:
+            return await self._port.start(host, port)
+        except OSError as error:
+            raise ConfigProblem(
+                f"cannot listen on {host} port {port}: {error.strerror or error}. Choose another "
+                "address with --host and --port"
+            ) from error
+
+    async def _wait_for_end(
+        self, tasks: list[asyncio.Task[Any]], on_ready: Callable[[], None]
+    ) -> None:
+        """Wait until one of `tasks` ends. Call `on_ready` if all nodes become ready before that."""
+        while self.readiness() is not None:
+            if any(task.done() for task in tasks):
+                return
+            await asyncio.sleep(_READY_POLL_S)
+        on_ready()
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+
+
+def _node_configs(settings: Settings, free_port: Callable[[], int]) -> list[NodeConfig]:
+    """Return the settings of the lock, queue and cache node, in that order."""
+    limit_mib, user = settings.memory_limit_mib, dict(settings.environ)
+    shared = _RAFT_TIMING | {"QUEUE_MEMORY_MIB": str(limit_mib)}
+    shared["CACHE_CAPACITY_MIB"] = str(min(65_536, limit_mib // limits.SERVE_SHARE_DIVISOR))
+    for name, role in PEER_LISTS.items():
+        peer = {"id": f"{role}-1", "host": HOST, "port": free_port(), "peer_port": free_port()}
+        shared[name] = json.dumps([peer])
+    if not _is_set(user, "TLS_CA_FILE") and "TLS_CERT_FILE" in user:
+        user["TLS_CA_FILE"] = user["TLS_CERT_FILE"]  # The process verifies no peer's certificate.
+    nodes = render_local(
+        cluster_of(1, 1, 1),
+        settings.data_dir,
+        cluster_secret=settings.secret,
+        memory_mib=settings.store_mib,
+    )
+    configs = []
+    for node in nodes:
+        own = {
+            name: value
+            for name, value in (node.env | shared).items()
+            if not (name in _OVERRIDABLE and _is_set(user, name))
+        }
+        inherited = {name: user[name] for name in user if name.removesuffix("_FILE") not in own}
+        configs.append(load_node_config(inherited | own))
+    return configs
+
+
+def _is_set(environ: Mapping[str, str], name: str) -> bool:
+    return bool(environ.get(name, "").strip() or environ.get(f"{name}_FILE", "").strip())
+
+
+def _reserved_bytes(settings: Settings, config: NodeConfig, lock_bytes: int) -> int:
+    """Return the memory that the queue node must leave to the other two."""
+    cache_bytes = config.cache_capacity_mib * MIB * 3 // 2  # includes fragmentation
+    reserved = limits.SERVE_BASE_BYTES + lock_bytes + cache_bytes
+    if settings.memory_limit_mib * MIB - reserved < limits.QUEUE_MEMORY_MIB_MIN * MIB:
+        raise ConfigProblem(
+            f"CACHE_CAPACITY_MIB={config.cache_capacity_mib} leaves too little of the "
+            f"{settings.memory_limit_mib} MiB of memory for the queues. Lower it, or raise "
+            "--memory-limit-mib and the container's limit"
+        )
+    return reserved

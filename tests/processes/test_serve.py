@@ -1,0 +1,363 @@
+"""`dss serve`: all roles in one process, on one port."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+from cluster_process import Cluster, dss
+from manual import ROOT
+from openssl_ca import OpensslCa
+from prometheus_client.parser import text_string_to_metric_families
+from serve_process import Serve
+from waiting import run, wait_until
+
+from dss.base.limits import LOCK_ENTRY_BYTES, MIB, SERVE_SHARE_DIVISOR
+from dss.client import Overloaded, connect, sync
+from tools.cluster.http import http
+
+
+@pytest.fixture
+def serve(tmp_path: Path) -> Iterator[Serve]:
+    server = Serve(tmp_path)
+    yield server
+    server.kill()
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Serve]:
+    server = Serve(tmp_path_factory.mktemp("serve"))
+    try:
+        server.start()
+        yield server
+    finally:
+        server.kill()
+
+
+def use_every_service(url: str, **options) -> None:
+    with sync.connect(url, **options) as client:
+        with client.lock("orders/1") as held:
+            assert held.token > 0
+        jobs = client.queue("jobs/a b")
+        jobs.create()
+        jobs.send({"id": 1})
+        assert [message.body for message in jobs.consume(idle=0.1)] == [{"id": 1}]
+        client.cache.set("price/%2F?", 7)
+        assert client.cache.get("price/%2F?") == 7
+
+
+def health_check(server: Serve) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-I", "-S", ROOT / "docker/healthcheck.py"]
+    return subprocess.run(
+        command, env={"DATA_DIR": str(server.data)}, capture_output=True, text=True, check=False
+    )
+
+
+def test_one_url__serves_the_sdk_the_cli_and_the_console(running: Serve) -> None:
+    use_every_service(running.url)
+    status = dss("status", "--json", f"--endpoints={running.url}")
+    assert status.returncode == 0, status.stdout + status.stderr
+    assert [node["id"] for node in json.loads(status.stdout)["nodes"]] == [
+        "lock-1", "queue-1", "cache-1",
+    ]  # fmt: skip
+    for role in ("lock", "queue", "cache"):
+        forwarded = http("GET", f"{running.url}/ui/api/nodes/{role}-1/v1/node")
+        assert forwarded.json["role"] == role
+    assert health_check(running).returncode == 0
+    assert not psutil.Process(running.process.pid).children()
+    listeners = psutil.Process(running.process.pid).net_connections("tcp")
+    assert {each.laddr.ip for each in listeners} == {"127.0.0.1"}
+
+
+def test_node_urls__follow_the_address_that_the_client_used(running: Serve) -> None:
+    headers = {"Host": "dss:9", "X-Forwarded-Proto": "https"}
+    nodes = http("GET", f"{running.url}/v1/cluster", headers=headers).json["nodes"]
+    assert nodes[1]["url"] == "https://dss:9/nodes/queue-1"
+    assert http("GET", f"{running.url}/nodes/queue-1/v1/node").json["role"] == "queue"
+    assert http("GET", f"{running.url}/nodes/queue-9/v1/node").status == 404
+    rebinding = {"Host": "example.com"}
+    assert http("GET", f"{running.url}/nodes/queue-1/v1/queues", headers=rebinding).status == 403
+
+
+def test_metrics__cover_all_nodes_in_one_valid_document(running: Serve) -> None:
+    text = http("GET", f"{running.url}/metrics").body.decode()
+    families = list(text_string_to_metric_families(text))
+    assert len(families) == len({family.name for family in families})
+    nodes = {
+        family.name: {sample.labels["node"] for sample in family.samples} for family in families
+    }
+    assert nodes["dss_build_info"] == nodes["dss_node_problem"] == {"lock-1", "queue-1", "cache-1"}
+    assert nodes["dss_raft_is_leader"] == {"lock-1", "queue-1"}
+
+
+def test_second_server__names_the_running_one(running: Serve, tmp_path: Path) -> None:
+    same_data = dss("serve", f"--data-dir={running.data}")
+    assert same_data.returncode == 1
+    assert f"dss serve (pid {running.process.pid}) is already running" in same_data.stderr
+    same_port = dss("serve", f"--data-dir={tmp_path}", f"--port={running.port}")
+    assert same_port.returncode == 1
+    assert f"dss down --data-dir {running.data}," in same_port.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "env", "code", "message"),
+    [
+        (["--host=0.0.0.0"], {}, 78, "--no-auth"),
+        ([], {"BIND_HOST": "*"}, 78, "AUTH_TOKENS_FILE"),
+        (["--host=0.0.0.0"], {"AUTH_TOKENS": "[]"}, 78, "AUTH_TOKENS"),
+        (["--host=192.0.2.1", "--no-auth"], {}, 78, "cannot listen on 192.0.2.1"),
+        (["--host=http://localhost"], {}, 2, "without a scheme"),
+        ([], {"TLS_CERT_FILE": "tls.crt"}, 78, "TLS=require"),
+        ([], {"TLS": "require"}, 78, "TLS_CERT_FILE"),
+        ([], {"CACHE_CAPACITY_MIB": "400"}, 78, "--memory-limit-mib"),
+        ([], {"QUEUE_MEMORY_MIB": "400"}, 78, "--memory-limit-mib"),
+        (["--store-mib=64"], {"MEMORY_URL": "sqlite:///other.db"}, 78, "--store-mib"),
+    ],
+)
+def test_invalid_settings__are_refused_with_the_next_step(serve, options, env, code, message):
+    serve.launch(*options, **env)
+    assert serve.process.wait(60) == code
+    assert message in serve.log()
+    assert "Traceback" not in serve.log()
+
+
+@pytest.mark.slow
+def test_directory_of_a_larger_cluster__is_refused(serve: Serve) -> None:
+    serve.data.mkdir()
+    (serve.data / "cluster.json").write_text('{"lock": 3, "queue": 3, "cache": 2}')
+    serve.launch()
+    assert serve.process.wait(60) == 78
+    assert "dss up --lock 3 --queue 3 --cache 2" in serve.log()
+
+
+@pytest.mark.slow
+def test_damaged_role__ends_the_whole_process(serve: Serve) -> None:
+    serve.start()
+    serve.kill()
+    (serve.data / "queue-1").rename(serve.data / "moved")
+    (serve.data / "cache-1").rename(serve.data / "queue-1")
+    serve.launch()
+    assert serve.process.wait(60) == 78
+    assert "belongs to" in serve.log()
+
+
+@pytest.mark.slow
+def test_one_role_is_not_ready__the_server_is_unhealthy_and_the_others_serve(serve) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        serve.launch(MEMORY_URL=f"redis://127.0.0.1:{silent.getsockname()[1]}")
+        wait_until("a notice", lambda: "not ready yet: cache-1" in serve.log(), 60)
+        check = health_check(serve)
+        assert (check.returncode, "cache-1" in check.stderr) == (1, True)
+        assert http("PUT", f"{serve.url}/v1/queues/jobs", {}).status == 201
+        status = dss("status", f"--endpoints={serve.url}")
+        assert (status.returncode, "cache-1" in status.stdout) == (1, True)
+        serve.process.terminate()
+        assert serve.process.wait(60) == 0
+
+
+@pytest.mark.slow
+def test_kill_9_under_load__loses_no_acknowledged_write(serve: Serve) -> None:
+    sent, stored, tokens, numbers = [], [], [], itertools.count()
+
+    def write_until_killed() -> None:
+        with suppress(OSError):
+            session = http("POST", f"{serve.url}/v1/sessions", {"ttl_ms": 600_000}).json
+            for number in numbers:
+                body = {"messages": [{"body": number}]}
+                if http("POST", f"{serve.url}/v1/queues/jobs/messages", body).status < 300:
+                    sent.append(number)
+                if http("PUT", f"{serve.url}/v1/cache/k{number}", number).status < 300:
+                    stored.append(number)
+                acquire = {"session": session["session"]}
+                grant = http("POST", f"{serve.url}/v1/locks/l{number}/acquire", acquire)
+                tokens.append((number, grant.json["token"]))
+
+    for _ in range(3):
+        serve.start()
+        http("PUT", f"{serve.url}/v1/queues/jobs", {})
+        target = len(tokens) + 100
+        with ThreadPoolExecutor(4) as pool:
+            for _ in range(4):
+                pool.submit(write_until_killed)
+            try:
+                wait_until("100 more writes", lambda target=target: len(tokens) >= target, 60)
+            finally:
+                serve.kill()
+    serve.start()
+    assert min(len(sent), len(stored)) >= 300
+    with sync.connect(serve.url) as client:
+        assert {each.body for each in client.queue("jobs").consume(idle=1)} >= set(sent)
+        assert [client.cache.get(f"k{number}") for number in stored] == stored
+    for number, token in tokens:
+        [holder] = http("GET", f"{serve.url}/v1/locks/l{number}").json["holders"]
+        assert holder["token"] == token
+
+
+@pytest.mark.slow
+def test_sigterm__finishes_open_requests_and_a_consumer_resumes_afterwards(serve: Serve) -> None:
+    serve.start()
+    received = []
+    with sync.connect(serve.url) as client, ThreadPoolExecutor(2) as pool:
+        jobs = client.queue("jobs")
+        jobs.create()
+        threading.Thread(
+            target=lambda: received.append(next(iter(jobs.consume())).body), daemon=True
+        ).start()
+        busy = client.lock("busy", ttl=60)
+        busy.acquire()
+        session = http("POST", f"{serve.url}/v1/sessions", {"ttl_ms": 60_000}).json["session"]
+        lock = f"{serve.url}/v1/locks/busy"
+        waiter = pool.submit(
+            http, "POST", f"{lock}/acquire", {"session": session, "wait_ms": 20_000}
+        )
+        wait_until("the request waits", lambda: http("GET", lock).json["waiters"], 30)
+        with socket.create_connection(("127.0.0.1", serve.port)) as upload:
+            upload.sendall(
+                b"PUT /v1/cache/late HTTP/1.1\r\nHost: dss\r\nContent-Length: 2\r\n\r\n4"
+            )
+            http("GET", lock)  # The server has now read the first part.
+            serve.process.send_signal(signal.SIGTERM)
+            assert waiter.result().json["code"] == "stopping"
+            upload.sendall(b"2")
+            assert upload.recv(100).startswith(b"HTTP/1.1 20")
+        assert serve.process.wait(60) == 0
+        assert " error " not in serve.log()
+
+        serve.start()
+        jobs.send("after")
+        wait_until("the consumer has reconnected", lambda: received == ["after"], 60)
+        assert http("GET", f"{serve.url}/v1/cache/late").body == b"42"
+        busy.release()
+    assert dss("down", f"--data-dir={serve.data}").returncode == 0
+    assert serve.process.wait(60) == 0
+
+
+@pytest.mark.slow
+def test_tokens_and_generated_certificate__protect_every_role(serve, tmp_path) -> None:
+    tokens = tmp_path / "tokens.json"
+    token = dss("tokens", "create", "ops", "--role=admin", f"--file={tokens}").stdout.strip()
+    serve.start("--tls-name=dss.example.com", AUTH_TOKENS_FILE=str(tokens))
+    url, ca_file = serve.url.replace("http:", "https:"), str(serve.data / "tls/ca.crt")
+    use_every_service(url, token=token, ca_file=ca_file)
+    env = {"DSS_ENDPOINTS": url, "DSS_CA_FILE": ca_file, "DSS_TOKEN": token}
+    status = dss("status", env=env)
+    assert (status.returncode, "TLS require" in status.stdout) == (0, True)
+    assert dss("backup", f"--to={tmp_path / 'backups'}", env=env).returncode == 0
+    assert health_check(serve).returncode == 0
+    assert http("GET", f"{serve.url}/v1/queues").json["code"] == "tls_required"
+
+    def status_of(path: str, authorization: str) -> bytes:
+        context = ssl.create_default_context(cafile=ca_file)
+        plain = socket.create_connection(("127.0.0.1", serve.port))
+        with context.wrap_socket(plain, server_hostname="dss.example.com") as sock:
+            sock.sendall(f"GET {path} HTTP/1.0\r\nAuthorization: {authorization}\r\n\r\n".encode())
+            return sock.recv(100).split()[1]
+
+    for path in ("locks", "queues", "cache:stats", "cluster"):
+        for prefix in ("", "/nodes/cache-1"):
+            assert status_of(f"{prefix}/v1/{path}", "Bearer wrong") == b"401"
+    assert status_of("/ui/api/roles/queue/v1/queues", f"Bearer {token}") == b"200"
+    assert token not in serve.log()
+
+
+@pytest.mark.slow
+def test_own_certificate__needs_no_ca_file_and_no_loopback_address(serve, tmp_path) -> None:
+    authority = OpensslCa(tmp_path / "ca")
+    certificate, key = authority.issue("server", "DNS:localhost")
+    serve.start(TLS="require", TLS_CERT_FILE=str(certificate), TLS_KEY_FILE=str(key))
+    use_every_service(f"https://localhost:{serve.port}", ca_file=str(authority.bundle))
+
+
+@pytest.mark.slow
+def test_all_roles_full__refuse_work_within_the_shared_budget(serve: Serve) -> None:
+    serve.start("--memory-limit-mib=256")
+    entries_max = 256 * MIB // SERVE_SHARE_DIVISOR // LOCK_ENTRY_BYTES
+
+    def post(path: str, body: object):
+        return http("POST", f"{serve.url}/v1/{path}", body)
+
+    http("PUT", f"{serve.url}/v1/queues/jobs", {})
+    for batch in itertools.count():
+        keys = (f"{batch}-{each}-".ljust(120, "x") for each in range(1_000))
+        messages = [{"body": 1, "dedup_id": key, "key": key} for key in keys]
+        if (refusal := post("queues/jobs/messages", {"messages": messages})).status >= 300:
+            break
+    assert refusal.status in (429, 507), refusal.body
+
+    async def fill_cache() -> None:
+        async with connect(serve.url) as client:
+            for start in range(0, 3_000, 10):
+                keys = range(start, start + 10)
+                await asyncio.gather(*(client.cache.set(f"k{k}", bytes(50_000)) for k in keys))
+
+    run(fill_cache(), 300)
+    sessions = [post("sessions", {"ttl_ms": 600_000}).json["session"] for _ in range(8)]
+    for batch in range(2 * entries_max // 100):
+        names = [f"lock/{batch}/{each}" for each in range(100)]
+        refusal = post("locks:acquire", {"session": sessions[batch % 8], "names": names})
+        if refusal.status != 200:
+            break
+    assert (refusal.status, batch) == (429, entries_max // 100 + 1), refusal.body
+    assert "--memory-limit-mib" in refusal.json["detail"]
+    status = Path(f"/proc/{serve.process.pid}/status").read_text()
+    assert int(status.split("VmHWM:")[1].split()[0]) * 1024 < 256 * MIB
+    with sync.connect(serve.url, timeout=1) as client:
+        with pytest.raises(Overloaded):
+            client.lock("one-more", wait=0).acquire()
+        assert http("DELETE", f"{serve.url}/v1/sessions/{sessions[0]}").status < 300
+        with client.lock("one-more"):
+            assert client.cache.get("k0") == bytes(50_000)
+        assert client.queue("jobs").receive()
+
+
+@pytest.mark.slow
+def test_backup__restores_into_a_replicated_cluster_and_into_a_new_server(serve, tmp_path) -> None:
+    serve.start()
+    with sync.connect(serve.url) as client:
+        client.queue("jobs").create(max_deliveries=3)
+        for number in range(50):
+            client.queue("jobs").send(number)
+        client.cache.set("session/ann", {"user": 1}, ttl=3_600)
+        with client.lock("orders") as held:
+            old_token = held.token
+    where = (f"--endpoints={serve.url}", f"--to={tmp_path / 'backups'}")
+    backup = dss("backup", *where, "--cache-prefix", "").stdout.splitlines()[0]
+    serve.kill()
+
+    def assert_restored(endpoints: str) -> None:
+        with sync.connect(endpoints) as client:
+            jobs = client.queue("jobs")
+            assert [message.body for message in jobs.consume(idle=5)] == list(range(50))
+            assert client.cache.get("session/ann") == {"user": 1}
+            with client.lock("orders", wait=30) as held:
+                assert held.token > old_token
+
+    cluster = Cluster(tmp_path / "cluster")
+    assert dss("restore", f"--from={backup}", f"--data-dir={cluster.data_dir}").returncode == 0
+    try:
+        cluster.start()
+        cluster.kill("queue-1")  # Only replication can keep its messages available.
+        assert_restored(cluster.endpoints())
+    finally:
+        cluster.stop()
+
+    serve.data = tmp_path / "restored"
+    counts = ("--lock=1", "--queue=1", "--cache=1")
+    restored = dss("restore", f"--from={backup}", f"--data-dir={serve.data}", *counts)
+    assert f"dss serve --data-dir {serve.data}" in restored.stdout
+    serve.start()
+    assert_restored(serve.url)
