@@ -48,7 +48,7 @@ help:
 	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
 	@echo "make sim-long      simulate the queues and the cache with 2,000 seeds each"
 	@echo "make zoo           check that the simulator finds every deliberately injected bug"
-	@echo "make fuzz          send 20,000 requests generated from the OpenAPI documents"
+	@echo "make fuzz          send 20,000 requests generated from the OpenAPI document"
 	@echo "make faults        test real nodes under network, process and disk faults"
 	@echo "make soak          look for resource leaks under a light load, for 30 minutes"
 	@echo "                   (another duration: make soak ARGS='--minutes 10')"

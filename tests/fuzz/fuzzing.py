@@ -64,6 +64,11 @@ class Fuzzer:
         self._http = requests.Session()
         self._seen: dict[str, list[Any]] = {"session": [], "token": [], "receipt": []}
         document = self._http.get(f"{urls[0]}/openapi.json", timeout=RESPONSE_TIMEOUT_S).json()
+        role = self._http.get(f"{urls[0]}/v1/cluster", timeout=RESPONSE_TIMEOUT_S).json()["role"]
+        document["paths"] = {
+            path: {method: each for method, each in methods.items() if role in each["x-roles"]}
+            for path, methods in document["paths"].items()
+        }
         _cap_waits(document)
         schema = schemathesis.openapi.from_dict(document)
         operations = [found.ok() for found in schema.get_all_operations()]

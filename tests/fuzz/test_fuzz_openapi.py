@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-import json
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -68,23 +68,16 @@ def test_full_run__all_responses_conform(large: Cluster, role: str) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("role", SHARES)
-def test_docs__every_node_shows_the_operations_that_each_role_really_has(
+def test_document__is_the_same_on_every_node_and_names_the_roles_that_serve_each_path(
     small: Cluster, role: str
 ) -> None:
-    page = requests.get(f"{small.urls(role)[0]}/docs", timeout=30).text
-    shown = json.loads(page.partition('type="application/json">')[2].partition("</script>")[0])
-    for other in SHARES:
-        own = requests.get(f"{small.urls(other)[0]}/openapi.json", timeout=30).json()
-        served = {
-            (path, method)
-            for path, methods in own["paths"].items()
-            for method in methods
-            # Only lock nodes serve the membership routes. The others respond with 421.
-            if other == "lock" or not path.startswith("/v1/raft/members")
-        }
-        assert served == {
-            (path, method)
-            for path, methods in shown["paths"].items()
-            for method, operation in methods.items()
-            if other in operation["x-roles"]
-        }
+    url = small.urls(role)[0]
+    api = requests.get(f"{url}/openapi.json", timeout=30).json()
+    assert api == requests.get(f"{small.url('lock-1')}/openapi.json", timeout=30).json()
+    for path, methods in api["paths"].items():
+        # No route has the method OPTIONS, so a node lists the methods that it serves instead.
+        response = requests.options(url + re.sub(r"{\w+}", "1", path), timeout=30)
+        served = set(response.headers.get("Allow", "").lower().replace(",", "").split())
+        # Other nodes have the membership routes only to respond with 421.
+        if role == "lock" or not path.startswith("/v1/raft/members"):
+            assert served == {name for name, each in methods.items() if role in each["x-roles"]}

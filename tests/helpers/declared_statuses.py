@@ -6,7 +6,6 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
 from aiohttp import TraceConfig
 
 from dss.api.common.routes import Route
@@ -18,7 +17,7 @@ def check_declared_statuses(routes: Sequence[Route], *, tokens: bool = False) ->
 
     The OpenAPI document is built from `routes`. Requests that match no route are not checked.
     """
-    api = msgspec.json.decode(openapi.document(routes, "any", tokens=tokens))
+    api = openapi.describe({"any": routes}, tokens=tokens)
     operations = [
         (method.upper(), re.compile(re.sub(r"{\w+}", "[^/]+", path)), set(operation["responses"]))
         for path, methods in api["paths"].items()

@@ -323,13 +323,38 @@ class Forgotten(msgspec.Struct):
 
 
 class Results(msgspec.Struct):
-    """The results of a batch, whose items succeed or fail independently."""
+    """`KeyResults` as the handlers build it for both transports."""
 
     results: list[dict[str, Any]]
-    """One result per item, in request order: `{ok: true, key, version}` or `{ok: false, key, code,
-    message}`. A successful read also has `content_type`, and `value` (text) or `value_base64` (if
-    the value is not valid UTF-8). A missing key has the code `not_found`.
-    """
+    """Each has the fields of `KeyResult`. On a stream, `value` is bytes."""
+
+
+class KeyResult(msgspec.Struct):
+    """The result for one key of a batch."""
+
+    ok: bool
+    """True if the operation succeeded for this key."""
+    key: str
+    """The key."""
+    version: int | msgspec.UnsetType = msgspec.UNSET
+    """The value's version, or 0 if the key now has no value. Absent after a failure."""
+    value: str | msgspec.UnsetType = msgspec.UNSET
+    """The value that was read, if it is valid UTF-8."""
+    value_base64: str | msgspec.UnsetType = msgspec.UNSET
+    """The value that was read, in base64, if it is not valid UTF-8."""
+    content_type: str | msgspec.UnsetType = msgspec.UNSET
+    """The media type of the value that was read."""
+    code: str | msgspec.UnsetType = msgspec.UNSET
+    """The error code of a failure, such as `not_found` for a missing key."""
+    message: str | msgspec.UnsetType = msgspec.UNSET
+    """A human-readable description of the failure."""
+
+
+class KeyResults(msgspec.Struct):
+    """The results of a batch, whose items succeed or fail independently."""
+
+    results: list[KeyResult]
+    """One result per item, in request order."""
 
 
 # --- validation ---------------------------------------------------------------------------

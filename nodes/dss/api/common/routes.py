@@ -18,7 +18,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
     `path` uses OpenAPI syntax: `/v1/locks/{name}/acquire`. A parameter never spans a slash, so
     slashes in names are percent-encoded. The handler raises DssError for every failure.
-    The operation's longer description and its examples are in the `reference` package.
+    The `reference` package has the operation's id, the types of its query parameters, its longer
+    description and its examples. A test fails if any of them is missing.
     """
 
     method: str

@@ -1,9 +1,8 @@
 """Generates `/openapi.json` (OpenAPI 3.1) from the routes, and the HTML page at `/docs`.
 
-`/openapi.json` lists the node's own routes. The `/docs` page (docs.html) embeds a second OpenAPI
-document, with the routes of lock, queue and cache nodes alike. The page makes no further requests,
-so it works behind any proxy and without a token. The descriptions and examples come from the
-`reference` package.
+Every node serves the same document, with the routes of lock, queue and cache nodes alike. The page
+(docs.html) embeds it and makes no further requests, so it works behind any proxy and without a
+token. The names, descriptions and examples come from the `reference` package.
 
 The functions here read source files and import modules, so call them off the event loop.
 """
@@ -11,7 +10,7 @@ The functions here read source files and import modules, so call them off the ev
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from importlib.resources import files
 from typing import Any, Final
@@ -24,7 +23,8 @@ from dss.api.common.permissions import ANY_TOKEN
 from dss.api.common.problem import JSON_TYPE, PROBLEM_TYPE
 from dss.api.common.routes import Route
 from dss.api.server.reference import cache, cluster, locks, queues
-from dss.api.server.reference.docstrings import describe_schemas
+from dss.api.server.reference.catalog import routes_by_role
+from dss.api.server.reference.json_schemas import Schema, body_schemas, parameter_schema
 from dss.api.server.reference.model import (
     ADMIN_NOTE,
     ERRORS,
@@ -33,6 +33,7 @@ from dss.api.server.reference.model import (
     OperationDoc,
     Reply,
 )
+from dss.api.server.reference.signatures import OCTETS, RESPONSE_HEADERS, SIGNATURES, Signature
 from dss.config.tokens import VIEWER
 
 OPERATIONS: Final = locks.OPERATIONS | queues.OPERATIONS | cache.OPERATIONS | cluster.OPERATIONS
@@ -43,7 +44,7 @@ _PARAMETER: Final = re.compile(r"([^/]*/{(\w+)})")
 """Matches a path parameter and the segment before it, such as `locks/{name}`. The second capture
 group is the parameter's name.
 """
-_REF: Final = "#/components/schemas/{name}"
+_BINARY: Final = {"type": "string", "format": "binary"}
 _DOCUMENT_PLACEHOLDER: Final = b"{{document}}"
 
 
@@ -73,65 +74,55 @@ _PROBLEM_EXAMPLE: Final = {
 }
 
 
-def document(routes: Sequence[Route], role: str, *, tokens: bool = False) -> bytes:
-    """Return a node's OpenAPI document as JSON.
-
-    Args:
-        tokens: True if the routes under /v1 require a bearer token.
-    """
-    return msgspec.json.encode(_document(routes, f"DSS {role} node", tokens))
-
-
-def docs_page(node_routes: Sequence[Route], *, tokens: bool = False) -> bytes:
-    """Return the HTML of the `/docs` page, which embeds an OpenAPI document for all node roles.
-
-    In that document, each operation's `x-roles` lists the node roles (lock, queue, cache) that
-    serve it.
+def document(
+    node_routes: Sequence[Route], *, tokens: bool = False, path_ids: bool = False
+) -> bytes:
+    """Return the OpenAPI document as JSON.
 
     Args:
         node_routes: the routes that app.py adds on every node.
         tokens: True if the routes under /v1 require a bearer token.
+        path_ids: True for the operation ids of earlier releases, which are derived from the path.
     """
-    # Only this page needs the code of the other roles, so `/openapi.json` does not import it.
-    from dss.api.server.reference.catalog import routes_by_role
+    api = describe(routes_by_role(node_routes), tokens=tokens)
+    if path_ids:
+        for path, operations in api["paths"].items():
+            for method, operation in operations.items():
+                operation["operationId"] = _path_id(method, path)
+    return msgspec.json.encode(api)
 
-    by_role = routes_by_role(node_routes)
-    api = _document([route for routes in by_role.values() for route in routes], "DSS API", tokens)
-    for role, routes in by_role.items():
-        for route in routes:
-            api["paths"][route.path][route.method.lower()].setdefault("x-roles", []).append(role)
+
+def docs_page(node_routes: Sequence[Route], *, tokens: bool = False) -> bytes:
+    """Return the HTML of the `/docs` page. The arguments are those of `document`."""
     # Escape "<", so that no text in the document can close the script element that holds it.
-    embedded = msgspec.json.encode(api).replace(b"<", rb"\u003c")
+    embedded = document(node_routes, tokens=tokens).replace(b"<", rb"\u003c")
     page = files("dss.api.server").joinpath("docs.html").read_bytes()
     return page.replace(_DOCUMENT_PLACEHOLDER, embedded)
 
 
-def _document(routes: Sequence[Route], title: str, tokens: bool) -> dict[str, Any]:
-    body_types = [
-        body_type
-        for route in routes
-        for body_type in (route.request, route.response, *route.also.values())
+def describe(by_role: Mapping[str, Sequence[Route]], *, tokens: bool) -> dict[str, Any]:
+    """Return an OpenAPI document in which each operation's `x-roles` lists the roles serving it."""
+    routes: dict[str, Route] = {}
+    roles: dict[str, list[str]] = {}
+    for role, served in by_role.items():
+        for route in served:
+            name = f"{route.method} {route.path}"
+            routes[name] = route
+            roles.setdefault(name, []).append(role)
+    requests = [route.request for route in routes.values()]
+    responses = [
+        body for route in routes.values() for body in (route.response, *route.also.values())
     ]
-    body_types = [
-        body_type
-        for body_type in [*body_types, Problem]
-        if body_type is not None and body_type is not bytes
-    ]
-    # Generate each type's schema once, because routes can share a type.
-    unique = list(dict.fromkeys(body_types))
-    schemas, components = msgspec.json.schema_components(unique, ref_template=_REF)
-    schema_by_type = dict(zip(unique, schemas, strict=True))
-    describe_schemas(unique, components)
+    schemas, components = body_schemas(_json_types(requests), _json_types([*responses, Problem]))
     paths: dict[str, dict[str, Any]] = {}
-    for route in routes:
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(
-            route, schema_by_type, tokens
-        )
-    problem = {"schema": schema_by_type[Problem], "example": _PROBLEM_EXAMPLE}
+    for name, route in routes.items():
+        operation = _operation(route, roles[name], schemas, tokens)
+        paths.setdefault(route.path, {})[route.method.lower()] = operation
+    problem = {"schema": schemas[Problem], "example": _PROBLEM_EXAMPLE}
     return {
         "openapi": "3.1.0",
         "info": {
-            "title": title,
+            "title": "DSS API",
             "version": __version__,
             "description": INTRODUCTION,
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
@@ -143,6 +134,7 @@ def _document(routes: Sequence[Route], title: str, tokens: bool) -> dict[str, An
             "responses": {
                 "Problem": {
                     "description": "An error; `code` says which.",
+                    "headers": _headers(["Retry-After"]),
                     "content": {PROBLEM_TYPE: problem},
                 }
             },
@@ -150,45 +142,74 @@ def _document(routes: Sequence[Route], title: str, tokens: bool) -> dict[str, An
     }
 
 
-def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -> dict[str, Any]:
-    doc = OPERATIONS.get(f"{route.method} {route.path}", _UNDESCRIBED)
+def _json_types(body_types: Sequence[Any]) -> list[Any]:
+    return [body_type for body_type in body_types if body_type not in (None, bytes)]
+
+
+def _operation(
+    route: Route, roles: list[str], schemas: dict[Any, Schema], tokens: bool
+) -> dict[str, Any]:
+    name = f"{route.method} {route.path}"
+    doc = OPERATIONS.get(name, _UNDESCRIBED)
+    signature = SIGNATURES.get(name) or Signature(_path_id(route.method, route.path))
+
+    def content(body_type: Any, example: Any, raw_types: Sequence[str]) -> dict[str, Any]:
+        media = {} if example is None else {"example": example}
+        if body_type not in (None, bytes):
+            return {JSON_TYPE: {"schema": schemas[body_type], **media}}
+        return {
+            kind: {"schema": {"type": "string"} if kind.startswith("text/") else _BINARY, **media}
+            for kind in raw_types
+        }
+
     operation: dict[str, Any] = {
-        "operationId": operation_id(route),
+        "operationId": signature.id,
         "summary": route.summary,
         "description": " ".join([doc.description, *_access_notes(route)]),
         "tags": [_tag(route.path)],
+        "x-roles": roles,
     }
-    if parameters := _parameters(route):
+    if parameters := _parameters(route, signature):
         operation["parameters"] = parameters
     if route.request is not None:
         operation["requestBody"] = {
             "required": route.request is not bytes,
-            "content": _content(route.request, schemas, doc.request),
+            "content": content(route.request, doc.request, [OCTETS]),
         }
-    errors = {500, *route.errors}
-    if parameters:
-        errors.add(422)
-    if _PARAMETER.search(route.path):
-        errors.add(404)  # a name with unencoded slashes matches no route
-    if route.request is not None:
-        errors |= {413, 422}
     if tokens and route.path.startswith(GUARDED_PREFIX):
         operation["security"] = [{"token": []}]
-        errors |= {401} if route.action == ANY_TOKEN and route.role == VIEWER else {401, 403}
-    elif route.writes and route.path.startswith(GUARDED_PREFIX):
-        errors.add(403)
     responses = operation["responses"] = {}
     for status, body_type in ({route.status: route.response} | route.also).items():
         reply = doc.replies.get(status) or Reply(HTTPStatus(status).phrase)
-        responses[str(status)] = {"description": reply.description}
-        if body_type is not None:
-            responses[str(status)]["content"] = _content(body_type, schemas, reply.example)
-    for status in sorted(errors):
+        response = responses[str(status)] = dict[str, Any](description=reply.description)
+        if signature.headers:
+            response["headers"] = _headers(signature.headers)
+        body = content(body_type, reply.example, signature.media_types)
+        if body and status != HTTPStatus.NOT_MODIFIED:
+            response["content"] = body
+    for status in sorted(_error_statuses(route, roles, tokens)):
         responses[str(status)] = {
             "$ref": "#/components/responses/Problem",
             "description": (ERRORS | doc.errors).get(status, HTTPStatus(status).phrase),
         }
     return operation
+
+
+def _error_statuses(route: Route, roles: list[str], tokens: bool) -> set[int]:
+    errors = {500, *route.errors}
+    if _PARAMETER.search(route.path):
+        errors |= {404, 422}  # a name with unencoded slashes matches no route
+    if route.query or route.headers:
+        errors.add(422)
+    if route.request is not None:
+        errors |= {413, 422}
+    if len(roles) == 1:
+        errors.add(421)
+    if tokens and route.path.startswith(GUARDED_PREFIX):
+        errors |= {401} if route.action == ANY_TOKEN and route.role == VIEWER else {401, 403}
+    elif route.writes and route.path.startswith(GUARDED_PREFIX):
+        errors.add(403)
+    return errors
 
 
 def _access_notes(route: Route) -> list[str]:
@@ -198,37 +219,38 @@ def _access_notes(route: Route) -> list[str]:
     return notes
 
 
-def _parameters(route: Route) -> list[dict[str, Any]]:
+def _parameters(route: Route, signature: Signature) -> list[dict[str, Any]]:
     in_path = {
         name: PATH_PARAMETERS.get(segments, "") for segments, name in _PARAMETER.findall(route.path)
     }
     return [
-        {"name": name, "in": location, "description": text, "schema": {"type": "string"}}
-        | ({"required": True} if location == "path" else {})
-        for location, texts in (
-            ("path", in_path),
-            ("query", route.query),
-            ("header", route.headers),
+        {
+            "name": name,
+            "in": location,
+            "description": text,
+            "required": location == "path" or name in signature.required,
+            "schema": parameter_schema(types.get(name, str)),
+        }
+        for location, texts, types in (
+            ("path", in_path, {"group_id": int}),
+            ("query", route.query, signature.query_types()),
+            ("header", route.headers, {}),
         )
         for name, text in texts.items()
     ]
 
 
-def _content(body_type: Any, schemas: dict[Any, dict[str, Any]], example: Any) -> dict[str, Any]:
-    """Return the OpenAPI content map for a body. `bytes` is a raw body of any media type.
-
-    OpenAPI declares a request's Content-Type here, not as a header parameter.
-    """
-    media = {} if example is None else {"example": example}
-    if body_type is bytes:
-        return {"*/*": media}
-    return {JSON_TYPE: {"schema": schemas[body_type], **media}}
+def _headers(names: Sequence[str]) -> dict[str, Any]:
+    return {
+        name: {"description": text, "schema": parameter_schema(kind)}
+        for name, (kind, text) in RESPONSE_HEADERS.items()
+        if name in names
+    }
 
 
-def operation_id(route: Route) -> str:
+def _path_id(method: str, path: str) -> str:
     """Derive a unique id from a route's method and path, such as `post_v1_locks_name_acquire`."""
-    words = re.findall(r"\w+", route.path)
-    return "_".join([route.method.lower(), *words])
+    return "_".join([method.lower(), *re.findall(r"\w+", path)])
 
 
 def _tag(path: str) -> str:

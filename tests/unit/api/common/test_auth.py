@@ -165,7 +165,7 @@ def test_openapi__documents_which_routes_need_which_token() -> None:
         async with http.get(base + "/openapi.json") as response:
             api = await response.json()
         assert api["components"]["securitySchemes"]["token"]["scheme"] == "bearer"
-        look = api["paths"]["/v1/locks/{name}"]["get"]
+        look = api["paths"]["/v1/cluster"]["get"]
         assert look["security"] == [{"token": []}]
         assert "401" in look["responses"]
         assert "403" not in look["responses"]

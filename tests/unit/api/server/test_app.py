@@ -238,16 +238,25 @@ def test_openapi__describes_every_route_with_resolvable_references() -> None:
         assert status == 200
         assert api["openapi"].startswith("3.1")
         operation = api["paths"]["/v1/locks/{name}/acquire"]["post"]
-        assert [(p["name"], p["in"]) for p in operation["parameters"]] == [("name", "path")]
+        assert [p["name"] for p in operation["parameters"] if p["in"] == "path"] == ["name"]
         assert "409" in operation["responses"]
         assert api["paths"]["/v1/locks"]["get"]["parameters"][0]["name"] == "prefix"
         for reference in references(api):
             found: Any = api
             for step in reference.removeprefix("#/").split("/"):
                 found = found[step]
-        operations = [op for methods in api["paths"].values() for op in methods.values()]
-        ids = [op["operationId"] for op in operations]
-        assert len(ids) == len(set(ids)) == len(ROUTES) + 6
+        assert api["paths"]["/v1/cache/{key}"]["get"]["x-roles"] == ["cache"]
+
+    run_with_node(scenario)
+
+
+def test_openapi_with_operation_ids_from_paths__has_the_ids_of_earlier_releases() -> None:
+    async def scenario(http: ClientSession, base: str) -> None:
+        _, api = await fetch(http, "GET", base + "/openapi.json?operation_ids=paths")
+        acquire = api["paths"]["/v1/locks/{name}/acquire"]["post"]
+        assert acquire["operationId"] == "post_v1_locks_name_acquire"
+        status, problem = await fetch(http, "GET", base + "/openapi.json?operation_ids=path")
+        assert (status, problem["field"]) == (422, "operation_ids")
 
     run_with_node(scenario)
 

@@ -1,4 +1,4 @@
-"""The API reference is complete, its examples are valid, and `/docs` covers all roles."""
+"""The API reference is complete, its examples are valid, and it suits client generators."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from dss.api.queues import browsing as queue_browsing
 from dss.api.queues import schemas as queue_schemas
 from dss.api.server import app, openapi
 from dss.api.server.reference import catalog, docstrings
+from dss.api.server.reference.signatures import RESPONSE_HEADERS, SIGNATURES
 
 NODE_ROUTES = app._node_routes(lambda: None, dict)
 BY_ROLE = catalog.routes_by_role(NODE_ROUTES)
@@ -41,12 +42,54 @@ def operations(api: Any) -> Iterator[tuple[str, Any]]:
             yield f"{method.upper()} {path}", operation
 
 
-@pytest.fixture(scope="module", params=[*BY_ROLE, "docs"])
-def api(request: pytest.FixtureRequest) -> Any:
-    """The document of each role, and the one that `/docs` embeds."""
-    if request.param == "docs":
-        return embedded_document(openapi.docs_page(NODE_ROUTES, tokens=True))
-    return json.loads(openapi.document(BY_ROLE[request.param], request.param))
+@pytest.fixture(scope="module")
+def api() -> Any:
+    return json.loads(openapi.document(NODE_ROUTES, tokens=True))
+
+
+def test_signatures__give_each_route_a_readable_id_and_each_parameter_a_type() -> None:
+    assert SIGNATURES.keys() == ROUTES.keys(), "list every route in reference/signatures.py"
+    assert len({signature.id for signature in SIGNATURES.values()}) == len(ROUTES)
+    for name, route in ROUTES.items():
+        signature = SIGNATURES[name]
+        assert re.fullmatch("[a-z]+(_[a-z]+)+", signature.id), name
+        assert signature.query_types().keys() >= route.query.keys(), f"{name} needs query types"
+        required = {parameter for parameter, text in route.query.items() if "Required" in text}
+        assert set(signature.required) == required, name
+        assert set(signature.headers) <= RESPONSE_HEADERS.keys(), name
+        assert signature.media_types or route.response is not bytes, f"{name} needs media types"
+
+
+def test_parameters__have_the_types_and_limits_that_the_handlers_accept(api: Any) -> None:
+    def schemas(method: str, path: str) -> dict[str, Any]:
+        return {each["name"]: each["schema"] for each in api["paths"][path][method]["parameters"]}
+
+    peek, put = schemas("get", "/v1/queues/{name}/messages"), schemas("put", "/v1/cache/{key}")
+    assert peek["limit"] == {"type": "integer", "format": "int64", "minimum": 1, "maximum": 1_000}
+    assert peek["newest"] == {"type": "boolean"}
+    assert (peek["state"]["type"], "delayed" in peek["state"]["enum"]) == ("string", True)
+    assert (put["ttl_ms"]["type"], put["tag"]["type"]) == ("integer", "array")
+
+
+def test_cached_value__is_a_binary_body_with_its_version_and_ttl_in_headers(api: Any) -> None:
+    route = api["paths"]["/v1/cache/{key}"]
+    read = route["get"]["responses"]["200"]
+    for body in (read, route["put"]["requestBody"]):
+        assert body["content"]["application/octet-stream"]["schema"]["format"] == "binary"
+    assert read["headers"].keys() == {"ETag", "DSS-TTL-MS"}
+    assert "content" not in route["get"]["responses"]["304"]
+
+
+def test_schemas__have_plain_names(api: Any) -> None:
+    """If two structs have the same name, msgspec puts their modules into both schema names."""
+    assert [name for name in api["components"]["schemas"] if not name.isalnum()] == []
+
+
+def test_defaults__are_only_described_so_that_generated_clients_do_not_send_them(api: Any) -> None:
+    assert '"default":' not in json.dumps(api)
+    settings = api["components"]["schemas"]["QueueSettings"]
+    assert not settings["required"]
+    assert settings["properties"]["max_deliveries"]["description"].endswith("Default: `20`.")
 
 
 def test_reference__describes_exactly_the_routes_and_statuses_that_exist() -> None:
@@ -112,8 +155,8 @@ def test_example_request__passes_the_decoder_and_the_checks_across_fields(name: 
             cache_schemas.check_put(cache._decode_item(item))
 
 
-def test_docs__covers_all_roles_and_says_which_serve_each_route() -> None:
-    api = embedded_document(openapi.docs_page(NODE_ROUTES))
+def test_docs__covers_all_roles_and_says_which_serve_each_route(api: Any) -> None:
+    assert embedded_document(openapi.docs_page(NODE_ROUTES, tokens=True)) == api
     roles = {name: operation["x-roles"] for name, operation in operations(api)}
     assert roles.keys() == ROUTES.keys()
     assert roles["POST /v1/locks/{name}/acquire"] == roles["GET /v1/raft/members"] == ["lock"]
@@ -139,8 +182,8 @@ def test_document__without_source_files_lacks_only_descriptions(
 
     monkeypatch.setattr(inspect, "getsource", no_source)
     monkeypatch.setattr(docstrings, "_module_docstrings", docstrings._module_docstrings.__wrapped__)
-    api = json.loads(openapi.document(BY_ROLE["queue"], "queue"))
-    assert api["components"]["schemas"]["Count"]["properties"] == {"count": {"type": "integer"}}
+    api = json.loads(openapi.document(NODE_ROUTES))
+    assert api["components"]["schemas"]["Count"]["properties"]["count"].keys() == {"type", "format"}
 
 
 def test_imports__a_node_loads_the_reference_and_other_roles_only_on_demand() -> None:
@@ -148,7 +191,6 @@ def test_imports__a_node_loads_the_reference_and_other_roles_only_on_demand() ->
 import sys, dss.node
 lazy = ("dss.api.server.openapi", "dss.api.server.reference")
 assert not [name for name in sys.modules if name.startswith(lazy)]
-import dss.api.server.openapi
 assert not {f"dss.api.{role}.routes" for role in ("locks", "queues", "cache")} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

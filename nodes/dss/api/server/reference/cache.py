@@ -46,10 +46,7 @@ _STORE: Final = {
 _GET: Final = OperationDoc(
     "Reads are coherent: once a write is acknowledged, no cache node returns the older value.",
     {
-        200: Reply(
-            "The value, with the `Content-Type` that it was stored with. `ETag` has its "
-            "version, and `DSS-TTL-MS` its remaining TTL in ms, unless it never expires."
-        ),
+        200: Reply("The value, with the `Content-Type` that it was stored with."),
         304: _NOT_MODIFIED,
     },
     errors=_NOT_FOUND,
@@ -60,9 +57,9 @@ _HEAD: Final = OperationDoc(
     errors=_NOT_FOUND,
 )
 _PUT: Final = OperationDoc(
-    "The body is the value: any bytes, up to 1 MiB. For compare-and-swap, send the "
-    "ETag of the last read in `If-Match`. To store a value only if the key has none, "
-    "send `If-None-Match: *`.",
+    "The body is the value: any bytes, up to 1 MiB, with any `Content-Type`, which reads return. "
+    "For compare-and-swap, send the ETag of the last read in `If-Match`. To store a value only if "
+    "the key has none, send `If-None-Match: *`.",
     {
         200: Reply("The value replaced an existing one.", _WRITTEN),
         201: Reply("The value was stored under a key that had none.", _WRITTEN),

@@ -1,4 +1,4 @@
-"""Lists the HTTP routes of lock, queue and cache nodes, so that any node's `/docs` can show them.
+"""Lists the HTTP routes of lock, queue and cache nodes, so that any node can describe them.
 
 No service is started, but importing this module imports the code of all three services.
 """

@@ -218,13 +218,7 @@ OPERATIONS: Final = {
     ),
     "GET /v1/raft/groups/{group_id}/state": OperationDoc(
         "`dss backup` uses this route. The state includes messages and session ids.",
-        {
-            200: Reply(
-                "The state as `application/octet-stream`. The headers `DSS-Cluster-Id`, "
-                "`DSS-Index` and `DSS-Log-Ms` give its cluster, log index and log time, and "
-                "`DSS-SHA256` the digest of the body."
-            )
-        },
+        {200: Reply("The state as `application/octet-stream`.")},
     ),
     "GET /v1/raft/groups/{group_id}/payloads": OperationDoc(
         "`dss backup` uses this route after it has exported a partition's state. The response may "

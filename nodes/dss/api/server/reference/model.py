@@ -41,8 +41,9 @@ percent-encoded (a slash is `%2F`).
 If the cluster uses tokens, send `Authorization: Bearer <token>` with every request under `/v1`. \
 Errors are `application/problem+json`: programs should read `code`, and people `detail`.
 
-Every node also serves `/metrics` (Prometheus), `/openapi.json` (its own role's routes) and \
-`/docs` (the routes of all roles), none of which needs a token."""
+Every node also serves `/metrics` (Prometheus), `/openapi.json` and `/docs`, none of which \
+needs a token. They describe the routes of all roles, and an operation's `x-roles` lists the roles \
+that serve it."""
 
 ADMIN_NOTE: Final = "If the cluster uses tokens, this operation needs an admin token."
 
