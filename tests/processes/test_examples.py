@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import sqlite3
@@ -217,3 +218,101 @@ def test_invoices_whose_lock_is_broken__exits_with_an_error(
         assert request("DELETE", f"{cluster.url('lock-1')}/v1/locks/ledger").status == 200
         assert process.wait(TIMEOUT_S) == 1
         assert "the lock was broken" in examples.output(process)
+
+
+class LossyProxy(BaseHTTPRequestHandler):
+    """Advertises itself as the first queue node, and loses the response to every ack."""
+
+    cluster: Cluster
+
+    def do_GET(self) -> None:
+        view = request("GET", self.cluster.url("queue-1") + self.path).body
+        view["nodes"].insert(0, {"role": "queue", "url": f"http://{self.headers['Host']}"})
+        self.respond(200, view)
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        reply = request(self.command, self.cluster.url("queue-1") + self.path, raw=body)
+        if not self.path.endswith("/ack"):
+            self.respond(reply.status, reply.body)
+
+    do_PATCH = do_POST
+
+    def respond(self, status: int, body: Any) -> None:
+        self.send_response(status)
+        self.end_headers()
+        self.wfile.write(json.dumps(body).encode())
+
+
+@needs_node
+@pytest.mark.slow
+def test_invoices_with_a_lost_ack_response_and_a_bad_message__continues_and_stops_on_sigterm(
+    cluster: Cluster, examples: Examples
+) -> None:
+    handler = type("Handler", (LossyProxy,), {"cluster": cluster})
+    with (
+        HTTPServer(("127.0.0.1", 0), handler) as proxy,
+        sync.connect(cluster.endpoints()) as client,
+    ):
+        threading.Thread(target=proxy.serve_forever, args=(0.05,), daemon=True).start()
+        examples.env["DSS_ENDPOINTS"] = f"http://127.0.0.1:{proxy.server_port}"
+        invoices = client.queue("invoices")
+        invoices.create()
+        lost, bad, _ = invoices.send_many([{"order": 45}, "no order", {"order": 46}])
+        try:
+            process = examples.start("invoices", "--follow")
+            examples.wait_for(process, '{"order":46}')
+            process.terminate()
+            assert process.wait(TIMEOUT_S) == 0
+            assert f"message {lost.id}: stale receipt" in examples.output(process)
+            assert [(message.id, message.tries) for message in invoices.peek()] == [(bad.id, 1)]
+            assert (
+                request("GET", f"{cluster.url('lock-1')}/v1/locks/ledger").body["state"] == "free"
+            )
+        finally:
+            proxy.shutdown()
+            invoices.delete()
+
+
+@needs_node
+@pytest.mark.slow
+@pytest.mark.parametrize("failure", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+def test_invoices_whose_nodes_fail__keeps_its_lock_and_writes_every_invoice(
+    cluster: Cluster, examples: Examples, failure: signal.Signals
+) -> None:
+    def lock_1_leads() -> bool:
+        transfer = {"group_id": 1, "to": "lock-1"}
+        request("POST", f"{cluster.url(cluster.lock_leader())}/v1/raft/transfer", transfer)
+        return cluster.lock_leader() == "lock-1"
+
+    def written() -> list[tuple[str, str]]:
+        assert process.poll() is None, examples.output(process)
+        return re.findall(r'"order":(\d+)} with fencing token (\d+)', examples.output(process))
+
+    wait_until("lock-1 is the leader", lock_1_leads, TIMEOUT_S)
+    pids = [cluster.pid("lock-1"), cluster.pid("queue-1")]  # the nodes that the example uses first
+    assert all(pids)
+    with sync.connect(cluster.endpoints()) as client:
+        invoices = client.queue("invoices")
+        invoices.create()
+        process = examples.start("invoices", "--follow")
+        invoices.send_many([{"order": order} for order in range(200)])
+        examples.wait_for(process, '{"order":0}')
+        try:
+            for pid in pids:
+                os.kill(pid, failure)
+            for order in range(200, 210):
+                invoices.send({"order": order}, dedup_id=f"{failure}-{order}")
+            wait_until("all invoices are written", lambda: len(dict(written())) == 210, 60)
+            wait_until("all are acknowledged", lambda: not invoices.peek(), 60)
+            (token,) = {int(token) for _, token in written()}
+            # Only a keepalive that reaches another lock node can report this.
+            url = f"{cluster.url('lock-2')}/v1/locks/ledger/break"
+            wait_until(
+                "it is broken", lambda: request("POST", url, {"tokens": [token]}).status == 200, 30
+            )
+            assert process.wait(TIMEOUT_S) == 1
+            assert "the lock was broken" in examples.output(process)
+        finally:
+            for pid in pids if failure == signal.SIGSTOP else ():
+                os.kill(pid, signal.SIGCONT)
