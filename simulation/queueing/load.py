@@ -291,12 +291,15 @@ def _compare(node: str, machine: QueueMachine, queue: QueueModel) -> None:
     found = {
         letter.sequence: (
             letter.size, letter.tries, letter.died_ms, CAUSES[letter.failure.cause],
-            letter.failure.reason,
+            letter.failure.reason, letter.failure.report,
         )
         for letter in machine.letters(queue.name)
     }  # fmt: skip
     expected = {
-        at: (len(each.message.body), each.message.failed, each.since_ms, each.cause, each.reason)
+        at: (
+            len(each.message.body), each.message.failed, each.since_ms, each.cause, each.reason,
+            each.report,
+        )
         for at, each in queue.dead.items()
-    }
+    }  # fmt: skip
     assert found == expected, f"{node}: dead letters of {queue.name!r} are {found}, not {expected}"

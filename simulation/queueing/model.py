@@ -13,7 +13,13 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL, PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, QUEUES_LEVEL
+from dss.base.levels import (
+    BASE_LEVEL,
+    PAYLOAD_FILES_LEVEL,
+    PROVISIONAL_LEVEL,
+    QUEUES_LEVEL,
+    RETRY_REASONS_LEVEL,
+)
 from dss.base.limits import (
     DUE_ITEMS_MAX,
     DUE_TIMES_MAX,
@@ -53,6 +59,7 @@ from dss.core.queues.commands import (
     encode_payloads,
 )
 from dss.core.queues.records import with_dead_headers
+from dss.core.queues.reports import FailureReport
 from simulation.queueing.queue_model import (
     ModelDeadLetter,
     ModelMessage,
@@ -221,7 +228,13 @@ class PartitionModel:
         self.discarded[sequence] = queue.take(sequence, self.now_ms).body
 
     def _requeue(
-        self, queue: QueueModel, sequence: int, cause: str, delay_ms: int = 0, reason: str = ""
+        self,
+        queue: QueueModel,
+        sequence: int,
+        cause: str,
+        delay_ms: int = 0,
+        reason: str = "",
+        report: FailureReport | None = None,
     ) -> None:
         """Make a message available again after `delay_ms`, or dead-letter it if out of attempts.
 
@@ -234,7 +247,7 @@ class PartitionModel:
         if once_more and message.failed == queue.settings.max_deliveries:
             self.counts["final_deliveries"] += 1
         elif message.failed >= queue.settings.max_deliveries:
-            self._dead_letter(queue, sequence, cause, reason)
+            self._dead_letter(queue, sequence, cause, reason, report)
         else:
             self._delay(message, delay_ms)
 
@@ -244,7 +257,14 @@ class PartitionModel:
         elif delay_ms:
             message.until_ms = self.now_ms + delay_ms
 
-    def _dead_letter(self, queue: QueueModel, sequence: int, cause: str, reason: str) -> None:
+    def _dead_letter(
+        self,
+        queue: QueueModel,
+        sequence: int,
+        cause: str,
+        reason: str,
+        report: FailureReport | None = None,
+    ) -> None:
         self.counts[f"dead_{cause}"] += 1
         message = queue.take(sequence, self.now_ms)
         target = self.queues.get(queue.settings.dead_letter_queue or "")
@@ -260,7 +280,9 @@ class PartitionModel:
         elif self._level < QUEUES_LEVEL:
             queue.dead[sequence] = ModelDeadLetter(message, 0, None, "")
         else:
-            queue.dead[sequence] = ModelDeadLetter(message, self.now_ms, cause, reason)
+            report = report if self._level >= RETRY_REASONS_LEVEL else None
+            self.counts["reports_kept"] += report is not None
+            queue.dead[sequence] = ModelDeadLetter(message, self.now_ms, cause, reason, report)
 
     def _reenqueue(self, queue: QueueModel, sequence: int, message: ModelMessage) -> None:
         """Add a message to `queue` as if it were new, but keep its delivery count."""
@@ -405,11 +427,12 @@ class PartitionModel:
                 self._delay(message, command.delay_ms)
         elif isinstance(command, Reject):
             message.failed += 1
-            self._dead_letter(queue, sequence, "rejected", command.reason)
+            self._dead_letter(queue, sequence, "rejected", command.reason, command.report)
         else:
             message.interruptions = 0
             reason = command.reason if isinstance(command, Fail) else ""
-            self._requeue(queue, sequence, "nacked", command.delay_ms, reason)
+            report = command.report if isinstance(command, Fail) else None
+            self._requeue(queue, sequence, "nacked", command.delay_ms, reason, report)
 
     def _withdraw(self, queue: QueueModel, command: Withdraw) -> Withdrawn:
         missing, leased = [], []

@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from dss.core.queues.commands import QueueSettings
+from dss.core.queues.reports import FailureReport
 
 
 class ModelMessage(msgspec.Struct):
@@ -56,6 +57,7 @@ class ModelDeadLetter(msgspec.Struct, frozen=True):
     since_ms: int
     cause: str | None
     reason: str
+    report: FailureReport | None = None
 
 
 class QueueModel:

@@ -36,6 +36,7 @@ from dss.core.queues.commands import (
     Withdraw,
 )
 from dss.core.queues.receipts import SECRET_MIN
+from dss.core.queues.reports import FailureReport
 
 if TYPE_CHECKING:
     from simulation.queueing.load import QueueWorkload
@@ -209,8 +210,11 @@ def _settle(
     failed = rng.randint(0, len(taken))
     if receipts[:failed]:
         some, delay_ms = receipts[:failed], rng.choice([0, 0, 400])
+        # Few distinct reports, so that failures with different reasons share them.
+        report = FailureReport("stack", pid=failed % 2) if some[0][0] % 3 else None
+        fail = Fail(queue, some, delay_ms, f"why {some[0][0]}", report)
         status, _ = yield rng.choice(
-            [Nack(queue, some, delay_ms), Fail(queue, some, delay_ms, "why"), Reject(queue, some)]
+            [Nack(queue, some, delay_ms), fail, Reject(queue, some, report=report)]
         )
         if status == 409:
             yield Nack(queue, some, delay_ms)

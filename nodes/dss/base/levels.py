@@ -65,8 +65,16 @@ PROVISIONAL_LEVEL: Final = 5
 """The lowest feature level at which a message's lease can be provisional, and its release can have
 a delay.
 """
+RETRY_REASONS_LEVEL: Final = 5
+"""The lowest feature level at which a message that is retried keeps the reason of its last failure,
+and failures keep their reports.
+"""
 QUEUE_FENCE_LEVEL: Final = 5
 """The lowest feature level at which queue nodes delete the empty queues of Celery's workers."""
+HOLDERS_LEVEL: Final = 5
+"""The lowest feature level at which a force-release can name its holders, a keepalive reports
+force-released locks, a session records its client's process, and a wait can be a campaign.
+"""
 PAIR_LEVEL: Final = 5
 """The lowest feature level at which the lock nodes record the roles of a Redis pair."""
 
@@ -80,7 +88,9 @@ LEVELS: Final[dict[int, str]] = {
     4: "queues: payloads on disk, a number of partitions per queue, max_bytes, receipts that "
     "cannot be guessed, and a message whose TTL expires after a failed attempt becomes a dead "
     "letter; cache: waiting for a key without polling, deduplication of retried writes",
-    5: "queues: delays count downtime, and a task that never started uses no attempt; locks: a "
-    "leader change does not restart session TTLs; cache: the Redis pair",
+    5: "queues: delays count downtime, a task that never started uses no attempt, and messages "
+    "keep the reason and traceback of their last failure; locks: a leader "
+    "change does not restart session TTLs, force-release by fencing token, keepalives "
+    "report force-released locks; cache: the Redis pair",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

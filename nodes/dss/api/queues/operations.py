@@ -159,8 +159,8 @@ class Settlement(msgspec.Struct, frozen=True):
 
 SETTLEMENTS: Final[dict[str, Settlement]] = {
     "ack": Settlement(AckRequest, Settlements.ack, lambda args: ()),
-    "nack": Settlement(NackRequest, Settlements.nack, lambda args: (args.delay_ms, args.reason)),
-    "reject": Settlement(RejectRequest, Settlements.reject, lambda args: (args.reason,)),
+    "nack": Settlement(NackRequest, Settlements.nack, attrgetter("delay_ms", "reason", "report")),
+    "reject": Settlement(RejectRequest, Settlements.reject, attrgetter("reason", "report")),
     "release": Settlement(
         ReleaseRequest, Settlements.release, attrgetter("delay_ms", "interrupted")
     ),

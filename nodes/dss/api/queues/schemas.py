@@ -42,6 +42,7 @@ from dss.core.queues.commands import (
 )
 from dss.core.queues.receipts import message_id, receipt
 from dss.core.queues.records import DEAD_HEADERS
+from dss.core.queues.reports import FailureReport
 from dss.services.queues.types import Leased, Outcome
 
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
@@ -140,7 +141,9 @@ class NackRequest(AckRequest, forbid_unknown_fields=True):
     delay_ms: LongDelayMs = 0
     """How long to wait before the messages are redelivered, in ms."""
     reason: Reason = ""
-    """The failure reason. It is stored with the dead letter if this was the last attempt."""
+    """The failure reason. Listings show it until the next failure, and the dead letter keeps it."""
+    report: FailureReport | None = None
+    """Where the attempt has failed. It is stored and listed with the reason."""
 
 
 class RejectRequest(AckRequest, forbid_unknown_fields=True):
@@ -148,6 +151,8 @@ class RejectRequest(AckRequest, forbid_unknown_fields=True):
 
     reason: Reason = ""
     """The failure reason, which is stored with the dead letter."""
+    report: FailureReport | None = None
+    """Where the attempt has failed. It is stored and listed with the reason."""
 
 
 class ExtendRequest(AckRequest, forbid_unknown_fields=True):
@@ -331,6 +336,14 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     oldest_ready_age_ms: int | None = None
     """How long the oldest ready message has waited for a consumer, in ms. A delay or an earlier
     delivery does not count as waiting. Absent if no message is ready.
+    """
+    dead_from_others: int = 0
+    """How many of the messages failed in queues that use this one as their dead-letter queue.
+    Absent if there are none.
+    """
+    leaderless_partitions: int = 0
+    """How many of the queue's partitions have no reachable leader. Their counts may be stale or
+    missing. Absent if there are none.
     """
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import tzinfo
 from functools import partial
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar, Unpack
 
 import msgspec
 
@@ -18,6 +18,7 @@ from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
 from dss.client.errors import Closed
 from dss.client.json_text import json_text
+from dss.client.keywords import WorkerKeywords
 from dss.client.queues.deferrals import UNKNOWN_RETRIES
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
@@ -28,6 +29,7 @@ from dss.client.worker.django_connections import close_before_fork
 from dss.client.worker.hooks import Hook, Hooks
 from dss.client.worker.options import WorkerOptions, check_queues
 from dss.client.worker.processes import Parent, Processes
+from dss.client.worker.reports import Reporter
 from dss.client.worker.runner import WorkerContext, cut_off_reason, run_queues
 from dss.client.worker.schedules import Schedule, Schedulers
 from dss.client.worker.sending import SendableTask
@@ -83,7 +85,7 @@ class WorkerBase(Generic[C]):
         """True if `stop` was called during this run. A start hook may delay its effect."""
         self._stop: Callable[[], object] | None = None
 
-    def configure(self, **options: Any) -> None:
+    def configure(self, **options: Unpack[WorkerKeywords]) -> None:
         """Change the constructor's options, except `client` and `queue`, before a run.
 
         `processes=None` also removes `max_tasks` and `max_memory_mib`, which need processes.
@@ -95,7 +97,7 @@ class WorkerBase(Generic[C]):
                 f"{', '.join(WorkerOptions._fields)}"
             )
         if "processes" in options and options["processes"] is None:
-            options = {"max_tasks": None, "max_memory_mib": None} | options
+            options = {"max_tasks": None, "max_memory_mib": None, **options}
         self._options = self._options._replace(**options).checked()
 
     @property
@@ -223,7 +225,9 @@ class WorkerBase(Generic[C]):
 
     def _context(self, client: Client, recycle: Callable[[str], None]) -> WorkerContext:
         capacity = Capacity(self._options, recycle)
-        return WorkerContext(self._tasks, self._options, self._hooks, capacity, client.cache)
+        return WorkerContext(
+            self._tasks, self._options, self._hooks, capacity, client.cache, Reporter(client)
+        )
 
     async def _work(self, client: Client) -> None:
         """Run the tasks and the schedules in this process."""

@@ -35,6 +35,7 @@ from dss.client.worker.capacity import Capacity
 from dss.client.worker.errors import Reject, Retry
 from dss.client.worker.hooks import Hooks, TaskCall
 from dss.client.worker.options import WorkerOptions
+from dss.client.worker.reports import Reporter
 from dss.client.worker.results import check_may_store, store_error, store_value
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import SharedLeases
@@ -97,6 +98,7 @@ class WorkerContext(NamedTuple):
     hooks: Hooks
     capacity: Capacity
     cache: Cache
+    reporter: Reporter
 
 
 async def run_queues(
@@ -127,7 +129,7 @@ class QueueRunner:
 
     def __init__(self, leases: Leases, context: WorkerContext, *, only_queue: bool) -> None:
         self._queue = leases.queue
-        self._tasks, options, self._hooks, self._capacity, self._cache = context
+        self._tasks, options, self._hooks, self._capacity, self._cache, self._reporter = context
         self._concurrency = options.slots
         self._grace = options.grace_s
         self._unknown_retries = options.unknown_retries
@@ -477,7 +479,8 @@ class QueueRunner:
             task.name, message.id, tries, attempts, backoff_s, reason,
             exc_info=None if requested else error,
         )  # fmt: skip
-        await self._settle("nack", message, delay=backoff_s, reason=reason)
+        report = self._reporter.report(error)
+        await self._settle("nack", message, delay=backoff_s, reason=reason, report=report)
 
     def _reason(self, task: AnyTask, error: BaseException) -> str:
         if self._grace_over:
@@ -502,7 +505,12 @@ class QueueRunner:
                 )
             except DssError as refusal:
                 _log.error("the failure of message %s was not stored: %s", message.id, refusal)
-        await self._settle("reject", message, reason=reason)
+        if error is None and self._subscription.is_exhausted(message):
+            report = {"exhausted": True}  # the last attempt has failed in another process
+        else:
+            is_exhausted = error is not None and not isinstance(error, Reject)
+            report = self._reporter.report(error, exhausted=is_exhausted)
+        await self._settle("reject", message, reason=reason, report=report)
 
     async def _settle(
         self, outcome: Literal["ack", "nack", "reject"], message: Message, **more: Any

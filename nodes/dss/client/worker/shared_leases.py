@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import mmap
+import os
 import time
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -28,6 +29,7 @@ from dss.client.client import Client
 from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
+from dss.client.worker.reports import Reporter
 from dss.client.worker.results import store_error
 from dss.client.worker.tasks import RetryPolicy, timeout_reason
 
@@ -36,7 +38,7 @@ RECEIPT_BYTES: Final = 80
 with two separators.
 """
 TIME_LIMIT_BYTES: Final = 256
-"""The size of a `TimeLimit` in shared memory: a receipt, a message id and four floats."""
+"""The size of a `TimeLimit` in shared memory: a receipt, a message id, four floats and a pid."""
 REQUEUE_S: Final = 3.0
 """How long the parent tries to requeue the tasks of stopped children before it exits."""
 
@@ -63,6 +65,7 @@ class TimeLimit(NamedTuple):
     backoff_s: float | None
     """The delay before the retry, or None if this is the task's last attempt."""
     result_ttl_s: float | None
+    pid: int = 0
 
 
 class SharedTable:
@@ -153,6 +156,7 @@ class SharedLeases(Leases):
             policy.timeout,
             policy.backoff_s(message.tries) if message.tries <= policy.retries else None,
             policy.result_ttl,
+            os.getpid(),
         )
         self._tables.time_limits.add(limit)
         try:
@@ -178,6 +182,7 @@ class LeaseKeeper:
         receipts: Callable[[], Iterable[Receipt]],
     ) -> None:
         self._cache = client.cache
+        self._reporter = Reporter(client)
         self._queues = [client.queue(name) for name in queues]
         self._seconds = seconds
         self._receipts = receipts
@@ -226,12 +231,15 @@ class LeaseKeeper:
     async def _fail(self, limit: TimeLimit) -> None:
         queue, receipt = self._queues[limit.receipt.queue], limit.receipt.text
         reason = timeout_reason(limit.timeout_s)
+        report = self._reporter.report(pid=limit.pid)
         if limit.backoff_s is not None:
             _log.warning(
                 "message %s of queue %r failed, retry in %.1f s: %s",
                 limit.message_id, queue.name, limit.backoff_s, reason,
             )  # fmt: skip
-            await queue.nack(receipt, delay=limit.backoff_s, reason=reason, check=False)
+            await queue.nack(
+                receipt, delay=limit.backoff_s, reason=reason, report=report, check=False
+            )
             return
         if limit.result_ttl_s is not None:
             try:
@@ -244,12 +252,12 @@ class LeaseKeeper:
                 _log.warning(
                     "message %s failed: %s; not stored: %s", limit.message_id, reason, error
                 )
-                await queue.nack(receipt, reason=reason, check=False)
+                await queue.nack(receipt, reason=reason, report=report, check=False)
                 return
         _log.error(
             "message %s is a dead letter of queue %r now: %s", limit.message_id, queue.name, reason
         )
-        await queue.reject(receipt, reason=reason, check=False)
+        await queue.reject(receipt, reason=reason, report=report | {"exhausted": True}, check=False)
 
     async def end(self, unfinished: list[Receipt], reason: str) -> None:
         """Stop extending leases, and requeue the messages that child processes did not finish.
@@ -261,7 +269,7 @@ class LeaseKeeper:
         if unfinished:
             _log.warning("requeueing %d tasks: %s", len(unfinished), reason)
         nacks = [
-            queue.nack(*texts, reason=reason, check=False)
+            queue.nack(*texts, reason=reason, report=self._reporter.report(), check=False)
             for queue, texts in self._by_queue(one for one in unfinished if one.started)
         ]
         with suppress(TimeoutError):  # their leases expire instead

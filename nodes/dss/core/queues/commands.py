@@ -39,6 +39,7 @@ from dss.base.limits import (
     VISIBILITY_MS_MAX,
 )
 from dss.core.machine import CommandCodec
+from dss.core.queues.reports import FailureReport
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 Body = Annotated[bytes, msgspec.Meta(max_length=BODY_BYTES_MAX)]
@@ -354,7 +355,8 @@ class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
 class Fail(msgspec.Struct, frozen=True, omit_defaults=True):
     """Report failed attempts like `Nack`, but allow a longer delay and take a `reason`.
 
-    The reason is stored with any message that becomes a dead letter.
+    The reason is stored with any message that becomes a dead letter. From feature level 5, a
+    message that is retried keeps it too.
     """
 
     since_level: ClassVar[int] = 3
@@ -363,6 +365,8 @@ class Fail(msgspec.Struct, frozen=True, omit_defaults=True):
     deliveries: Deliveries
     delay_ms: LongDelayMs = 0
     reason: Reason = ""
+    report: FailureReport | None = None
+    """The field is ignored below feature level 5, just as older releases ignore it."""
 
 
 class Reject(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -373,6 +377,8 @@ class Reject(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: Name
     deliveries: Deliveries
     reason: Reason = ""
+    report: FailureReport | None = None
+    """See `Fail.report`."""
 
 
 class Release(msgspec.Struct, frozen=True, omit_defaults=True):

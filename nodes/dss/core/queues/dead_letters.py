@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dss.base.levels import PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
+from dss.base.levels import PAYLOAD_FILES_LEVEL, QUEUES_LEVEL, RETRY_REASONS_LEVEL
 from dss.base.limits import SWEEP_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queues.blocks import DUE, FAILURE
@@ -36,6 +36,7 @@ from dss.core.queues.records import (
     Origin,
     Record,
 )
+from dss.core.queues.reports import FailureReport
 from dss.core.queues.sizes import headers_size
 
 TTL_REASON: Final = "expired after a failed attempt"
@@ -44,7 +45,14 @@ TTL_REASON: Final = "expired after a failed attempt"
 class DeadLetters(Partition):
     """Dead-lettering, and the handlers for redriving and dropping dead letters."""
 
-    def _dead_letter(self, queue: Queue, record: Record, cause: int, reason: str) -> None:
+    def _dead_letter(
+        self,
+        queue: Queue,
+        record: Record,
+        cause: int,
+        reason: str,
+        report: FailureReport | None = None,
+    ) -> None:
         """Dead-letter a message after its final failure.
 
         In an ordered queue, this unblocks the next message with the same key.
@@ -55,17 +63,20 @@ class DeadLetters(Partition):
         now_ms, failure = self._log_ms, record.failure
         if self.level < QUEUES_LEVEL:
             now_ms, cause, reason = 0, 0, ""
+        if self.level < RETRY_REASONS_LEVEL:
+            report = None
         target = self._queues.get(queue.settings.dead_letter_queue or "")
         # A message is moved at most once, so dead-letter queues cannot form a loop.
         if target is not None and target is not queue and target.keys is None and not failure.moved:
             details = (queue.name, CAUSES[cause] or "", reason, str(record.tries))
             headers = tuple(zip(DEAD_HEADERS, details, strict=True))
-            moved = Failure(moved=True, headers=headers, incarnation=_ordered_incarnation(queue))
+            incarnation = _ordered_incarnation(queue)
+            moved = Failure(moved=True, headers=headers, incarnation=incarnation, report=report)
             self._enqueue_letter(target, record, moved)
             return
         record.state, record.due_ms = DEAD, now_ms or UNKNOWN_MS
         record.not_before_ms = record.expires_ms = record.visible_at_ms = 0
-        record.failure = replace(failure, cause=cause, reason=reason)
+        record.failure = replace(failure, cause=cause, reason=reason, report=report)
         queue.dead.add(record)
 
     def _expire_message(self, queue: Queue, record: Record) -> None:
@@ -117,7 +128,7 @@ class DeadLetters(Partition):
             origin = self._original_queue(failure.origin) if failure.moved else None
             to = target or origin or queue
             if to is queue:
-                failure = replace(failure, cause=0, reason="")
+                failure = replace(failure, cause=0, reason="", report=None)
             else:
                 was_moved = DEAD_QUEUE in dict(failure.headers or ())
                 failure = Failure(headers=() if was_moved else failure.headers)

@@ -11,7 +11,8 @@ import msgspec
 
 from dss.base.slots import point
 from dss.core.queues.records import CAUSES, DEAD_HEADERS, NO_FAILURE, Failure, Origin
-from dss.core.queues.sizes import failure_memory, shrunk
+from dss.core.queues.reports import FailureReport
+from dss.core.queues.sizes import failure_memory, report_memory, shrunk
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -64,6 +65,11 @@ class _Entry(msgspec.Struct, gc=False):
     count: int = 0
 
 
+class _SharedReport(msgspec.Struct, gc=False):
+    report: FailureReport
+    entries: int = 0
+
+
 class Failures:
     """Reference-counted `Failure` values. A value's id is its hash, so all replicas agree on it.
 
@@ -80,6 +86,8 @@ class Failures:
     def __init__(self, *, dead: bool) -> None:
         self.dead = dead
         self._entries: dict[int, _Entry] = {}
+        self._reports: dict[FailureReport, _SharedReport] = {}
+        """One bug can fail a million messages, whose reasons differ but whose tracebacks do not."""
         self.origins: Counter[Origin] = Counter()
         self.moved_from: dict[Origin, int] = {}
         self.groups: dict[int, FailureGroup] = {}
@@ -106,9 +114,10 @@ class Failures:
         """Count messages with `failure`, from number `sequence` on. Return the value's id."""
         if failure == NO_FAILURE:
             return 0
-        failure_id = point(_encode(failure)) or 1
+        failure_id = point(_encode(failure if failure.report else failure.stored_fields)) or 1
         entry = self._entries.get(failure_id)
         if entry is None:
+            failure = self._share_report(failure)
             entry = self._entries[failure_id] = _Entry(failure, self._group(failure, sequence))
             self.memory += failure_memory(failure)
         entry.count += count
@@ -121,12 +130,30 @@ class Failures:
             self.moved_from[origin] = min(sequence, self.moved_from.get(origin, sequence))
         return failure_id
 
+    def _share_report(self, failure: Failure) -> Failure:
+        """Return a new value with the stored copy of its report."""
+        if failure.report is None:
+            return failure
+        shared = self._reports.setdefault(failure.report, _SharedReport(failure.report))
+        if not shared.entries:
+            self.memory += report_memory(shared.report)
+        shared.entries += 1
+        return msgspec.structs.replace(failure, report=shared.report)
+
+    def _release_report(self, report: FailureReport) -> None:
+        shared = self._reports[report]
+        shared.entries -= 1
+        if not shared.entries:
+            del self._reports[report]
+            self.memory -= report_memory(report)
+
     def _group(self, failure: Failure, sequence: int) -> FailureGroup | None:
         """Return the group of a new value, and create the group if needed."""
         death = self.death(failure)
         if death is None:
             return None
-        group_id = point(_encode((death.cause, pattern_of(death.reason), death.source)))
+        cause = "exhausted" if failure.is_exhausted else death.cause
+        group_id = point(_encode((cause, pattern_of(death.reason), death.source)))
         group = self.groups.get(group_id)
         if group is None:
             group = self.groups[group_id] = FailureGroup(group_id, failure, sequence)
@@ -140,6 +167,8 @@ class Failures:
         if not entry.count:
             del self._entries[failure_id]
             self.memory -= failure_memory(entry.failure)
+            if entry.failure.report is not None:
+                self._release_report(entry.failure.report)
         if (group := entry.group) is not None:
             group.count -= 1
             if not group.count:
@@ -152,3 +181,4 @@ class Failures:
 
     def shrink(self) -> None:
         self._entries, self.groups = shrunk(self._entries), shrunk(self.groups)
+        self._reports = shrunk(self._reports)

@@ -369,9 +369,12 @@ class MessageIndex:
         self._set_states(span, state_code(record.state, record.priority), record.due_ms)
 
     def set_failure(self, sequence: int, failure: Failure) -> None:
-        """Set the failure of a row that has none."""
+        """Replace the failure of a row."""
         span = self.row(sequence)
+        [previous] = span.values(FAILURE)
         span.block.set(FAILURE, span.start, self.failures.add(failure, sequence))
+        if previous:
+            self.failures.remove(previous)
         self._count(0, 0, 0)
 
     def lease(self, span: Span, until_ms: int, secret: int, kind: int = COUNTED) -> None:

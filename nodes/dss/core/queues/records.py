@@ -8,6 +8,7 @@ import msgspec
 
 from dss.base.slots import point
 from dss.core.queues.commands import DeadHeaders, Message
+from dss.core.queues.reports import FailureReport
 
 READY: Final = 0
 LEASED: Final = 1
@@ -74,7 +75,7 @@ class Counters(msgspec.Struct, array_like=True, gc=False):
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What dead-lettering has recorded about a message. Equal values are stored only once."""
+    """What is recorded about a message's last failure. Equal values are stored only once."""
 
     cause: int = 0
     reason: str = ""
@@ -88,6 +89,17 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The incarnation of a moved message's original queue, if that queue is ordered and has its own
     partitions. A later queue of that name may keep the message's key in another partition.
     """
+    report: FailureReport | None = None
+
+    @property
+    def stored_fields(self) -> tuple[object, ...]:
+        """The fields without `report`, which feature level 4 does not have."""
+        return self.cause, self.reason, self.moved, self.headers, self.incarnation
+
+    @property
+    def is_exhausted(self) -> bool:
+        """True if a consumer has rejected the message because it had no attempt left."""
+        return self.report is not None and self.report.exhausted
 
     @property
     def origin(self) -> Origin:

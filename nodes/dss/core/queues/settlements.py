@@ -13,7 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from dss.base.levels import PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL
+from msgspec.structs import replace
+
+from dss.base.levels import PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, RETRY_REASONS_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
 from dss.core.machine import Result
 from dss.core.queues.blocks import RECEIPT, SEQUENCE
@@ -47,6 +49,7 @@ from dss.core.queues.records import (
     REJECTED,
     Record,
 )
+from dss.core.queues.reports import FailureReport
 
 INTERRUPTED_REASON: Final = "interrupted too many times"
 
@@ -104,10 +107,12 @@ class Settlements(DeadLetters):
             return unknown_queue(command.queue)
         leased, stale = self._leased_records(queue, command.deliveries)
         queue.counters.nacked += len(leased)
-        reason = command.reason if isinstance(command, Fail) else ""
+        reason, report = (
+            ("", None) if isinstance(command, Nack) else (command.reason, command.report)
+        )
         for record in leased:
             record.interruptions = 0
-            self._requeue(queue, record, command.delay_ms, NACKED, reason)
+            self._requeue(queue, record, command.delay_ms, NACKED, reason, report)
         return 200, Settled(stale)
 
     def _reject(self, command: Reject) -> Result:
@@ -117,7 +122,7 @@ class Settlements(DeadLetters):
         leased, stale = self._leased_records(queue, command.deliveries)
         queue.counters.rejected += len(leased)
         for record in leased:
-            self._dead_letter(queue, record, REJECTED, command.reason)
+            self._dead_letter(queue, record, REJECTED, command.reason, command.report)
         return 200, Settled(stale)
 
     def _release(self, command: Release) -> Result:
@@ -219,15 +224,29 @@ class Settlements(DeadLetters):
             record.interruptions = min(record.interruptions + 1, INTERRUPTIONS_MAX)
 
     def _requeue(
-        self, queue: Queue, record: Record, delay_ms: int, cause: int, reason: str
+        self,
+        queue: Queue,
+        record: Record,
+        delay_ms: int,
+        cause: int,
+        reason: str,
+        report: FailureReport | None = None,
     ) -> None:
         """Requeue a message, or dead-letter it if it has used all its delivery attempts."""
-        if record.tries < queue.settings.max_deliveries:
-            self._redeliver(queue, record, delay_ms)
-        elif record.tries == queue.settings.max_deliveries and record.lease_kind == FINAL_DELIVERY:
-            self._redeliver(queue, record, 0)
-        else:
-            self._dead_letter(queue, record, cause, reason)
+        if record.tries == queue.settings.max_deliveries and record.lease_kind == FINAL_DELIVERY:
+            delay_ms = 0
+        elif record.tries >= queue.settings.max_deliveries:
+            self._dead_letter(queue, record, cause, reason, report)
+            return
+        # In a dead-letter queue, a message keeps the failure that has brought it there.
+        if (
+            record.state == LEASED
+            and self.level >= RETRY_REASONS_LEVEL
+            and not record.failure.moved
+        ):
+            failure = replace(record.failure, cause=cause, reason=reason, report=report)
+            queue.messages.set_failure(record.sequence, failure)
+        self._redeliver(queue, record, delay_ms)
 
     def _redeliver(self, queue: Queue, record: Record, delay_ms: int) -> None:
         if delay_ms:

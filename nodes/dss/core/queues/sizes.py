@@ -24,6 +24,7 @@ from dss.core.queues.commands import (
     SendWithOptions,
 )
 from dss.core.queues.records import Failure
+from dss.core.queues.reports import FailureReport
 
 ROW_BYTES: Final = 52
 """The memory reserved for a message's row in the index.
@@ -49,6 +50,8 @@ DEDUP_BUCKET_BYTES: Final = 160
 """The memory of a bucket of that hash table, apart from its ids."""
 FAILURE_BYTES: Final = 448
 """The memory of a distinct `Failure` in a group of its own, apart from its reason and headers."""
+REPORT_BYTES: Final = 384
+"""The memory of a distinct `FailureReport`, apart from its text."""
 IN_FLIGHT_BYTES: Final = 400
 """The memory of a message on its way to the Raft log, apart from its payload."""
 
@@ -109,6 +112,10 @@ def metadata_size(message: Message) -> int:
 def failure_memory(failure: Failure) -> int:
     headers = sum(_HEADER_BYTES + text_memory(value) for _, value in failure.headers or ())
     return FAILURE_BYTES + text_memory(failure.reason) + headers
+
+
+def report_memory(report: FailureReport) -> int:
+    return REPORT_BYTES + sum(map(text_memory, (report.traceback, report.worker, report.host)))
 
 
 def buffered_memory(size: int, messages: int) -> int:

@@ -23,14 +23,24 @@ from dss.core.queues.index import MessageIndex
 from dss.core.queues.legacy_snapshots import array_pieces, begin_array
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import Counters, Failure
+from dss.core.queues.reports import FailureReport
 
 FORMAT: Final = 4
 """The newest snapshot format. All formats from 1 up to this one can be read."""
 
 
+class _SavedFailure(msgspec.Struct, frozen=True, array_like=True):
+    failure: Failure
+    messages: int
+    report: FailureReport | int | None = None
+    """The failure's report, or its number among the distinct reports that precede it in this index.
+    Omitted if there is none.
+    """
+
+
 class IndexState(msgspec.Struct, frozen=True, array_like=True):
     failures: list[msgspec.Raw]
-    """Encoded (`Failure`, number of messages) pairs."""
+    """Each item is an encoded `_SavedFailure`."""
     blocks: list[PackedBlock]
 
 
@@ -65,7 +75,7 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
 
 
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
-_decode_failure = msgspec.msgpack.Decoder(tuple[Failure, int]).decode
+_decode_failure = msgspec.msgpack.Decoder(_SavedFailure).decode
 _decode_payload = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 
 
@@ -99,8 +109,18 @@ def state_pieces(
 
 def _index_pieces(index: MessageIndex) -> Iterator[bytes]:
     yield array_header(2)
-    yield from array_pieces(len(index.failures), index.failures.counted())
+    yield from array_pieces(len(index.failures), _saved_failures(index))
     yield from array_pieces(len(index.blocks), (_fields(block.pack()) for block in index.blocks))
+
+
+def _saved_failures(index: MessageIndex) -> Iterator[tuple[object, ...]]:
+    numbers: dict[FailureReport, int] = {}
+    for failure, count in index.failures.counted():
+        if failure.report is None:
+            yield failure.stored_fields, count
+        else:
+            yield failure.stored_fields, count, numbers.get(failure.report, failure.report)
+            numbers.setdefault(failure.report, len(numbers))
 
 
 def _fields(block: PackedBlock) -> tuple[object, ...]:
@@ -125,8 +145,12 @@ def _format_of(data: SnapshotData) -> int:
 def load_queue(queue: Queue, saved: QueueState) -> None:
     """Fill an empty queue from a snapshot."""
     for index, state in ((queue.messages, saved.messages), (queue.dead, saved.dead)):
-        for failure, count in map(_decode_failure, state.failures):
-            index.failures.add(failure, 1, count)
+        reports: list[FailureReport] = []
+        for one in map(_decode_failure, state.failures):
+            if isinstance(one.report, FailureReport):
+                reports.append(one.report)
+            report = reports[one.report] if isinstance(one.report, int) else one.report
+            index.failures.add(msgspec.structs.replace(one.failure, report=report), 1, one.messages)
         for block in state.blocks:
             index.load(block)
     queue.dedup_ids.expired_ms = saved.ids_expired_ms

@@ -24,6 +24,7 @@ from dss.core.queues.commands import (
     Settled,
 )
 from dss.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
+from dss.core.queues.reports import FailureReport
 from dss.services.queues.registry import Registry
 from dss.services.queues.replicas.partitions import Partitions, gather_results
 from dss.services.queues.scheduler import Scheduler
@@ -117,34 +118,51 @@ class Settlements:
         return None
 
     async def nack(
-        self, queue: str, receipts: Sequence[str], delay_ms: int, reason: str = ""
+        self,
+        queue: str,
+        receipts: Sequence[str],
+        delay_ms: int,
+        reason: str = "",
+        report: FailureReport | None = None,
     ) -> list[Outcome]:
         """Report that processing failed, so that the messages are redelivered after `delay_ms`.
 
         A message that has no attempts left is dead-lettered instead.
         """
         plain = delay_ms <= VISIBILITY_MS_MAX
-        reason = self._limit_reason(reason)
+        reason, report = self._limit_failure(reason, report)
 
         async def fail(partition: int, deliveries: Deliveries) -> Result:
             older = Nack(queue, deliveries, delay_ms) if plain else None
-            if older is not None and not reason:
+            if older is not None and not reason and report is None:
                 return await self._partitions.submit(partition, older)
-            newer = Fail(queue, deliveries, delay_ms, reason)
+            newer = Fail(queue, deliveries, delay_ms, reason, report)
             return await self._partitions.submit_with_fallback(partition, newer, older)
 
         outcomes = await self._settle(queue, receipts, fail)
         self._counts[queue].nacked += count_succeeded(outcomes)
         return outcomes
 
-    async def reject(self, queue: str, receipts: Sequence[str], reason: str) -> list[Outcome]:
+    async def reject(
+        self, queue: str, receipts: Sequence[str], reason: str, report: FailureReport | None = None
+    ) -> list[Outcome]:
         """Dead-letter messages immediately, even if they have attempts left."""
-        reason = self._limit_reason(reason)
+        reason, report = self._limit_failure(reason, report)
         outcomes = await self._submit(
-            queue, receipts, lambda deliveries: Reject(queue, deliveries, reason)
+            queue, receipts, lambda deliveries: Reject(queue, deliveries, reason, report)
         )
         self._counts[queue].rejected += count_succeeded(outcomes)
         return outcomes
+
+    def _limit_failure(
+        self, reason: str, report: FailureReport | None
+    ) -> tuple[str, FailureReport | None]:
+        """Return the reason and the report to store. A node that is out of memory keeps neither."""
+        text = reason or ("no reason" if report else "")
+        if self._limit_reason(text) == text:
+            return reason, report
+        is_exhausted = report is not None and report.exhausted
+        return self._limit_reason(reason), FailureReport(exhausted=True) if is_exhausted else None
 
     async def release(
         self, queue: str, receipts: Sequence[str], delay_ms: int = 0, interrupted: bool = False

@@ -1,0 +1,82 @@
+"""A message keeps the reason and the report of its last failed attempt."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from machine_bench import Bench, deliveries_of, restored
+
+from dss.core.queues.commands import (
+    Ack,
+    Configure,
+    Expire,
+    Fail,
+    QueueSettings,
+    Redrive,
+    Reject,
+    Release,
+)
+from dss.core.queues.records import EXPIRED, NACKED, NO_FAILURE, Failure
+from dss.core.queues.reports import FailureReport
+
+REPORT = FailureReport("x" * 4_000, "shop", "web-1", 7)
+
+
+def failures(bench: Bench, queue: str = "jobs") -> list[Failure]:
+    found = bench.machine.queue(queue)
+    assert found is not None
+    return [one.failure for index in (found.messages, found.dead) for one in index.records()]
+
+
+def test_retry__keeps_its_last_failure_until_the_next_one() -> None:
+    bench = Bench(5, visibility_ms=100)
+    bench.send(b"1")
+    bench.do(Fail("jobs", deliveries_of(*bench.receive()), 50, "no route", REPORT))
+    bench.now_ms += 60
+    bench.do(Release("jobs", deliveries_of(*bench.receive())))
+    assert failures(bench) == [Failure(NACKED, "no route", report=REPORT)]
+    bench.receive()
+    bench.now_ms += 200
+    bench.do(Expire())
+    assert failures(bench) == [Failure(EXPIRED)]
+    bench.do(Ack("jobs", deliveries_of(*bench.receive())))
+    assert bench.machine.memory_bytes == 0
+
+
+def test_level_4__ignores_reports_and_keeps_its_snapshot_format() -> None:
+    snapshots = []
+    for report in (REPORT, None):
+        bench = Bench(4)
+        bench.send(b"1", b"2")
+        first, second = bench.receive(2)
+        bench.do(Fail("jobs", deliveries_of(first), 0, "no route", report))
+        bench.do(Reject("jobs", deliveries_of(second), "bad", report))
+        assert failures(bench)[0] == NO_FAILURE
+        snapshots.append(bench.machine.snapshot())
+    assert snapshots[0] == snapshots[1]
+    assert msgspec.msgpack.encode([[3, "bad", False, None, 0], 1]) in snapshots[0]
+
+
+def test_one_traceback_with_many_reasons__is_stored_once() -> None:
+    bench = Bench(5)
+    bench.send(*[b"1"] * 20)
+    other = FailureReport("another stack")
+    for number, one in enumerate(bench.receive(20)):
+        report = other if number % 5 == 0 else REPORT
+        bench.do(Reject("jobs", deliveries_of(one), f"order {number}", report))
+    assert [one.report for one in failures(bench)] == [other, *[REPORT] * 4] * 4
+    assert len(bench.machine.snapshot()) < 2 * len(REPORT.traceback)
+    assert restored(bench.machine).memory_bytes == bench.machine.memory_bytes < 30_000
+
+
+@pytest.mark.parametrize("holder", ["jobs", "failed"])
+def test_dead_letter__keeps_its_report_until_a_redrive(holder: str) -> None:
+    bench = Bench(5, max_deliveries=1, dead_letter_queue=None if holder == "jobs" else holder)
+    bench.do(Configure("failed", 1, 1, QueueSettings()))
+    bench.send(b"1")
+    bench.do(Fail("jobs", deliveries_of(*bench.receive()), 0, "no route", REPORT))
+    if holder == "failed":
+        bench.do(Fail(holder, deliveries_of(*bench.receive(1, holder)), 0, "a later failure"))
+    assert [one.report for one in failures(bench, holder)] == [REPORT]
+    bench.do(Redrive(holder))
+    assert [(one.reason, one.report) for one in failures(bench)] == [("", None)]
