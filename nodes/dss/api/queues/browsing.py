@@ -17,15 +17,18 @@ from dss.base.limits import (
     LIST_ITEMS_DEFAULT,
     LIST_ITEMS_MAX,
     PARTITIONS_MAX,
+    SEARCH_CHARS_MAX,
 )
 from dss.core.machine import Result
 from dss.core.queues.commands import Name, Reason
 from dss.core.queues.failures import pattern_of
 from dss.core.queues.receipts import message_id, parse_id
+from dss.core.queues.reports import FailureReport
 from dss.core.queues.search import EVERYTHING, Filter
 from dss.services.queues.admin import peek
 from dss.services.queues.admin.dead_letters import Group
 from dss.services.queues.admin.management import Selection
+from dss.services.queues.admin.tasks import TaskView
 from dss.services.queues.service import QueueService
 
 Id = Annotated[str, msgspec.Meta(max_length=64)]
@@ -36,6 +39,7 @@ BodyRenderer = Callable[[bytes, bool], dict[str, Any]]
 message's body. HTTP and the WebSocket stream each have their own implementation.
 """
 _BodyBytes = Annotated[int, msgspec.Meta(ge=0, le=BODY_BYTES_MAX)]
+_SearchText = Annotated[str, msgspec.Meta(max_length=SEARCH_CHARS_MAX)]
 
 
 class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -45,6 +49,7 @@ class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
     state: Literal["ready", "leased", "delayed", "behind"] | None = None
     id: Id | None = None
     body_bytes_max: _BodyBytes | None = None
+    search: _SearchText | None = None
 
 
 class DeadMatch(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -80,6 +85,7 @@ class DeadPageRequest(DeadMatch, forbid_unknown_fields=True):
     cursor: Id | None = None
     id: Id | None = None
     body_bytes_max: _BodyBytes | None = None
+    search: _SearchText | None = None
 
 
 class ReasonsRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -156,6 +162,10 @@ class _MessageView(msgspec.Struct, omit_defaults=True, kw_only=True):
     source: str | None = None
     """The queue in which the message failed, if that queue has moved it to this dead-letter queue.
     """
+    task: TaskView | None = None
+    """The message's task, if it is one of `Worker`, Django, Celery or Dramatiq."""
+    report: FailureReport | None = None
+    """Where the last failed attempt has failed. Absent unless its consumer has reported that."""
 
 
 class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
@@ -165,6 +175,12 @@ class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
     """The message's state: `ready`, `leased`, `delayed`, or `behind` if it waits for an earlier
     message with the same ordering key.
     """
+    retry_cause: str | None = None
+    """How the last failed attempt of a message that is being retried has ended: `nacked` or
+    `expired`. Absent if no attempt has failed, and below feature level 5.
+    """
+    retry_reason: str | None = None
+    """The reason that the consumer gave for that attempt. Absent if it gave none."""
 
 
 class PeekedMessages(msgspec.Struct):
@@ -214,6 +230,8 @@ class DeadReason(msgspec.Struct):
     """The number of dead letters in the group."""
     match: DeadMatch
     """Selects exactly this group, as query parameters of the list or in a redrive or drop."""
+    exhausted: bool = False
+    """True if consumers have rejected the messages because they had used all of their attempts."""
 
 
 class DeadReasons(msgspec.Struct):
@@ -237,6 +255,7 @@ async def list_messages(
         wanted=Filter(sequence, args.state),
         only=partition,
         body_bytes_max=args.body_bytes_max,
+        text=args.search or "",
     )
     messages, positions = await service.peek(request)
     items = [_render_message(message, render_body) for message in messages]
@@ -271,6 +290,7 @@ async def list_dead(
         wanted=args.to_filter(sequence),
         only=partition,
         body_bytes_max=args.body_bytes_max,
+        text=args.search or "",
     )
     messages, last = await service.dead_letters(request)
     items = [_render_message(message, render_body) for message in messages]
@@ -314,9 +334,8 @@ def _selection(args: DropDeadRequest) -> Selection:
 def _render_group(group: Group) -> DeadReason:
     cause, reason, source = group.example
     match = DeadMatch(group=f"{group.id:016x}", source=source or UNSET)
-    if group.varies:
-        return DeadReason(cause, pattern_of(reason), reason, source, group.count, match)
-    return DeadReason(cause, reason or None, None, source, group.count, match)
+    shown, example = (pattern_of(reason), reason) if group.varies else (reason or None, None)
+    return DeadReason(cause, shown, example, source, group.count, match, group.exhausted)
 
 
 def _render_message(message: peek.PeekedItem, render_body: BodyRenderer) -> dict[str, Any]:
@@ -328,7 +347,11 @@ def _render_message(message: peek.PeekedItem, render_body: BodyRenderer) -> dict
         "age_ms": message.age_ms,
         "state": message.state if message.state != "dead" else None,
         "priority": message.priority or None,
+        "task": message.task,
+        "report": message.report,
     }
+    if message.retried is not None:
+        view["retry_cause"], view["retry_reason"] = (text or None for text in message.retried)
     if message.body_size is None:
         view |= render_body(message.body, message.base64)
     else:

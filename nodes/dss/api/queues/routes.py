@@ -30,6 +30,7 @@ from dss.api.queues.browsing import (
     PeekedMessages,
     RedriveRequest,
 )
+from dss.api.queues.history import history_route
 from dss.api.queues.listing import ListRequest, QueuePage, list_queues
 from dss.api.queues.operations import (
     OPERATIONS,
@@ -79,6 +80,8 @@ _BROWSE_QUERY: Final = {
     "cursor": "The `next` cursor of the previous page",
     "id": "Only the message with this id",
     "body_bytes_max": "Replace a longer body with `body_preview` and `body_size`",
+    "search": "Only tasks whose name, id or arguments contain this text, in any case, and other "
+    "messages that have it near the start of the body. A long search returns `next` early",
 }
 _PEEK_QUERY: Final = {
     "limit": "The number of messages, 1 to 1,000; default 10",
@@ -247,6 +250,7 @@ def routes(service: QueueService) -> list[Route]:
             response=QueueStats, errors=read_errors, action=QUEUE_DESCRIBE,
             summary="Get a queue's message counts",
         ),
+        history_route(service),
         Route(
             method="POST", path=f"{queue}/messages", handler=handlers.send, request=SendRequest,
             status=201, response=SentMessage, also={200: BatchResults}, errors=write_errors,

@@ -47,6 +47,7 @@ class Group(msgspec.Struct, array_like=True, gc=False):
     example: Death
     count: int
     varies: bool
+    exhausted: bool = False
 
 
 class _Summary(msgspec.Struct, array_like=True):
@@ -218,7 +219,7 @@ def _groups_of(index: MessageIndex, source: str | None) -> list[Group]:
     for one in sorted(islice(failures.groups.values(), GROUPS_READ_MAX), key=_count, reverse=True):
         death = failures.death(one.example)
         if death is not None and source in (None, death.source):
-            found.append(Group(one.id, death, one.count, one.varies))
+            found.append(Group(one.id, death, one.count, one.varies, one.example.is_exhausted))
             if len(found) == DEAD_REASONS_MAX:
                 break
     return found

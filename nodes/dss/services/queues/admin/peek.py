@@ -7,18 +7,28 @@ Every partition has its own clock, so times are reported as ages instead of time
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Iterable, Iterator
+import sys
+import time
+from bisect import bisect_right
+from collections.abc import Container, Iterable
+from itertools import accumulate
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from dss.base.errors import Unavailable
-from dss.base.limits import RECEIVE_BYTES_MAX
+from dss.base.limits import (
+    RECEIVE_BYTES_MAX,
+    SEARCH_BYTES_MAX,
+    SEARCH_MESSAGES_MAX,
+    TASK_TEXT_CHARS_MAX,
+)
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Message, decode_payload
 from dss.core.queues.failures import moved_death
 from dss.core.queues.machine import QueueMachine
+from dss.core.queues.receipts import message_id
 from dss.core.queues.records import (
     CAUSES,
     DEAD,
@@ -26,7 +36,10 @@ from dss.core.queues.records import (
     Record,
     with_dead_headers,
 )
+from dss.core.queues.reports import FailureReport
 from dss.core.queues.search import EVERYTHING, Filter, index_of, search_step
+from dss.core.queues.sizes import text_bytes
+from dss.services.queues.admin.tasks import TaskView, task_of
 from dss.services.queues.payloads import PayloadLoader
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
@@ -36,6 +49,10 @@ STEPS_MAX: Final = 32
 """How many search steps a node spends on one request, besides one per partition. A request that
 needs more returns a cursor, even if it has found nothing yet.
 """
+SEARCH_BATCH: Final = 200
+"""How many payloads a search for a text reads at once."""
+DECODE_STEP_S: Final = 0.002
+"""How long a node decodes tasks before it yields to the event loop."""
 
 _UNREADABLE: Final = Message(b"", base64=True, headers={"dss-unreadable": "true"})
 """What a peek shows in place of a payload of which no replica has an intact copy."""
@@ -63,11 +80,13 @@ class PeekRequest(msgspec.Struct, frozen=True, array_like=True):
     """The one partition to read, if the request names a message."""
     body_bytes_max: int | None = None
     """Longer bodies are cut to this length."""
+    text: str = ""
+    """Selects the messages whose task, or else whose body, contains this text."""
 
     @property
     def is_plain(self) -> bool:
         """True if a node of an older release can serve the request."""
-        return not self.positions and self.wanted == EVERYTHING
+        return not self.positions and self.wanted == EVERYTHING and not self.text
 
     def start(self, partition: int) -> int | None:
         """Return the sequence number after which to read a partition, or None to skip it."""
@@ -101,6 +120,10 @@ class PeekedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The queue in which the message failed, if it was moved to this dead-letter queue."""
     body_size: int | None = None
     """The length of the whole body, if `body` is only its beginning."""
+    task: TaskView | None = None
+    report: FailureReport | None = None
+    retried: tuple[str, str] | None = None
+    """The cause and reason of the last failed attempt of a message that is being retried."""
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True):
@@ -110,6 +133,8 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
     more: bool
     position: int = 0
     """The sequence number up to which the partition was searched. 0 from an older node."""
+    searched: bool = False
+    """False from an older node, which ignores the request's `text`."""
 
     def end(self, start: int) -> int:
         """Return where the partition's next page starts, given where this one did."""
@@ -190,12 +215,13 @@ class Peeker:
         pages = await self._pages(entry, request)
         items = [one for page in pages.values() for one in page.items]
         items.sort(key=lambda one: (-one.age_ms, one.partition, one.sequence))
-        kept = _within_bytes((items[::-1] if request.newest else items)[: request.limit])
+        kept = await _within_bytes((items[::-1] if request.newest else items)[: request.limit])
         positions = request.positions | {one.partition: one.sequence for one in kept}
         more = len(kept) < len(items)
         for partition, page in pages.items():
             position = positions.get(partition, 0)
-            if page.more and (not page.items or page.items[-1].sequence == position):
+            is_returned = not page.items or page.items[-1].sequence == position
+            if is_returned and (page.more or page.position):
                 positions[partition] = page.end(position)
             more |= page.more
         return kept[::-1] if request.newest else kept, positions if more else None
@@ -216,7 +242,7 @@ class Peeker:
             if page.more:
                 cursor = partition, page.end(request.start(partition) or 0)
                 break
-        kept = _within_bytes(items[: request.limit])
+        kept = await _within_bytes(items[: request.limit])
         if len(kept) < len(items):
             cursor = kept[-1].partition, kept[-1].sequence
         return sorted(kept, key=lambda one: -(one.dead_ms or one.age_ms)), cursor
@@ -225,6 +251,8 @@ class Peeker:
         partitions = self._partitions
         responses, refused = await SEARCH.call_each(self._transport, partitions.leaders(), request)
         pages = {partition: page for part in responses.values() for partition, page in part.items()}
+        if request.text:
+            pages = {partition: page for partition, page in pages.items() if page.searched}
         if request.is_plain:
             older, _ = await PEEK.call_each(self._transport, refused, request)
             for part in older.values():
@@ -248,7 +276,7 @@ class Peeker:
         return {partition: (page.items, page.more) for partition, page in pages.items()}
 
     async def _read_local(self, request: PeekRequest, partitions: Iterable[int]) -> dict[int, Page]:
-        """Read a page from each local partition, up to RECEIVE_BYTES_MAX of payloads in total."""
+        """Read a page from each local partition, within one budget."""
         search = Search(
             self._partitions,
             request.queue,
@@ -257,30 +285,43 @@ class Peeker:
             newest=request.newest,
         )
         pages: dict[int, Page] = {}
-        bytes_left = RECEIVE_BYTES_MAX
+        budget = _Budget(request)
         for partition in sorted(partitions):
             start = request.start(partition)
             if start is None:
                 continue
-            records, position = await search.run(partition, start, request.limit + 1)
-            if partition not in self._partitions.machines:  # It has moved meanwhile.
-                continue
-            fitting: list[Record] = []
-            for record in records[: request.limit]:
-                bytes_left -= record.size + record.metadata_size
-                if bytes_left < 0 and (fitting or any(page.items for page in pages.values())):
-                    break
-                fitting.append(record)
-            if len(fitting) < len(records):
-                position = fitting[-1].sequence if fitting else start
-            items = await self._items(request, partition, fitting)
-            pages[partition] = Page(items, position is not None, position or 0)
+            page = await self._read_page(request, search, partition, start, budget)
+            if page is not None:
+                pages[partition] = replace(page, searched=True)
         return pages
+
+    async def _read_page(
+        self, request: PeekRequest, search: Search, partition: int, position: int, budget: _Budget
+    ) -> Page | None:
+        """Read one partition from `position` on. Return None if it has moved meanwhile."""
+        items: list[PeekedItem] = []
+        count = SEARCH_BATCH if request.text else request.limit
+        while True:
+            records, end = await search.run(partition, position, count + 1)
+            if partition not in self._partitions.machines:
+                return None
+            read = budget.to_read(records[:count])
+            found = await self._items(request, partition, read)
+            kept = budget.to_return(found[: request.limit - len(items)])
+            items += kept
+            if len(kept) < len(found):
+                return Page(items, True, kept[-1].sequence if kept else position)
+            position = read[-1].sequence if read else position
+            if len(read) == len(records):
+                # A finished search keeps its position, or each later page would repeat its work.
+                return Page(items, end is not None, end or (position if request.text else 0))
+            if not (request.text and read) or len(items) == request.limit:
+                return Page(items, True, position)
 
     async def _items(
         self, request: PeekRequest, partition: int, records: list[Record]
     ) -> list[PeekedItem]:
-        """Describe `records` with their payloads, except for those that have been deleted."""
+        """Describe the `records` that have the request's text, unless they have been deleted."""
         if not records:
             return []
         log_ms = self._partitions.log_ms(partition)
@@ -289,12 +330,89 @@ class Peeker:
         payloads = await self._payloads.read(partition, [record.sequence for record in records])
         await asyncio.sleep(0)
         index = index_of(queue, request.dead, request.wanted) if queue is not None else None
-        items = (
+        items = [
             _item(machine, one, payloads.get(one.sequence), log_ms)
             for one in records
             if one.sequence in payloads or (index is not None and index.find(one.sequence))
-        )
-        return [_shortened(one, request.body_bytes_max) for one in items]
+        ]
+        if not request.text and request.body_bytes_max is None:
+            return items  # The serving node decodes the few that it returns.
+        text = request.text.casefold()
+        return [
+            _shortened(one, request.body_bytes_max)
+            for one in await _with_tasks(items)
+            if not text or _has_text(one, text)
+        ]
+
+
+class _Budget:
+    """What a node may still read and return for one request. The first message always fits."""
+
+    def __init__(self, request: PeekRequest) -> None:
+        self._messages = SEARCH_MESSAGES_MAX if request.text else sys.maxsize
+        self._read_bytes = SEARCH_BYTES_MAX if request.text else RECEIVE_BYTES_MAX
+        self._returned_bytes = RECEIVE_BYTES_MAX
+        self._has_read = self._has_returned = False
+
+    def to_read(self, records: list[Record]) -> list[Record]:
+        """Return the leading records whose payloads may be read at once, and count them."""
+        sizes = [one.size + one.metadata_size for one in records[: self._messages]]
+        bytes_left = min(self._read_bytes, RECEIVE_BYTES_MAX)
+        count = _count_within(sizes, bytes_left, at_least_one=not self._has_read)
+        self._messages -= count
+        self._read_bytes -= sum(sizes[:count])
+        self._has_read |= count > 0
+        return records[:count]
+
+    def to_return(self, items: list[PeekedItem]) -> list[PeekedItem]:
+        """Return the leading items that fit into the response, and count them."""
+        sizes = list(map(_size, items))
+        count = _count_within(sizes, self._returned_bytes, at_least_one=not self._has_returned)
+        self._returned_bytes -= sum(sizes[:count])
+        self._has_returned |= count > 0
+        return items[:count]
+
+
+def _count_within(sizes: Iterable[int], bytes_left: int, *, at_least_one: bool) -> int:
+    """Return how many leading `sizes` fit in `bytes_left`."""
+    totals = list(accumulate(sizes))
+    return max(bisect_right(totals, bytes_left), int(at_least_one and bool(totals)))
+
+
+def _size(item: PeekedItem) -> int:
+    """Return the bytes of the parts of an item that can be large."""
+    texts = [*(item.task.texts if item.task else ()), item.report.traceback if item.report else ""]
+    return len(item.body) + text_bytes("".join(texts))
+
+
+async def _within_bytes(items: list[PeekedItem]) -> list[PeekedItem]:
+    """Return the leading items that fit into one response, with their tasks."""
+    items = await _with_tasks(items)
+    return items[: _count_within(map(_size, items), RECEIVE_BYTES_MAX, at_least_one=True)]
+
+
+async def _with_tasks(items: list[PeekedItem]) -> list[PeekedItem]:
+    """Add the task to each item that has its whole body, and yield to the event loop meanwhile."""
+    decoded, yield_at_s = [], time.perf_counter() + DECODE_STEP_S
+    for one in items:
+        task = None
+        if one.task is None and one.body_size is None:
+            own_id = message_id(one.partition, one.sequence)
+            task = task_of(one.body, one.base64, one.headers or {}, own_id)
+        decoded.append(one if task is None else replace(one, task=task))
+        if time.perf_counter() >= yield_at_s:
+            await asyncio.sleep(0)
+            yield_at_s = time.perf_counter() + DECODE_STEP_S
+    return decoded
+
+
+def _has_text(item: PeekedItem, text: str) -> bool:
+    """Return True if the casefolded `text` is the item's id, or occurs in its task or body."""
+    texts = (
+        item.task.texts if item.task else [item.body[:TASK_TEXT_CHARS_MAX].decode(errors="ignore")]
+    )
+    is_id = text == message_id(item.partition, item.sequence)
+    return is_id or any(text in one.casefold() for one in texts)
 
 
 def _shortened(item: PeekedItem, bytes_max: int | None) -> PeekedItem:
@@ -303,27 +421,14 @@ def _shortened(item: PeekedItem, bytes_max: int | None) -> PeekedItem:
     return replace(item, body=item.body[:bytes_max], body_size=len(item.body))
 
 
-def _within_bytes(
-    items: Iterable[PeekedItem], bytes_left: int = RECEIVE_BYTES_MAX
-) -> list[PeekedItem]:
-    """Return the leading messages whose bodies fit in `bytes_left`, and always at least one."""
-    return list(_fitting(items, bytes_left))
-
-
-def _fitting(items: Iterable[PeekedItem], bytes_left: int) -> Iterator[PeekedItem]:
-    for number, one in enumerate(items):
-        bytes_left -= len(one.body)
-        if bytes_left < 0 and number:
-            return
-        yield one
-
-
 def _item(machine: QueueMachine, record: Record, payload: bytes | None, log_ms: int) -> PeekedItem:
     message, failure = _UNREADABLE, record.failure
     if payload is not None:
         message = with_dead_headers(decode_payload(payload), failure.headers)
     is_dead = record.state == DEAD
     moved = None if is_dead else moved_death(failure)
+    cause = CAUSES[failure.cause]
+    retried = (cause, failure.reason) if cause and not is_dead else None
     until_ms = machine.hidden_until_ms(record)
     return PeekedItem(
         machine.partition,
@@ -339,7 +444,9 @@ def _item(machine: QueueMachine, record: Record, payload: bytes | None, log_ms: 
         record.priority,
         due_ms=None if until_ms is None else max(0, until_ms - log_ms),
         dead_ms=max(0, log_ms - record.died_ms) if is_dead and record.died_ms else None,
-        cause=moved.cause if moved else CAUSES[failure.cause],
-        reason=(moved.reason if moved else failure.reason) or None,
+        cause=moved.cause if moved else None if retried else cause,
+        reason=(moved.reason if moved else "" if retried else failure.reason) or None,
         source=moved.source if moved else None,
+        report=failure.report,
+        retried=retried,
     )
