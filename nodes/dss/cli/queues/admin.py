@@ -11,17 +11,15 @@ from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.base.limits import LIST_ITEMS_MAX, SWEEP_WAIT_MS
 from dss.cli.common.http import CliError, query
 from dss.cli.common.json_bodies import dumps
-from dss.cli.common.output import GOOD, Output, Styled, duration, truncate
+from dss.cli.common.output import Output, duration, escape_controls
 from dss.cli.common.suggestions import command
-from dss.cli.queues.nodes import QueueClient, body_of
+from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, dead_match, summary_of
 
 _LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
 _SOURCE_QUEUE_HEADER: Final = "dss-dead-queue"
 """The header that names the source queue of a message in a dead-letter queue."""
 _NOT_DEAD: Final = "the remaining ids are not dead letters of this queue"
 _ORPHAN_SCAN_LIMIT: Final = 100
-_BODY_CHARS: Final = 60
-"""The maximum length of a message body in a table. --json prints the whole body."""
 
 
 def list_(args: argparse.Namespace) -> int:
@@ -41,6 +39,10 @@ def show(args: argparse.Namespace) -> int:
     client = QueueClient(args)
     settings = client.request("GET", args.queue).json()
     stats = client.request("GET", args.queue, "/stats").json()
+    try:
+        consumers = client.request("GET", args.queue, "/consumers").json()["items"]
+    except UnsupportedRoute:
+        consumers = []
     counts = [f"{stats[state]} {state}" for state in _LIVE_STATES if stats.get(state)]
     rows = [
         ("messages", ", ".join(counts) or "none"),
@@ -51,72 +53,27 @@ def show(args: argparse.Namespace) -> int:
              duration(value) if name.endswith("_ms") else value)
             for name, value in settings.items() if name not in ("name", "version")
         ),
+        *(("consumer", _consumer(one)) for one in consumers),
     ]  # fmt: skip
-    found = {"name": args.queue, "settings": settings, "stats": stats}
+    if stats.get("leaderless_partitions"):
+        rows.insert(0, ("problem", "no quorum, so the counts may be stale: run `dss status`"))
+    found = {"name": args.queue, "settings": settings, "stats": stats, "consumers": consumers}
     Output(args.json).table(found, ("", args.queue), rows, "")
     return 0
 
 
-def peek(args: argparse.Namespace) -> int:
-    """Print the oldest messages, the newest messages or the dead letters, without leasing them."""
-    if args.dead or _match(args):
-        return _peek_dead(args)
-    found = _first_page(args, "/messages", newest="true" if args.newest else None, state=args.state)
-    rows = [
-        (
-            message["id"],
-            _state(message),
-            message["tries"],
-            duration(message["age_ms"]),
-            message.get("key"),
-            _body(message),
-        )
-        for message in found["items"]
-    ]
-    header = ("id", "state", "attempts", "age", "key", "body")
-    empty = f"has no messages that are {args.state}" if args.state else "is empty"
-    Output(args.json).table(found, header, rows, f'queue "{args.queue}" {empty}')
-    return 0
-
-
-def _first_page(args: argparse.Namespace, path: str, **filters: str | None) -> dict[str, Any]:
-    """Return the first page that has any items. A long search returns empty pages before that."""
-    client, cursor = QueueClient(args), None
-    while True:
-        target = path + query(limit=args.max, cursor=cursor, **filters)
-        page: dict[str, Any] = client.request("GET", args.queue, target).json(exact=True)
-        cursor = page.get("next")
-        if page["items"] or cursor is None:
-            return page
-
-
-def _match(args: argparse.Namespace) -> dict[str, str]:
-    """Return the conditions on dead letters that the command line gives."""
-    given = {name: getattr(args, name) for name in ("contains", "cause", "source")}
-    return {name: value for name, value in given.items() if value is not None}
+def _consumer(one: dict[str, Any]) -> str:
+    """Describe a consumer by its name and its `host:pid`, or else its address."""
+    state = "working" if one.get("working") else "waiting" if one["waiting"] else "idle"
+    return f"{one['name'] or 'unnamed'} on {one.get('process') or one['address']}, {state}"
 
 
 def _selection(args: argparse.Namespace) -> dict[str, Any]:
     """Return the request fields for the dead letters that the command line selects, if any."""
-    match = _match(args)
+    match = dead_match(args)
     if args.id and match:
         raise CliError(f"give either ids or --{next(iter(match))}, not both", EXIT_USAGE)
     return {"ids": args.id} if args.id else {"match": match} if match else {}
-
-
-def _peek_dead(args: argparse.Namespace) -> int:
-    if args.state:
-        raise CliError("--state does not apply to dead letters", EXIT_USAGE)
-    found = _first_page(args, "/dead", **_match(args))
-    rows = [
-        (message["id"], message.get("cause"), message.get("reason"), message["tries"],
-         duration(message.get("dead_ms")), message.get("key"), _body(message))
-        for message in found["items"]
-    ]  # fmt: skip
-    header = ("id", "cause", "reason", "attempts", "dead for", "key", "body")
-    empty = "has no dead letters that match" if _match(args) else "has no dead letters"
-    Output(args.json).table(found, header, rows, f'queue "{args.queue}" {empty}')
-    return 0
 
 
 def tail(args: argparse.Namespace) -> int:
@@ -150,7 +107,7 @@ def _print(args: argparse.Namespace, message: dict[str, Any]) -> None:
         return
     sent = time.strftime("%H:%M:%S", time.localtime(time.time() - message["age_ms"] / 1_000))
     key = f"{message['key']}: " if message.get("key") else ""
-    Output(False).show(None, f"{sent}  {message['id']}  {key}{body_of(message)}")
+    Output(False).show(None, f"{sent}  {message['id']}  {key}{summary_of(message)}")
 
 
 def redrive(args: argparse.Namespace) -> int:
@@ -232,21 +189,30 @@ def purge(args: argparse.Namespace) -> int:
 
 
 def delete(args: argparse.Namespace) -> int:
-    QueueClient(args).request("DELETE", args.queue)
+    client = QueueClient(args)
+    # A script has no terminal, or hides the question, and must not wait for an answer.
+    if not args.yes and sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
+        _confirm_deletion(client, args.queue)
+    client.request("DELETE", args.queue)
     Output(args.json).show({"name": args.queue}, f'queue "{args.queue}" deleted')
     return 0
 
 
+def _confirm_deletion(client: QueueClient, queue: str) -> None:
+    """Ask before a queue that is not empty is deleted. Raise CliError unless the user agrees."""
+    stats = client.request("GET", queue, "/stats").json()
+    counts = {
+        "message": sum(stats.get(state, 0) for state in _LIVE_STATES),
+        "dead letter": stats["dead"],
+    }
+    held = " and ".join(_count({"count": count}, noun) for noun, count in counts.items() if count)
+    if not held:
+        return
+    question = escape_controls(f'delete queue "{queue}" with its {held}? [y/N] ')
+    print(question, end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise CliError(f'queue "{queue}" was not deleted', EXIT_FAILED)
+
+
 def _count(found: dict[str, Any], noun: str) -> str:
     return f"{found['count']} {noun}{'' if found['count'] == 1 else 's'}"
-
-
-def _state(message: dict[str, Any]) -> str:
-    """Format a message's state with the time left in that state, such as `leased, 12 s`."""
-    due_ms = message.get("due_ms")
-    text = message["state"] if due_ms is None else f"{message['state']}, {duration(due_ms)}"
-    return Styled(text, GOOD if message["state"] == "ready" else "")
-
-
-def _body(message: dict[str, Any]) -> str:
-    return truncate(body_of(message), _BODY_CHARS)

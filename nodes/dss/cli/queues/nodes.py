@@ -73,9 +73,24 @@ def sent_line(result: dict[str, Any]) -> str:
 
 
 def announce_created(queue: str) -> None:
-    """Report on a terminal that a send created the queue, so that a mistyped name is noticed."""
-    if sys.stderr.isatty():
-        print(escape_controls(f'created queue "{queue}"'), file=sys.stderr)
+    """Report that a send created the queue, so that a mistyped name is noticed."""
+    print(escape_controls(f'created queue "{queue}"'), file=sys.stderr)
+
+
+def dead_match(args: argparse.Namespace) -> dict[str, str]:
+    """Return the conditions on dead letters that the command line gives."""
+    given = {name: getattr(args, name) for name in ("contains", "cause", "source")}
+    return {name: value for name, value in given.items() if value is not None}
+
+
+def summary_of(message: dict[str, Any]) -> str:
+    """Return a task's name and arguments, or the body of any other message."""
+    if "task" not in message:
+        return body_of(message)
+    task = message["task"]
+    arguments = [task.get("args"), task.get("kwargs")]
+    shown = [text for text in arguments if text not in (None, "[]", "()", "{}")]
+    return " ".join([task["name"], *(shown if any(arguments) else ["(arguments not shown)"])])
 
 
 def body_of(message: dict[str, Any]) -> str:

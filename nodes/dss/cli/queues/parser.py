@@ -34,7 +34,8 @@ _COMMANDS = {
     "create": ("commands:create", "create a queue, or update its settings",
                "The options' defaults apply only to a new queue. An existing queue keeps every "
                "setting that is not specified."),
-    "delete": ("admin:delete", "delete a queue and all its messages", ""),
+    "delete": ("admin:delete", "delete a queue and all its messages",
+               "On a terminal, this asks for confirmation unless the queue is empty."),
     "pause": ("commands:pause", "stop delivering a queue's messages",
               "Producers can still send while the queue is paused."),
     "resume": ("commands:resume", "resume delivery for a paused queue", ""),
@@ -49,10 +50,17 @@ _COMMANDS = {
     "release": ("commands:release", "requeue received messages without counting an attempt",
                 "The delivery does not count towards the queue's --max-deliveries."),
     "extend": ("commands:extend", "extend the visibility timeout of received messages", ""),
-    "peek": ("admin:peek", "show the oldest messages without receiving them", ""),
+    "peek": ("peek:peek", "show or search messages and tasks without receiving them",
+             "The oldest come first. A task of Worker, Django, Celery or Dramatiq is shown with "
+             "its name, id and arguments."),
     "tail": ("admin:tail", "follow new messages without receiving them",
              "Runs until Ctrl-C. Messages that are consumed between two polls are not shown."),
     "withdraw": ("commands:withdraw", "delete messages by id, unless they are leased", ""),
+    "cancel": ("tasks:cancel", "cancel a task that is not running",
+               "The result of a Worker or Django task becomes a failure. Celery and Dramatiq are "
+               "not notified: for Celery, prefer `celery control revoke`."),
+    "schedules": ("tasks:schedules", "list the schedules of Worker and Django tasks",
+                  "A schedule is overdue if no worker has sent its next run."),
     "purge": ("admin:purge", "delete all messages that are not leased",
               "Dead letters are kept. With --dead, only the dead letters are deleted."),
     "redrive": ("admin:redrive", "requeue dead letters", ""),
@@ -77,7 +85,7 @@ def add_queue(commands: Commands) -> None:
                 "prefix", nargs="?", default="", metavar="PREFIX",
                 help="list only the names that start with PREFIX (default: all)",
             )  # fmt: skip
-        elif name == "stats":
+        elif name in ("stats", "schedules"):
             parser.add_argument("queue", nargs="?", metavar="QUEUE",
                                 help="queue name (default: all queues)")  # fmt: skip
         else:
@@ -186,7 +194,7 @@ def _add_consumer_arguments(parsers: Parsers) -> None:
                                  help="delay before redelivery (default: 0)")  # fmt: skip
     for name in ("nack", "reject"):
         parsers[name].add_argument(
-            "--reason", help="text to record if the message becomes a dead letter"
+            "--reason", help="text to store with the message or its dead letter"
         )
     parsers["extend"].add_argument(
         "--visibility", type=seconds, default=30.0, metavar="SECONDS",
@@ -208,6 +216,18 @@ def _add_admin_arguments(parsers: Parsers) -> None:
     peek.add_argument("--dead", action="store_true", help="show the dead letters instead")
     peek.add_argument("--state", choices=("ready", "leased", "delayed", "behind"),
                       help="show only the messages in this state")  # fmt: skip
+    peek.add_argument(
+        "--search", metavar="TEXT",
+        help="show only the tasks whose name, id or arguments contain this text, and the other "
+        "messages whose body does; case is ignored",
+    )  # fmt: skip
+    peek.add_argument("--cursor", help="continue a search that has stopped before the end")
+    peek.add_argument(
+        "--details", action="store_true",
+        help="show each message in full, with the traceback and worker of its last failure",
+    )  # fmt: skip
+    parsers["cancel"].add_argument("id", metavar="ID", help="the id of the task or of its message")
+    parsers["delete"].add_argument("--yes", action="store_true", help="do not ask for confirmation")
     for parser in (peek, redrive, parsers["drop"]):
         parser.add_argument("--contains", metavar="TEXT",
                             help="only dead letters whose reason contains this text")  # fmt: skip

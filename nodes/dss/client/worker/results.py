@@ -5,6 +5,8 @@ deduplicated leads to the outcome of the original message.
 
 No worker stores the failure of a task that it does not know, or that a node has dead-lettered, for
 example at the end of its TTL. A reader that finds no outcome therefore looks for the dead letter.
+
+The console and `dss queue cancel` store a failure here too, after they have withdrawn a task.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ There is no leader, so there is no gap after a failure. Every worker sends every
 The queue remembers that id for a few minutes. For longer periods, a marker in the cache records the
 schedule's last run. It tells a starting worker whether a run was missed, and keeps a worker with a
 slow clock from repeating one. A run that is on time is sent even if the cache is unavailable.
+
+The marker also describes the schedule for the console and `dss queue schedules`.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import math
 import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -61,6 +64,14 @@ class _Marker(msgspec.Struct, frozen=True):
     """False if no worker has handled that run, because it preceded the schedule's first start."""
     cron: str
     """The schedule's expression and time zone when the marker was written."""
+    queue: str = ""
+    name: str = ""
+    task: str = ""
+    """Older workers write neither these names nor the times below."""
+    sent_s: float | None = None
+    """The time of the last run that was sent instead of skipped."""
+    next_s: float | None = None
+    """The time of the run after `run_s`."""
 
 
 class Scheduler:
@@ -73,6 +84,7 @@ class Scheduler:
         self._key = fitting_key(f"{PREFIX}{schedule.task.queue}/{schedule.name}")
         self._sent_s = 0.0
         """The last run that this scheduler has sent or skipped."""
+        self._last_sent_s = 0.0
 
     async def run(self) -> None:
         """Send each run when it is due, until cancelled. Several missed runs are sent as one."""
@@ -114,10 +126,23 @@ class Scheduler:
             )  # fmt: skip
         elif missed and last.cron != cron:  # a new or changed schedule has not missed anything
             latest = max((last.run_s, last.handled), (run_s, False))
-            await self._write_marker(_Marker(*latest, cron), entry)
+            await self._write_marker(self._marker(*latest, last), entry)
         elif last.run_s < run_s or (last.run_s == run_s and not last.handled and not missed):
             await self._send(run_s, now_s)
-            await self._write_marker(_Marker(run_s, True, cron), entry)
+            await self._write_marker(self._marker(run_s, True, last), entry)
+        elif last.cron == cron and not last.task:
+            await self._write_marker(self._marker(last.run_s, last.handled, last), entry)
+
+    def _marker(self, run_s: float, handled: bool, last: _Marker) -> _Marker:
+        """Return the marker that follows `last`."""
+        name, task, _, cron, _ = self._schedule
+        sent_s = last.run_s if last.handled and not last.task else last.sent_s
+        next_s = cron.after(run_s or self._started_s)
+        return _Marker(
+            run_s, handled, str(cron), task.queue, name, task.name,
+            max(self._last_sent_s, sent_s or 0.0) or None,
+            next_s if next_s < math.inf else None,
+        )  # fmt: skip
 
     async def _send(self, run_s: float, now_s: float) -> None:
         schedule = self._schedule
@@ -130,6 +155,7 @@ class Scheduler:
             # With `at`, the queue node's clock decides, so a fast clock here causes no early run.
             options = {"dedup_id": f"{digest}@{run_s:.0f}", "at": run_s}
             await schedule.task._send(schedule.body, self._client, options)
+            self._last_sent_s = run_s
         self._sent_s = run_s
 
     async def _read_marker(self) -> Entry | None:

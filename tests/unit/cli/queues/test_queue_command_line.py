@@ -217,7 +217,6 @@ def test_mistyped_queue__receive_suggests_the_list_and_send_says_that_it_created
     async def scenario(setting: Setting) -> None:
         assert await dss(setting, "receive", "jbos") == 1
         assert "check the name (dss queue list" in capsys.readouterr().err
-        monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
         for expected in (True, False):
             type_lines(monkeypatch, b"x\n")
             assert await dss(setting, "send", "jbos", body) == 0

@@ -103,7 +103,7 @@ def test_format_option__json_refuses_and_text_never_parses(
 
         pipe(monkeypatch, b"1\n\n{x\n")
         assert await dss(setting, "send", "jobs", "-", "--format", "text", "--key", "k") == 0
-        assert capsys.readouterr().err == ""
+        assert capsys.readouterr().err == 'created queue "jobs"\n'
         _, found = await setting.post("jobs/receive", {"max": 10, "wait_ms": 5_000})
         assert [one["body"] for one in found["messages"]] == ["1", "", "{x"]
 

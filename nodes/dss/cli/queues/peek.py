@@ -1,0 +1,158 @@
+"""`dss queue peek`: lists and searches a queue's messages or dead letters, without leasing them."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Iterator
+from typing import Any, Final
+
+from dss.base import error_text
+from dss.base.errors import EXIT_FAILED, EXIT_USAGE
+from dss.cli.common.http import CliError, Problem, query
+from dss.cli.common.output import GOOD, Output, Styled, duration, escape_controls, truncate
+from dss.cli.queues.nodes import QueueClient, body_of, dead_match, summary_of
+
+SEARCH_REQUESTS_MAX: Final = 10
+"""How many requests a search makes before it stops. Each one reads thousands of messages."""
+_BODY_CHARS: Final = 60
+"""The maximum length of a message body in a table. --json prints the whole body."""
+_RETRY_CAUSES: Final = {"nacked": "no reason given", "expired": "its lease expired"}
+
+Item = dict[str, Any]
+
+
+def peek(args: argparse.Namespace) -> int:
+    """Print the oldest messages, the newest messages or the dead letters."""
+    match = dead_match(args)
+    is_dead = args.dead or bool(match)
+    if is_dead and args.state:
+        raise CliError("--state does not apply to dead letters", EXIT_USAGE)
+    filters = match if is_dead else {"newest": "true" if args.newest else None, "state": args.state}
+    path = "/dead" if is_dead else "/messages"
+    found = read_page(args, path, args.max, args.cursor, search=args.search or None, **filters)
+    items, output = found["items"], Output(args.json)
+    is_stopped = len(items) < args.max and bool(args.search and found.get("next"))
+    if args.details and items:
+        output.show(found, *[line for one in items for line in _details(one)][:-1])
+    else:
+        rows = [_dead_row(one) if is_dead else _row(one) for one in items]
+        # A column that only tasks or retries have is left out if it would be empty.
+        header = [name for name in _HEADER if any(name in row for row in rows)]
+        cells = [[row.get(name) for name in header] for row in rows]
+        empty = _empty(args, is_dead, is_stopped)
+        output.table(found, header, cells, f'queue "{args.queue}" {empty}')
+    if is_stopped:
+        advice = f"the search stopped before the end. To continue, add: --cursor {found['next']}"
+        print(escape_controls(advice), file=sys.stderr)
+    return 0
+
+
+def read_page(
+    args: argparse.Namespace, path: str, limit: int, cursor: str | None, **filters: str | None
+) -> dict[str, Any]:
+    """Return the first page that has any items. A long listing returns empty pages before that.
+
+    A `search` instead collects up to `limit` items, with at most SEARCH_REQUESTS_MAX requests.
+    """
+    client, requests = QueueClient(args), 0
+    items: list[Item] = []
+    while True:
+        target = path + query(limit=limit - len(items), cursor=cursor, **filters)
+        try:
+            page: dict[str, Any] = client.request("GET", args.queue, target).json(exact=True)
+        except Problem as problem:
+            if filters.get("search") and error_text.is_unknown_field(str(problem)):
+                raise CliError(
+                    "the queue node runs an older release, which cannot search. Upgrade it first",
+                    EXIT_FAILED,
+                ) from None
+            raise
+        items = page["items"] + items if filters.get("newest") else items + page["items"]
+        cursor, requests = page.get("next"), requests + 1
+        is_searched = len(items) == limit or requests == SEARCH_REQUESTS_MAX
+        if cursor is None or (is_searched if filters.get("search") else items):
+            return page | {"items": items}
+
+
+def _empty(args: argparse.Namespace, is_dead: bool, is_stopped: bool) -> str:
+    if is_stopped:
+        return "has no match so far"
+    if is_dead:
+        return f"has no dead letters{' that match' if args.search or dead_match(args) else ''}"
+    if args.search:
+        return "has no messages that match"
+    return f"has no messages that are {args.state}" if args.state else "is empty"
+
+
+_HEADER: Final = (
+    "id", "state", "cause", "reason", "attempts", "age", "dead for", "key", "task id", "body",
+    "last failure",
+)  # fmt: skip
+
+
+def _row(message: Item) -> dict[str, object]:
+    row = _shared_cells(message) | {"state": _state(message), "age": duration(message["age_ms"])}
+    if reason := _retry_reason(message):
+        row["last failure"] = truncate(reason, _BODY_CHARS)
+    return row
+
+
+def _dead_row(message: Item) -> dict[str, object]:
+    return _shared_cells(message) | {
+        "cause": _cause(message),
+        "reason": message.get("reason"),
+        "dead for": duration(message.get("dead_ms")),
+    }
+
+
+def _shared_cells(message: Item) -> dict[str, object]:
+    task = message.get("task", {})
+    cells = {"id": message["id"], "attempts": message["tries"], "key": message.get("key")}
+    if task.get("id", message["id"]) != message["id"]:
+        cells["task id"] = task["id"]
+    return cells | {"body": truncate(summary_of(message), len(task.get("name", "")) + _BODY_CHARS)}
+
+
+def _state(message: Item) -> str:
+    """Format a message's state with the time left in that state, such as `leased, 12 s`."""
+    due_ms = message.get("due_ms")
+    text = message["state"] if due_ms is None else f"{message['state']}, {duration(due_ms)}"
+    return Styled(text, GOOD if message["state"] == "ready" else "")
+
+
+def _cause(message: Item) -> str | None:
+    is_exhausted = message.get("report", {}).get("exhausted") and message.get("cause")
+    return "failed every attempt" if is_exhausted else message.get("cause")
+
+
+def _retry_reason(message: Item) -> str | None:
+    return message.get("retry_reason") or _RETRY_CAUSES.get(message.get("retry_cause", ""))
+
+
+def _details(message: Item) -> Iterator[str]:
+    """Yield the lines that describe one message in full, and then an empty line."""
+    task, report = message.get("task", {}), message.get("report", {})
+    facts = {
+        "id": message["id"],
+        "state": _state(message) if "state" in message else "dead",
+        "attempts": message["tries"],
+        "age": duration(message["age_ms"]),
+        "key": message.get("key"),
+        "task": task and f"{task['name']} ({task['framework']})",
+        "task id": task.get("id"),
+        "args": task.get("args"),
+        "kwargs": task.get("kwargs"),
+        "body": None if task else body_of(message),
+        "failed in": message.get("source"),
+        "cause": _cause(message),
+        "reason": message.get("reason"),
+        "last failure": _retry_reason(message),
+        "worker": report.get("worker"),
+        "host": report.get("host"),
+        "pid": report.get("pid"),
+    }
+    yield from (f"{name:<13} {value}" for name, value in facts.items() if value or value == 0)
+    # The indentation keeps a line of the traceback from passing for one of the facts.
+    yield from (f"    {line}" for line in report.get("traceback", "").splitlines())
+    yield ""

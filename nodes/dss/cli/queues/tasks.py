@@ -1,0 +1,158 @@
+"""The `dss queue` commands for tasks: cancel them, and list their schedules."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import sys
+import time
+from typing import Any, Final
+
+from dss.base.control_keys import SCHEDULES_PREFIX
+from dss.base.errors import EXIT_FAILED
+from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_MAX
+from dss.cli.common.connect import http_client
+from dss.cli.common.http import CliError, Problem, query
+from dss.cli.common.output import BAD, Output, Styled, duration, escape_controls
+from dss.cli.common.suggestions import command
+from dss.cli.queues.nodes import QueueClient
+from dss.cli.queues.peek import Item, read_page
+
+CANCELLED_TTL_MS: Final = 86_400_000
+"""How long a cancelled task's result is kept. Only its worker knows the task's `result_ttl`."""
+OVERDUE_S: Final = 60.0
+"""A schedule is overdue once its next run is this late."""
+_MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
+_NOT_NOTIFIED: Final = {
+    "celery": "Celery is not notified, so the task's result stays PENDING, and its chain or chord "
+    "never finishes",
+    "dramatiq": "Dramatiq is not notified, so a caller that waits for the result times out",
+}
+
+
+def cancel(args: argparse.Namespace) -> int:
+    """Delete a waiting task, and make a `Worker` or Django task's result a failure."""
+    message = _find(args)
+    QueueClient(args).request("POST", args.queue, "/withdraw", {"id": message["id"]})
+    task = message.get("task")
+    what = f"task {task['name']} (message {message['id']})" if task else f"message {message['id']}"
+    Output(args.json).show({"id": message["id"], "task": task}, f"cancelled {what}")
+    warning = task and (_NOT_NOTIFIED.get(task["framework"]) or _store_failure(args, message))
+    if warning:
+        print(escape_controls(f"warning: {warning}"), file=sys.stderr)
+    return 0
+
+
+def _find(args: argparse.Namespace) -> Item:
+    """Return the message that has the given id, or whose task has."""
+    wanted = {"id" if _MESSAGE_ID.fullmatch(args.id) else "search": args.id}
+    page = read_page(args, "/messages", LIST_ITEMS_MAX, None, body_bytes_max="0", **wanted)
+    found: list[Item] = [
+        one for one in page["items"] if args.id in (one["id"], one.get("task", {}).get("id"))
+    ]
+    if len(found) > 1:
+        ids = ", ".join(one["id"] for one in found[:10])
+        raise CliError(f"several messages have this task id: cancel each of {ids}", EXIT_FAILED)
+    if found:
+        return found[0]
+    if page.get("next"):
+        search = command(args, "queue", "peek", args.queue, "--search", args.id)
+        raise CliError(
+            f"the task is not among the oldest messages. Find its message id with: {search}",
+            EXIT_FAILED,
+        )
+    raise CliError(
+        f'queue "{args.queue}" has no message or task with the id {args.id}: it may have ended',
+        EXIT_FAILED,
+        "unknown_message",
+    )
+
+
+def _store_failure(args: argparse.Namespace, message: Item) -> str:
+    """Store the outcome for which callers wait, unless there is one. Return a warning or ""."""
+    from dss.client.worker.results import result_key
+
+    key = result_key(message.get("source", args.queue), message["id"])
+    outcome = json.dumps({"finished_s": time.time(), "error": "it was cancelled"}).encode()
+    path = "/v1/cache:value" + query(key=key, ttl_ms=CANCELLED_TTL_MS)
+    headers = {"Content-Type": "application/json", "If-None-Match": "*"}
+    try:
+        http_client(args).request("cache", "PUT", path, raw=outcome, headers=headers)
+    except CliError as error:
+        if not (isinstance(error, Problem) and error.status == 412):
+            return f"a caller that waits for the result is not notified: {error}"
+    return ""
+
+
+def schedules(args: argparse.Namespace) -> int:
+    """Print the schedules of `Worker` and Django tasks, from the markers that workers store."""
+    prefix = SCHEDULES_PREFIX + (f"{args.queue}/" if args.queue else "")
+    described = (_schedule(key, text) for key, text in sorted(_values(args, prefix).items()))
+    items = [one for one in described if one and args.queue in (None, one["queue"])]
+    rows = [
+        (one["queue"], one["name"], one["task"], one["cron"], _time(one["last_run_s"]), _next(one))
+        for one in items
+    ]
+    header = ("queue", "schedule", "task", "cron", "last run", "next run")
+    empty = "no schedules: a schedule is listed once a worker that has it has started"
+    Output(args.json).table({"items": items}, header, rows, empty)
+    return 0
+
+
+def _values(args: argparse.Namespace, prefix: str) -> dict[str, str]:
+    """Return the text values of all cache keys that start with `prefix`."""
+    client, values, after = http_client(args), {}, None
+    while True:
+        path = "/v1/cache:keys" + query(prefix=prefix, after=after, limit=BATCH_ITEMS_MAX)
+        page = client.request("cache", "GET", path).json()
+        for key in page["keys"]:
+            try:
+                response = client.request("cache", "GET", "/v1/cache:value" + query(key=key))
+            except Problem as problem:
+                if problem.status != 404:
+                    raise
+            else:
+                values[key] = response.body.decode(errors="replace")
+        if (after := page["next"]) is None:
+            return values
+
+
+def _schedule(key: str, text: str) -> dict[str, Any] | None:
+    """Describe the marker of client/worker/schedules.py. Return None for any other value."""
+    queue, _, name = key.removeprefix(SCHEDULES_PREFIX).rpartition("/")
+    try:
+        marker = json.loads(text)
+        last_s = marker.get("sent_s", marker["run_s"] if marker["handled"] else None)
+        next_s = marker.get("next_s")
+        _time(last_s), _time(next_s)
+        return {
+            "queue": marker.get("queue", queue),
+            "name": marker.get("name", name),
+            "task": marker.get("task"),
+            "cron": marker["cron"],
+            "last_run_s": last_s,
+            "next_run_s": next_s,
+            "overdue": next_s is not None and next_s < time.time() - OVERDUE_S,
+        }
+    except (
+        ValueError,
+        KeyError,
+        TypeError,
+        AttributeError,
+        OverflowError,
+        OSError,
+        RecursionError,
+    ):
+        return None
+
+
+def _next(schedule: dict[str, Any]) -> str | None:
+    next_s = schedule["next_run_s"]
+    if schedule["overdue"]:
+        return Styled(f"overdue by {duration(1_000 * (time.time() - next_s))}", BAD)
+    return _time(next_s)
+
+
+def _time(time_s: float | None) -> str | None:
+    return None if time_s is None else time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(time_s))

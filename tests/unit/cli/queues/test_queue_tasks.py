@@ -1,0 +1,157 @@
+"""`dss queue` shows, searches and cancels tasks, and asks before it deletes messages."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import os
+import socket
+import sys
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+from queue_servers import Setting, run_with_queue_servers
+from queue_stats import counts
+
+from dss.celery.envelope import Envelope, encode
+from dss.cli.main import main
+from dss.client import Client, Reject, Worker, connect
+
+Dss = Callable[..., Awaitable[tuple[int, str, str]]]
+
+
+def with_dss(
+    capsys: pytest.CaptureFixture[str],
+    scenario: Callable[[Dss, Client], Awaitable[None]],
+    **settings: Any,
+) -> None:
+    async def whole(setting: Setting) -> None:
+        async def dss(*words: str) -> tuple[int, str, str]:
+            capsys.readouterr()
+            code = await asyncio.to_thread(main, ["queue", *words, "--endpoints", setting.urls[0]])
+            return code, *capsys.readouterr()
+
+        async with connect(setting.urls, name="billing") as client:
+            await scenario(dss, client)
+
+    run_with_queue_servers(whole, **settings)
+
+
+def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def scenario(dss: Dss, client: Client) -> None:
+        queue = client.queue("celery")
+        await queue.create()
+        for task_id in ("id-10", "id-1"):
+            headers = {"task": "remind\x1b[2J", "id": task_id, "argsrepr": "(4711,)"}
+            sent = encode(Envelope("application/json", "utf-8", headers, {}, {}, b"[]"))
+            await queue.send(sent.body, headers=sent.headers, delay=3_600)
+        _, out, _ = await dss("peek", "celery", "--state", "delayed")
+        assert out.splitlines()[1].split()[-3:] == ["id-10", r"remind\u001b[2J", "(4711,)"]
+        code, out, err = await dss("cancel", "celery", "id-1")
+        assert (code, "cancelled task remind" in out, "stays PENDING" in err) == (0, True, True)
+        code, _, err = await dss("cancel", "celery", "id-1")
+        assert (code, "it may have ended" in err) == (1, True)
+        [left] = json.loads((await dss("peek", "celery", "--json"))[1])["items"]
+        assert (left["task"]["id"], "body_base64" in left) == ("id-10", True)
+
+    with_dss(capsys, scenario)
+
+
+def test_failed_tasks__show_their_reason_traceback_and_worker(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def scenario(dss: Dss, client: Client) -> None:
+        worker = Worker(client)
+
+        def look_up_vat(kind: str) -> None:
+            raise Reject("no such order") if kind == "rejects" else KeyError("vat" * 2_000)
+
+        for name, retries in (("retried", 1), ("exhausted", 0), ("rejects", 0)):
+            await worker.task(name, retries=retries, pause=600)(look_up_vat).send(name)
+        running = asyncio.create_task(worker.run(signals=False))
+        await counts(client.queue("tasks"), delayed=1, dead=2)
+        worker.stop()
+        await running
+
+        assert "KeyError: 'vatvat" in (await dss("peek", "tasks"))[1]
+        for words in ((), ("--dead", "--search", "EXHAUSTED")):
+            _, out, _ = await dss("peek", "tasks", "--details", *words)
+            facts = {line[:14].strip(): line[14:] for line in out.splitlines()}
+            identity = ["billing", socket.gethostname(), str(os.getpid())]
+            assert [facts["worker"], facts["host"], facts["pid"]] == identity
+            assert "in look_up_vat" in out
+            assert "runner.py" not in out
+        _, out, _ = await dss("peek", "tasks", "--dead")
+        rows = {line.split()[-2]: line for line in out.splitlines()}
+        assert "failed every attempt" in rows["exhausted"]
+        assert "rejected" in rows["rejects"]
+        [retried] = await client.queue("tasks").peek()
+        causes = [one.cause async for one in client.queue("tasks").dead_letters()]
+        assert (retried.tries, causes) == (1, ["rejected", "rejected"])
+
+    with_dss(capsys, scenario)
+
+
+@pytest.mark.parametrize("words", [(), ("--newest",), ("--dead",)])
+def test_long_search__stops_and_continues_until_it_has_found_each_match_once(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
+) -> None:
+    monkeypatch.setattr("dss.services.queues.admin.peek.SEARCH_MESSAGES_MAX", 7)
+    monkeypatch.setattr("dss.services.queues.admin.peek.SEARCH_BATCH", 3)
+    monkeypatch.setattr("dss.cli.queues.peek.SEARCH_REQUESTS_MAX", 1)
+
+    async def scenario(dss: Dss, client: Client) -> None:
+        queue = client.queue("jobs")
+        await queue.create(partitions=4)
+        wanted = []
+        for number in range(90):
+            text = "Größe" if 30 <= number < 60 and number % 7 < 3 else "other"
+            body = {"task": "resize", "args": [text]} if number % 2 else text
+            sent = await queue.send(body, key=str(number))
+            wanted += [sent] * (text != "other")
+        while "--dead" in words and (held := await queue.receive(90)):
+            await queue.reject(*held)
+        found, cursor, stops = [], [], 0
+        while True:
+            search = ("--search", "GRÖSSE", "--max", "3", "--json")
+            _, out, err = await dss("peek", "jobs", *search, *words, *cursor)
+            page = json.loads(out)
+            found += [one["id"] for one in page["items"]]
+            if page["next"] is None:
+                break
+            cursor = ["--cursor", page["next"]]
+            assert (" ".join(cursor) in err) == (len(page["items"]) < 3)
+            stops += bool(err)
+        assert (sorted(found), err) == (sorted(wanted), "")
+        assert stops
+
+    with_dss(capsys, scenario)
+
+
+def test_delete__asks_only_on_a_terminal_and_if_messages_would_be_lost(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def answer(text: str, is_terminal: bool = True) -> None:
+        monkeypatch.setattr(sys, "stdin", io.StringIO(text))
+        for stream in (sys.stdin, sys.stderr):
+            monkeypatch.setattr(stream, "isatty", lambda: is_terminal)
+
+    async def scenario(dss: Dss, client: Client) -> None:
+        for name in ("asked", "forced", "script"):
+            await dss("send", name, "a", "b")
+        await dss("create", "empty")
+        for text, expected in (("", 1), ("n\n", 1), ("y\n", 0)):
+            answer(text)
+            code, _, err = await dss("delete", "asked")
+            assert (code, 'delete queue "asked" with its 2 messages?' in err) == (expected, True)
+        assert (await dss("delete", "empty"))[::2] == (0, "")
+        assert (await dss("delete", "forced", "--yes"))[::2] == (0, "")
+        answer("", is_terminal=False)
+        assert (await dss("delete", "script"))[::2] == (0, "")
+        assert json.loads((await dss("list", "--json"))[1]) == {"items": []}
+
+    with_dss(capsys, scenario)
