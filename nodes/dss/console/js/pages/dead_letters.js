@@ -1,22 +1,12 @@
 // A queue's dead letters: grouped by reason, and listed for redrive or deletion.
 
 import { Action } from "../actions.js";
-import { firstFilledPage, path, queues, usePoll } from "../api.js";
-import {
-  badge,
-  Card,
-  Empty,
-  Loaded,
-  muted,
-  nameLink,
-  Pager,
-  Search,
-  Table,
-} from "../components.js";
+import { path, queues, usePoll } from "../api.js";
+import { badge, Card, Empty, Loaded, muted, nameLink, Search, Table } from "../components.js";
 import { ago, number, plural } from "../format.js";
 import { html, useState } from "../preact.js";
 import { link } from "../router.js";
-import { MessageTable, PAGE } from "./messages.js";
+import { MessageTable, pageFooter, searchField, usePage } from "./messages.js";
 
 const CAUSES = {
   nacked: "Failed every attempt",
@@ -25,10 +15,11 @@ const CAUSES = {
   ttl: "TTL expired",
 };
 const reasonOf = ({ reason }) => reason ?? muted("No reason given");
+const causeOf = (cause, exhausted) => badge(CAUSES[exhausted ? "nacked" : cause] ?? "Unknown");
 
 export function DeadLetters({
   queue,
-  parameters: { reason, cause, contains, group, source, cursor },
+  parameters: { reason, cause, contains, group, source, search, cursor },
 }) {
   // With a dead-letter queue, the failed messages are stored there.
   const target = queue.settings.dead_letter_queue;
@@ -39,9 +30,7 @@ export function DeadLetters({
   const match = { reason, cause, contains, group, ...scope };
   const isFiltered = [reason, cause, contains, group].some((value) => value != null);
   const groups = usePoll(() => queues.get(`${route}/dead/reasons`, scope), [route, scope]);
-  const query = { ...match, cursor, ...PAGE };
-  const load = (from) => queues.get(`${route}/dead`, { ...query, cursor: from });
-  const poll = usePoll(() => firstFilledPage(load, cursor), [route, query]);
+  const poll = usePage(`${route}/dead`, { ...match, search, cursor });
   const [selected, setSelected] = useState([]);
   const ids = selected.filter((id) => poll.data?.items.some((letter) => letter.id === id));
 
@@ -55,30 +44,34 @@ export function DeadLetters({
     const count = result.count ?? result.results.filter(({ ok }) => ok).length;
     return `${operation === "drop" ? "Deleted" : "Redrove"} ${plural(count, "dead letter")}`;
   };
-  const redrive = (label, what, body) => {
+  const redrive = (label, what, body, disabled) => {
     const text = "They return to their queue with a new set of delivery attempts.";
     const confirm = what && { title: `Redrive ${what}?`, text };
-    return html`<${Action} label=${label} scope=${manage} confirm=${confirm}
+    return html`<${Action} label=${label} scope=${manage} confirm=${confirm} disabled=${disabled}
       run=${run("redrive", body)} />`;
   };
   const everything = isFiltered || match.source ? { match } : { all: true };
-  const [suffix, what, body] = ids.length
-    ? ["selected", plural(ids.length, "selected dead letter"), { ids }]
-    : isFiltered
-      ? ["matching", "all dead letters that match the filter", everything]
-      : ["all", `all dead letters of ${queue.name}`, everything];
+  // The nodes cannot select by a search, so its results must be selected one by one.
+  const needsSelection = !!search && !ids.length;
+  const [suffix, what, body] =
+    ids.length || search
+      ? ["selected", plural(ids.length, "selected dead letter"), { ids }]
+      : isFiltered
+        ? ["matching", "all dead letters that match the filter", everything]
+        : ["all", `all dead letters of ${queue.name}`, everything];
   const deletion = { title: `Delete ${what}?`, text: "This cannot be undone." };
   const tab = (more) => link("queues", queue.name, { tab: "dead", ...more });
   const actions = html`
-    ${isFiltered && html`<a href=${tab()}>Clear filter</a>`}
+    ${(isFiltered || search) && html`<a href=${tab()}>Clear filter</a>`}
+    ${searchField(search)}
     <${Search} label="Search in reasons" parameter="contains" value=${contains} />
-    ${redrive(`Redrive ${suffix}`, what, body)}
+    ${redrive(`Redrive ${suffix}`, what, body, needsSelection)}
     <${Action} label="Delete ${suffix}" scope=${manage} tone="danger" confirm=${deletion}
-      run=${run("drop", body)} />`;
+      disabled=${needsSelection} run=${run("drop", body)} />`;
 
   const groupColumns = [
     ["Reason", (one) => html`<a href=${tab(one.match)}>${reasonOf(one)}</a>`],
-    ["Cause", ({ cause }) => badge(CAUSES[cause] ?? "Unknown"), "wide"],
+    ["Cause", ({ cause, exhausted }) => causeOf(cause, exhausted), "wide"],
     ["Count", ({ count }) => number(count), "number"],
     [
       "Action",
@@ -91,6 +84,7 @@ export function DeadLetters({
       onChange=${() => setSelected(ids.includes(id) ? ids.filter((one) => one !== id) : [...ids, id])} />`;
   const letterColumns = [
     ["Reason", reasonOf],
+    ["Cause", ({ cause, report }) => causeOf(cause, report?.exhausted), "wide"],
     ["Failed", ({ dead_ms }) => ago(dead_ms), "number wide"],
     [
       "Action",
@@ -98,12 +92,13 @@ export function DeadLetters({
       "number",
     ],
   ];
-  const empty = html`<${Empty} title=${isFiltered ? "No dead letter matches" : "No dead letters"}>
+  const nothing = poll.data?.isStopped ? "No match so far" : "No dead letter matches";
+  const empty = html`<${Empty} title=${isFiltered || search ? nothing : "No dead letters"}>
     A message becomes a dead letter when it is rejected or has used up its delivery attempts.
   <//>`;
-  const page = ({ items, next }) => html`
-    <${MessageTable} items=${items} before=${[["Select", select]]} after=${letterColumns} empty=${empty} />
-    <${Pager} cursor=${cursor} next=${next} />`;
+  const page = (found) => html`
+    <${MessageTable} items=${found.items} before=${[["Select", select]]} after=${letterColumns} empty=${empty} />
+    ${pageFooter(found, cursor)}`;
   const { items = [], other } = groups.data ?? {};
   const reasons = html`<${Card} title="By reason" note=${other > 0 && `${number(other)} more have other reasons`}>
     <${Table} columns=${groupColumns} rows=${items} rowKey=${(one) => JSON.stringify(one.match)} />

@@ -1,30 +1,94 @@
-// Browses a queue's messages without receiving them.
+// Browses and searches a queue's messages without receiving them.
 
-import { firstFilledPage, queues, usePoll } from "../api.js";
-import { badge, Card, Choice, Empty, Facts, Loaded, Pager, Table } from "../components.js";
+import { firstFilledPage, POLL_MS, queues, usePoll } from "../api.js";
+import { badge, Card, Choice, Empty, Facts, Loaded, Pager, Search, Table } from "../components.js";
 import { ago, bytes, duration, shorten } from "../format.js";
 import { html, useState } from "../preact.js";
+import { Cancel, taskFacts, taskLines } from "./tasks.js";
 
-export const PAGE = { limit: 25, body_bytes_max: 16384 };
+const PAGE = { limit: 25, body_bytes_max: 16384 };
+/** Each request of a search reads thousands of messages, so a search is repeated less often. */
+const SEARCH_POLL_MS = 30000;
+const SEARCH_REQUESTS_MAX = 5;
 const STATES = { ready: "Ready", leased: "In flight", delayed: "Delayed", behind: "Behind a key" };
+const RETRY_CAUSES = { nacked: "No reason given", expired: "Its lease expired" };
+
+const retryReason = (message) => message.retry_reason ?? RETRY_CAUSES[message.retry_cause];
+
+async function searchPage(route, query) {
+  const page = { items: [], next: query.cursor };
+  for (let requests = SEARCH_REQUESTS_MAX; requests; requests--) {
+    const limit = query.limit - page.items.length;
+    const { items, next } = await queues.get(route, { ...query, limit, cursor: page.next });
+    Object.assign(page, { items: [...page.items, ...items], next });
+    if (!next || items.length === limit) return page;
+  }
+  return { ...page, isStopped: true };
+}
+
+/** Polls a page of the messages or dead letters at `route`. A `search` may stop before the end. */
+export function usePage(route, filters) {
+  const query = { ...filters, ...PAGE };
+  const get = (cursor) => queues.get(route, { ...query, cursor });
+  const load = () => (query.search ? searchPage(route, query) : firstFilledPage(get, query.cursor));
+  return usePoll(load, [route, query], query.search ? SEARCH_POLL_MS : POLL_MS);
+}
+
+export const searchField = (value) =>
+  html`<${Search} label="Search tasks" parameter="search" value=${value} />`;
+
+/** The end of a page from `usePage`. */
+export function pageFooter({ next, isStopped }, cursor) {
+  const stopped = html`<p class="notice warn search-stopped" role="status">
+    The search stopped before the end of the queue. Choose Next to continue it.
+  </p>`;
+  return html`${isStopped && stopped}<${Pager} cursor=${cursor} next=${next} />`;
+}
 
 function bodyText({ body, body_base64, body_preview }, indent) {
   return body_preview ?? body_base64 ?? JSON.stringify(body ?? null, null, indent);
 }
 
+function workerOf({ worker, host, pid }) {
+  return [worker, host && `on ${host}`, pid && `(pid ${pid})`].filter(Boolean).join(" ") || null;
+}
+
 function details(message) {
-  const { body_size: size, body_base64 } = message;
+  const { body_size: size, body_base64, task, report = {} } = message;
   const facts = [
+    ...(task ? taskFacts(task) : []),
     ["Reason", message.reason],
+    ["Last failure", retryReason(message)],
+    ["Failed in worker", workerOf(report)],
     ["Attempts", message.tries],
     ["Sent", ago(message.age_ms)],
     ["Due in", message.due_ms && duration(message.due_ms)],
     ["Key", message.key],
     ["Priority", message.priority],
+  ];
+  const stored = [
     ...Object.entries(message.headers ?? {}).map(([name, value]) => [`Header ${name}`, value]),
     ["Body", size ? `The beginning of ${bytes(size)}` : body_base64 && "Binary, shown in Base64"],
   ];
-  return html`<${Facts} items=${facts} /><pre>${bodyText(message, 2)}</pre>`;
+  const body = html`<pre>${bodyText(message, 2)}</pre>`;
+  const error = [report.traceback, retryReason(message) ?? message.reason].join("\n");
+  // A task's body can hold the arguments that Celery's `argsrepr` hides, so it starts collapsed.
+  const raw = html`<details class="raw-body">
+    <summary>Headers and body</summary><${Facts} items=${stored} />${body}
+  </details>`;
+  return html`
+    <${Facts} items=${task ? facts : [...facts, ...stored]} />
+    ${report.traceback && html`<pre aria-label="Traceback" tabindex="0">${error}</pre>`}
+    ${task ? raw : body}`;
+}
+
+function summary(message) {
+  const body = () => html`<code class="preview">${shorten(bodyText(message), 70)}</code>`;
+  const failure = retryReason(message);
+  return html`<div class="lines">
+    ${message.task ? taskLines(message) : body()}
+    ${failure && html`<small class="warn">Last failure: ${shorten(failure, 90)}</small>`}
+  </div>`;
 }
 
 /**
@@ -38,27 +102,41 @@ export function MessageTable({ items, before = [], after, empty }) {
   const toggle = (message) =>
     html`<button type="button" class="expand" aria-expanded=${isOpen(message)}
       onClick=${() => setOpen(isOpen(message) ? null : message)}>${message.id}</button>`;
-  const body = (message) => html`<code class="preview">${shorten(bodyText(message), 70)}</code>`;
-  const columns = [...before, ["Message", toggle], ["Body", body, "wide"], ...after];
+  const content = rows.some(({ task }) => task) ? ["Task", summary] : ["Body", summary, "wide"];
+  const columns = [...before, ["Message", toggle], content, ...after];
   return html`<${Table} columns=${columns} rows=${rows} rowKey=${({ id }) => id} empty=${empty}
     detail=${(message) => isOpen(message) && details(message)} />`;
 }
 
-export function Messages({ queue: { route }, parameters: { state, cursor } }) {
-  const query = { state, cursor, ...PAGE };
-  const load = (from) => queues.get(`${route}/messages`, { ...query, cursor: from });
-  const poll = usePoll(() => firstFilledPage(load, cursor), [query]);
+function stateOf({ gone, state, due_ms, retry_cause }) {
+  if (gone) return badge("Gone");
+  const isRetry = state === "delayed" && retry_cause;
+  return html`<div class="lines nowrap">
+    ${isRetry ? badge("Retrying", "warn") : badge(STATES[state], "info")}
+    ${state === "delayed" && html`<small>in ${duration(due_ms)}</small>`}
+  </div>`;
+}
+
+export function Messages({ queue, parameters: { state, search, cursor } }) {
+  const poll = usePage(`${queue.route}/messages`, { state, search, cursor });
+  const cancel = (one) =>
+    !one.gone && one.state !== "leased" && html`<${Cancel} queue=${queue} message=${one} />`;
   const columns = [
-    ["State", (one) => (one.gone ? badge("Gone") : badge(STATES[one.state], "info"))],
+    ["State", stateOf],
     ["Attempts", ({ tries }) => tries, "number wide"],
-    ["Sent", ({ age_ms }) => ago(age_ms), "number"],
+    ["Sent", ({ age_ms }) => ago(age_ms), "number wide"],
+    ["Action", cancel, "number"],
   ];
-  const filter = html`<${Choice} label="State" parameter="state" value=${state}
-    options=${[[null, "All"], ...Object.entries(STATES)]} />`;
-  const page = ({ items, next }) => html`
-    <${MessageTable} items=${items} after=${columns} empty=${html`<${Empty} title="No messages" />`} />
-    <${Pager} cursor=${cursor} next=${next} />`;
-  return html`<${Card} title="Messages" note="Oldest first. Viewing does not consume them." actions=${filter}>
+  const filters = html`${searchField(search)}
+    <${Choice} label="State" parameter="state" value=${state}
+      options=${[[null, "All"], ...Object.entries(STATES)]} />`;
+  const page = (found) => {
+    const nothing = found.isStopped ? "No match so far" : "No message matches";
+    const empty = html`<${Empty} title=${search ? nothing : "No messages"} />`;
+    return html`<${MessageTable} items=${found.items} after=${columns} empty=${empty} />
+      ${pageFooter(found, cursor)}`;
+  };
+  return html`<${Card} title="Messages" note="Oldest first. Viewing does not consume them." actions=${filters}>
     <${Loaded} poll=${poll}>${page}<//>
   <//>`;
 }

@@ -1,0 +1,78 @@
+// Shows and cancels the tasks that the queue nodes recognize in messages.
+
+import { Action } from "../actions.js";
+import { cache, queues } from "../api.js";
+import { useScope } from "../cluster.js";
+import { shorten } from "../format.js";
+import { html } from "../preact.js";
+
+const FRAMEWORKS = { worker: "Worker", django: "Django", celery: "Celery", dramatiq: "Dramatiq" };
+const NO_ARGUMENTS = ["[]", "()", "{}"];
+const NOT_SHOWN = "Not shown, because the message is large or not JSON";
+/** Only a task's worker knows its `result_ttl`. `dss queue cancel` uses the same time. */
+const CANCELLED_TTL_MS = 86400000;
+const NOT_NOTIFIED = {
+  celery:
+    "Celery is not notified: the result stays PENDING, and a chain or chord never finishes. " +
+    "To have the task recorded as REVOKED, use “celery control revoke” instead.",
+  dramatiq: "Dramatiq is not notified, so a caller that waits for the result times out.",
+};
+
+function argumentsOf({ args, kwargs }) {
+  if (!args && !kwargs) return "(arguments not shown)";
+  return [args, kwargs].filter((text) => text && !NO_ARGUMENTS.includes(text)).join(" ");
+}
+
+/** The lines that describe a task in a table. */
+export function taskLines({ id, task }) {
+  return html`
+    <span><strong>${shorten(task.name, 80)}</strong>${" "}
+      <code class="preview wide">${shorten(argumentsOf(task), 70)}</code></span>
+    ${task.id && task.id !== id && html`<small class="wide">${shorten(task.id, 70)}</small>`}`;
+}
+
+export function taskFacts(task) {
+  return [
+    ["Task", `${task.name} (${FRAMEWORKS[task.framework] ?? task.framework})`],
+    ["Task id", task.id],
+    ["Arguments", task.args ?? (task.kwargs ? null : NOT_SHOWN)],
+    ["Keyword arguments", task.kwargs === "{}" ? null : task.kwargs],
+  ];
+}
+
+/** Stores the outcome of client/worker/results.py for which callers wait, unless there is one. */
+async function storeFailure(key) {
+  const stored = await cache.raw("cache:value", { key, peek: true }).catch((error) => {
+    if (error.code !== "not_found") throw error;
+  });
+  if (stored) return;
+  const value = JSON.stringify({ finished_s: Date.now() / 1000, error: "it was cancelled" });
+  const item = { key, value, content_type: "application/json", ttl_ms: CANCELLED_TTL_MS };
+  const [result] = (await cache.post("cache:set", { items: [item] })).results;
+  if (!result.ok) throw new Error(result.message);
+}
+
+/** A button that deletes a message which no consumer has leased. */
+export function Cancel({ queue, message: { id, task, source } }) {
+  const key = `dss/results/${source ?? queue.name}/${id}`;
+  const allows = useScope();
+  const hasResult = task && !NOT_NOTIFIED[task.framework];
+  const notifies = hasResult && allows("cache.read", key) && allows("cache.write", key);
+  const what = task ? `task ${shorten(task.name, 80)} (message ${id})` : `message ${id}`;
+  const result = notifies
+    ? "A caller that waits for its result gets a failure."
+    : `This token cannot write ${key}, so a caller that waits for the result times out.`;
+  const effect = hasResult ? result : (NOT_NOTIFIED[task?.framework] ?? "");
+  async function run() {
+    await queues.post(`${queue.route}/withdraw`, { id });
+    const failure = notifies && (await storeFailure(key).catch((error) => error));
+    return `Cancelled ${what}${failure ? `, but could not notify callers: ${failure.message}` : ""}`;
+  }
+  const confirm = {
+    title: `Cancel ${what}?`,
+    text: `This permanently deletes the message. ${effect}`,
+    dismiss: "Keep it",
+  };
+  return html`<${Action} label=${task ? "Cancel task" : "Withdraw"} tone="danger" confirm=${confirm}
+    scope=${["queue.manage", queue.name]} run=${run} />`;
+}
