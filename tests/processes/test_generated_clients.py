@@ -35,11 +35,12 @@ def project(cluster: Cluster, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def execute(project: Path, *command: str | Path, **env: str) -> None:
+def execute(project: Path, *command: str | Path, **env: str) -> str:
     done = subprocess.run(
         command, cwd=project, env=os.environ | env, capture_output=True, text=True, timeout=300
     )
     assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
 
 
 def test_python_client__has_every_operation_and_runs_the_guide(
@@ -48,11 +49,13 @@ def test_python_client__has_every_operation_and_runs_the_guide(
     tools = project / "venv/bin"
     execute(project, sys.executable, "-m", "venv", "venv")
     execute(project, tools / "pip", "install", PYTHON_GENERATOR)
-    execute(
+    output = execute(
         project, tools / "openapi-python-client", "generate", "--path", "openapi.json",
-        "--meta", "none", "--output-path", "dss_api", "--fail-on-warning",
+        "--meta", "none", "--output-path", "dss_api",
         PATH=f"{tools}{os.pathsep}{os.environ['PATH']}",
     )  # fmt: skip
+    # The generator skips the wildcard of the two routes that store a value, and nothing else.
+    assert output.count("WARNING") == output.count("Unsupported content type */*") == 2, output
     paths = json.loads((project / "openapi.json").read_text())["paths"]
     ids = {each["operationId"] for methods in paths.values() for each in methods.values()}
     assert {module.stem for module in project.glob("dss_api/api/*/[a-z]*.py")} == ids

@@ -33,7 +33,12 @@ from dss.api.server.reference.model import (
     OperationDoc,
     Reply,
 )
-from dss.api.server.reference.signatures import OCTETS, RESPONSE_HEADERS, SIGNATURES, Signature
+from dss.api.server.reference.signatures import (
+    ANY_MEDIA_TYPE,
+    RESPONSE_HEADERS,
+    SIGNATURES,
+    Signature,
+)
 from dss.config.tokens import VIEWER
 
 OPERATIONS: Final = locks.OPERATIONS | queues.OPERATIONS | cache.OPERATIONS | cluster.OPERATIONS
@@ -174,7 +179,7 @@ def _operation(
     if route.request is not None:
         operation["requestBody"] = {
             "required": route.request is not bytes,
-            "content": content(route.request, doc.request, [OCTETS]),
+            "content": content(route.request, doc.request, ANY_MEDIA_TYPE),
         }
     if tokens and route.path.startswith(GUARDED_PREFIX):
         operation["security"] = [{"token": []}]
@@ -228,7 +233,7 @@ def _parameters(route: Route, signature: Signature) -> list[dict[str, Any]]:
             "name": name,
             "in": location,
             "description": text,
-            "required": location == "path" or name in signature.required,
+            "required": location == "path",
             "schema": parameter_schema(types.get(name, str)),
         }
         for location, texts, types in (

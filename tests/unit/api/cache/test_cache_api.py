@@ -171,7 +171,7 @@ def test_every_route__honours_conditions_and_content_type_exactly_as_documented(
         assert len(conditions) == 16, "GET, HEAD, PUT, DELETE at two paths"
         put = api["paths"]["/v1/cache/{key}"]["put"]
         assert kinds == {("put", "/v1/cache/{key}"), ("put", "/v1/cache:value")}
-        assert "any `Content-Type`" in put["description"]
+        assert "*/*" in put["requestBody"]["content"], "any type, and it is kept"
 
     run_with_http(tmp_path, scenario)
 

@@ -15,6 +15,8 @@ from dss.api.queues.listing import ListRequest
 from dss.core.locks.commands import ListLocks
 
 OCTETS: Final = "application/octet-stream"
+ANY_MEDIA_TYPE: Final = (OCTETS, "*/*")
+"""The media types of a cached value. Generators skip an operation that has only the wildcard."""
 
 
 class Signature(msgspec.Struct, frozen=True):
@@ -24,8 +26,6 @@ class Signature(msgspec.Struct, frozen=True):
     """A verb and its object. Generated clients use it as a method name, so it must never change."""
     query: type[msgspec.Struct] | dict[str, Any] = {}
     """The struct that the handler parses the query with, or else each parameter's type by name."""
-    required: tuple[str, ...] = ()
-    """The query parameters that every request must have."""
     headers: tuple[str, ...] = ()
     """The headers of a success response, as keys of RESPONSE_HEADERS."""
     media_types: tuple[str, ...] = ()
@@ -51,15 +51,15 @@ RESPONSE_HEADERS: Final[dict[str, tuple[type, str]]] = {
 
 def _value_routes(path: str, suffix: str, key: dict[str, Any]) -> dict[str, Signature]:
     """Return the signatures of the routes for one cached value, which has any media type."""
-    required, raw, metadata = tuple(key), (OCTETS, "*/*"), ("ETag", "DSS-TTL-MS")
+    metadata = ("ETag", "DSS-TTL-MS")
     read = key | {"peek": bool}
     write = key | {"tag": cache.Tags, "claim": str, "ttl_ms": cache.Ttl}
     delete = key | {"claim": str, "failed": bool}
     return {
-        f"GET {path}": Signature(f"get_value{suffix}", read, required, metadata, raw),
-        f"HEAD {path}": Signature(f"check_value{suffix}", read, required, metadata),
-        f"PUT {path}": Signature(f"set_value{suffix}", write, required, ("ETag",)),
-        f"DELETE {path}": Signature(f"delete_value{suffix}", delete, required),
+        f"GET {path}": Signature(f"get_value{suffix}", read, metadata, ANY_MEDIA_TYPE),
+        f"HEAD {path}": Signature(f"check_value{suffix}", read, metadata),
+        f"PUT {path}": Signature(f"set_value{suffix}", write, ("ETag",)),
+        f"DELETE {path}": Signature(f"delete_value{suffix}", delete),
     }
 
 
@@ -121,7 +121,7 @@ SIGNATURES: Final = {
     **_value_routes("/v1/cache/{key}", "", {}),
     **_value_routes("/v1/cache:value", "_by_query", {"key": cache.Key}),
     "GET /v1/cache/{key}/line": Signature("get_cache_line"),
-    "GET /v1/cache:line": Signature("get_cache_line_by_query", {"key": cache.Key}, ("key",)),
+    "GET /v1/cache:line": Signature("get_cache_line_by_query", {"key": cache.Key}),
     "POST /v1/cache:get": Signature("get_values"),
     "POST /v1/cache:set": Signature("set_values"),
     "POST /v1/cache:delete": Signature("delete_values"),
@@ -152,7 +152,7 @@ SIGNATURES: Final = {
         headers=("DSS-Cluster-Id", "DSS-Index", "DSS-Log-Ms", "DSS-SHA256"),
     ),
     "GET /v1/raft/groups/{group_id}/payloads": Signature(
-        "export_payloads", {"after": int, "through": int, "backup": str}, ("after", "through"),
+        "export_payloads", {"after": int, "through": int, "backup": str},
         headers=("DSS-Cluster-Id",), media_types=(OCTETS,),
     ),
     "DELETE /v1/raft/groups/{group_id}/hold": Signature("release_payload_hold", {"backup": str}),
