@@ -84,7 +84,7 @@ def plain():
 renamed = tasks.task(queue_name=settings.MAIN)(plain)
 """
 SITE = """
-import asyncio, pathlib, sys, time
+import asyncio, json, pathlib, subprocess, sys, time
 from datetime import timedelta
 import django
 
@@ -137,6 +137,19 @@ assert [ended(break_connection.enqueue()).status for _ in range(3)] == ["SUCCESS
 
 later = add.get_result(later.id)
 assert later.status == "READY" and later.task.run_after > timezone.now()
+
+def dss_queue(verb, *words):
+    command = ["-m", "dss.cli.main", "queue", verb, add.queue_name, *words, "--json"]
+    return json.loads(subprocess.check_output([sys.executable, *command]))
+
+dss_queue("cancel", later.id)
+assert "it was cancelled" in ended(later).errors[0].traceback
+letters = {}
+while not {failed.id, killed.id} <= letters.keys():
+    letters = {one["task"]["id"]: one["report"] for one in dss_queue("peek", "--dead")["items"]}
+assert "in flaky" in letters[failed.id]["traceback"]
+assert letters[killed.id]["exhausted"]
+assert killed.worker_ids[-1].endswith(f":{letters[killed.id]['pid']}")
 for unknown in ("0" * 32, "../x", ""):
     try:
         add.get_result(unknown)

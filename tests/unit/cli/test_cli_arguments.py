@@ -79,7 +79,8 @@ def test_show__lists_max_bytes_if_the_node_has_it(
     settings: dict[str, Any],
     row: str,
 ) -> None:
-    node = serve({"GET .*/stats": (200, {"dead": 0}), "GET /v1/queues/jobs": (200, settings)})
+    views = {"GET .*/stats": (200, {"dead": 0}), "GET .*/consumers": (200, {"items": []})}
+    node = serve(views | {"GET /v1/queues/jobs": (200, settings)})
     assert dss(node, "queue", "show", "jobs") == 0
     rows = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert "".join(each for each in rows if each.startswith("max bytes")) == row
