@@ -113,7 +113,7 @@ function stateOf({ gone, state, due_ms, retry_cause }) {
   const isRetry = state === "delayed" && retry_cause;
   return html`<div class="lines nowrap">
     ${isRetry ? badge("Retrying", "warn") : badge(STATES[state], "info")}
-    ${state === "delayed" && html`<small>in ${duration(due_ms)}</small>`}
+    ${state === "delayed" && html`<small class="wide">in ${duration(due_ms)}</small>`}
   </div>`;
 }
 
