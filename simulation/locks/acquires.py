@@ -85,6 +85,8 @@ class LockSession(msgspec.Struct):
 
     Maps (owner, lock names) to (the wait's arrival number, its start time, the expiry time).
     """
+    broken: list[dict[str, Any]] = []
+    """The session's force-released holds, oldest first, as its keepalives must report them."""
 
 
 AcquireCommand = Acquire | AcquireMany | Upgrade

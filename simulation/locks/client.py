@@ -183,10 +183,11 @@ class LockClient:
             yield Call(GetLock(self.load.random_lock_name(self.rng)), timeout_ms=5_000.0, node=node)
 
     def _administer(self, session: ClientSession) -> Task:
-        """Occasionally force-release a random lock, as an administrator would."""
+        """Occasionally force-release a random lock, in turn from any holder and from those seen."""
+        conditional = False
         while not session.closed:
             yield self.rng.expovariate(1.0) * 5_000.0
             key = f"b{self.load.next_number()}" if self.rng.random() < 0.5 else ""
-            yield from self.request(
-                Call(Break(self.load.random_lock_name(self.rng), self.name, "test"), key=key)
-            )
+            name, conditional = self.load.random_lock_name(self.rng), not conditional
+            tokens = self.load.seen_tokens.get(name, ()) if conditional else ()
+            yield from self.request(Call(Break(name, self.name, "test", tokens), key=key))

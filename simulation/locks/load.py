@@ -23,8 +23,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from dss.base.levels import HOLDERS_LEVEL
 from dss.core.locks.commands import (
     KEYED_CODEC,
+    LOG_CODEC,
     Acquire,
     GetLock,
     Keyed,
@@ -52,7 +54,7 @@ SLACK_MS: Final = 2.0
 """A rounding tolerance: nodes read clocks in whole ms, so each end of a lease may be 1 ms off."""
 MESSAGE_LOSS_PROBABILITY: Final = 0.02
 """The probability that a request or a response is lost while the network is lossy."""
-NON_FINAL_CODES: Final = ("superseded", "session_expired", "sequence_too_old")
+NON_FINAL_CODES: Final = ("superseded", "session_expired", "sequence_too_old", "feature_level")
 """Error codes that a retry may get instead of the command's stored result."""
 
 _item = msgspec.msgpack.Decoder(tuple[int, str, msgspec.Raw])
@@ -98,6 +100,8 @@ class LockWorkload:
         self._numbers = 0
         self._beliefs: dict[str, dict[Belief, None]] = {}
         self._lost: dict[int, None] = {}
+        self.seen_tokens: dict[str, tuple[int, ...]] = {}
+        """The tokens of some of each lock's holders in its latest read, which may be outdated."""
         self._open: dict[int, tuple[Call, float]] = {}  # calls awaiting a response
 
     # --- workload.Workload ---
@@ -261,6 +265,12 @@ class LockWorkload:
 
     def _handle(self, node: SimNode, command: Any, respond: Callable[[Response], None]) -> None:
         if not isinstance(command, GetLock | VerifyToken):
+            group = node.engine.groups.get(self.gid) if node.engine else None
+            if group is not None and group.machine.level >= HOLDERS_LEVEL:
+                command = _with_details(command)
+            elif group is not None and LOG_CODEC.level_of(command) > group.machine.level:
+                respond((409, {"code": "feature_level"}))
+                return
             node.propose(self.gid, self.next_number(), command, _Reply(respond))
             return
 
@@ -288,6 +298,10 @@ class LockWorkload:
         self.acknowledged += status in (200, 201)
         self.counts["unknown"] += status == 504
         self.counts["answers"] += status != 504
+        if isinstance(call.command, GetLock) and status == 200 and body["holders"]:
+            self.seen_tokens[call.command.name] = tuple(
+                each["token"] for each in body["holders"][:2]
+            )
         name = call.dedup_id
         if name is not None and status not in (429, 503, 504):
             code = body.get("code")
@@ -362,6 +376,15 @@ class LockWorkload:
 
     def done(self, effect: Effect, token: int) -> None:
         self._history.done(self.sim.world.now, effect, token)
+
+
+def _with_details(command: msgspec.Struct) -> msgspec.Struct:
+    """Add the fields that are only displayed, so that replicas and snapshots must keep them."""
+    if isinstance(command, SessionCreate) and command.name:
+        return msgspec.structs.replace(command, process=f"{command.name}:1")
+    if isinstance(command, Acquire) and not command.priority:
+        return msgspec.structs.replace(command, campaign=True)
+    return command
 
 
 def keyed(command: msgspec.Struct, key: str) -> Keyed:

@@ -14,6 +14,7 @@
   (deduplication.py).
 * If a grant requires the client's confirmation and does not get it, the grant is revoked at its
   deadline and not before. A confirmed grant is not revoked at that deadline.
+* A force-release that names fencing tokens ends no other hold, and keepalives report its victims.
 
 The checker shares only the command structs with the real state machine.
 """
@@ -23,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from dss.base.levels import TIMERS_LEVEL
+from dss.base.levels import HOLDERS_LEVEL, TIMERS_LEVEL
 from dss.core.locks.commands import (
     KEYED_CODEC,
     Acquire,
@@ -58,6 +59,9 @@ from simulation.workload import Timer
 
 DUPLICATES_MAX: Final = 8
 """The maximum number of attempts of one acquire that can share its wait queue position."""
+
+REVOKED_MAX: Final = 16
+"""How many of a session's force-released holds a keepalive reports."""
 
 GRACE_MS: Final = 4_000
 """How long a new leader lets every session live. See docs/guides/guarantees.md."""
@@ -268,12 +272,16 @@ class LockRules(AcquireRules):
 
     def _break(self, command: Break, result: Result) -> None:
         holders = dict(self.model.lock(command.name).holders)
+        if command.tokens:
+            holders = {who: hold for who, hold in holders.items() if hold.token in command.tokens}
+            self.counts["broken_by_token" if holders else "holder_changed"] += 1
         assert (result[0] == 200) == bool(holders), f"{result}, held by {holders}"
         tokens = sorted(each["token"] for each in result[1].get("broken", ()))
         assert tokens == sorted(hold.token for hold in holders.values()), "broke the wrong holds"
         self._touch(command.name)
-        for holder, hold in holders.items():
+        for holder, hold in sorted(holders.items(), key=lambda item: item[1].token):
             self._drop(command.name, holder)
+            self._sessions[holder[0]].broken.append({"name": command.name, "token": hold.token})
             self._watcher.lost(command.name, holder, hold.token, broken=True)
 
     def _expire_waits(self, command: ExpireWaits, result: Result) -> None:
@@ -328,6 +336,8 @@ class LockRules(AcquireRules):
             session = self._sessions[command.session]
             session.renewals += 1
             session.deadline_ms = self._log_ms + session.ttl_ms
+            expected = session.broken[-REVOKED_MAX:] if self._level >= HOLDERS_LEVEL else None
+            assert result[1].get("revoked") == expected, f"{result}, but lost {expected}"
 
     def _end_session(self, command: SessionEnd, result: Result) -> None:
         if self._check_session(command.session, result):

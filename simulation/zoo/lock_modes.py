@@ -7,9 +7,11 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 from unittest import mock
 
+import msgspec
+
 from dss.core.locks import snapshots
 from dss.core.locks.acquires import LockAcquires
-from dss.core.locks.commands import AcquireMany, ExpireGrants, Release
+from dss.core.locks.commands import AcquireMany, Break, ExpireGrants, Release
 from dss.core.locks.deduplication import LockDeduplication
 from dss.core.locks.history import Hold
 from dss.core.locks.idempotency_keys import IdempotencyKeys, KeyEntry
@@ -229,6 +231,27 @@ def break_does_not_release_the_lock() -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def break_hits_the_next_holder() -> Iterator[None]:
+    """Planted bug: a forced release ignores the fencing tokens that it names."""
+    original = LockRevocations._break
+
+    def broken(self: LockRevocations, command: Break, position: int) -> Result:
+        return original(self, msgspec.structs.replace(command, tokens=()), position)
+
+    with mock.patch.object(LockRevocations, "_break", broken):
+        yield
+
+
+@contextlib.contextmanager
+def revocations_lost_in_a_snapshot() -> Iterator[None]:
+    """Planted bug: snapshots omit the force-released locks that keepalives report."""
+    original = snapshots._session_row
+
+    with mock.patch.object(snapshots, "_session_row", lambda *args: original(*args)[:9]):
+        yield
+
+
+@contextlib.contextmanager
 def only_newest_duplicate_gets_the_result() -> Iterator[None]:
     """Planted bug: if a waiting acquire is retried, only its latest attempt gets the result."""
 
@@ -255,5 +278,7 @@ BUGS: Final[tuple[Callable[[], contextlib.AbstractContextManager[None]], ...]] =
     oldest_is_the_victim,
     one_release_is_enough,
     break_does_not_release_the_lock,
+    break_hits_the_next_holder,
+    revocations_lost_in_a_snapshot,
     only_newest_duplicate_gets_the_result,
 )

@@ -137,6 +137,7 @@ class ListSink:
 
     def __init__(self, capacity: int = 4_096) -> None:
         self.caller = Caller(None, "127.0.0.1", AuditLog())
+        self.identity = ("", "", "")
         self.capacity = capacity
         self.unread_bytes = 0
         self.timed_request = 0

@@ -155,6 +155,9 @@ def test_beat__only_the_leader_sends_and_a_paused_one_is_replaced(lab):
     lab.worker()
     first = lab.start("beat", "-l", "INFO")
     wait_until("the leader sends", lambda: lab.ticks(first), TIMEOUT_S)
+    url = f"{lab.cluster.url('queue-1')}/v1/queues/{lab.namespace}%2Fcelery/consumers"
+    assert [one["name"] for one in request("GET", url).body["items"]] == ["worker0@test"]
+    assert lab.client.election(f"{lab.namespace}/beat/site").leader().name == "celery beat"
     second = lab.start("beat", "-l", "INFO")
     lab.wait_for(second, "beat: Starting")
     before = len(lab.ticks(first))

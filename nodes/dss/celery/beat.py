@@ -21,7 +21,7 @@ from celery import beat
 from kombu.exceptions import OperationalError
 
 from dss.base.errors import DssError, TooLarge
-from dss.celery.settings import DRIVER, OUTAGE, app_cluster
+from dss.celery.settings import BEAT_NAME, DRIVER, OUTAGE, app_cluster, name_process
 from dss.client.cache.values import fitting_key
 from dss.client.clock import clock_s
 from dss.client.errors import LockTimeout
@@ -62,6 +62,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     _heap: list[Any] | None
 
     def __init__(self, app: Any, *args: Any, **options: Any) -> None:
+        name_process(BEAT_NAME)
         backend = str(app.conf.result_backend or "")
         self._cluster = app_cluster(app, backend if backend.startswith(f"{DRIVER}://") else None)
         self._name = f"{self._cluster.prefix}beat/{app.main or 'default'}"

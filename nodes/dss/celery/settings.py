@@ -16,6 +16,7 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.utils.url import parse_url
 
 from dss.base.errors import Indeterminate
+from dss.base.limits import LABEL_CHARS_MAX
 from dss.base.names import has_dot_segment
 from dss.celery import ignored_options
 from dss.client import sync
@@ -26,6 +27,7 @@ from dss.client.transport.discovery import endpoints_of
 DRIVER: Final = "dss"
 NAMESPACE: Final = "celery"
 """The first segment of all queue names, cache keys and lock names, unless the URL has a path."""
+BEAT_NAME: Final = "celery beat"
 OUTAGE: Final = (Indeterminate, *RETRYABLE)
 """The errors after which a request may succeed if it is sent again."""
 
@@ -58,6 +60,7 @@ class _Clients:
     """
 
     def __init__(self) -> None:
+        self.name = "celery"
         self._clients: dict[Cluster, sync.Client] = {}
         self._mutex = threading.RLock()  # a signal handler may also send a task
         in_child(self._forked)
@@ -70,13 +73,18 @@ class _Clients:
         with self._mutex:
             if key not in self._clients:
                 made = sync.connect(
-                    cluster.endpoints or None, token=key.token, ca_file=key.ca_file, name="celery"
+                    cluster.endpoints or None, token=key.token, ca_file=key.ca_file, name=self.name
                 )
                 self._clients.setdefault(key, made)
             return self._clients[key]
 
 
 _clients: Final = _Clients()
+
+
+def name_process(name: str) -> None:
+    """Set the name under which this process will appear as a consumer or lock holder."""
+    _clients.name = name[:LABEL_CHARS_MAX]
 
 
 def broker_cluster(connection: Any) -> Cluster:

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import kombu
 from billiard.process import current_process
+from celery import signals
 from celery.concurrency import prefork
 from celery.worker import state
 from celery.worker.consumer import Consumer
@@ -24,7 +25,7 @@ from celery.worker.consumer import Consumer
 from dss.celery import time_limits
 from dss.celery.backlog import Backlog
 from dss.celery.outages import Abandoned, Waiter, bound, in_main_loop, waiter
-from dss.celery.settings import DRIVER
+from dss.celery.settings import BEAT_NAME, DRIVER, name_process
 from dss.celery.time_limits import WaitClock
 
 GRACE_S: Final = 10.0
@@ -41,7 +42,10 @@ _log = logging.getLogger("dss.client")
 
 @cache
 def install() -> None:
-    """Have the workers of this process handle outages."""
+    """Have the workers of this process handle outages, and name their clients."""
+    # This signal precedes the fork of the pool, but the transport may be loaded after it.
+    signals.worker_init.connect(lambda sender, **_: name_process(sender.hostname), weak=False)
+    signals.beat_init.connect(lambda **_: name_process(BEAT_NAME), weak=False)
     start = Consumer.start
 
     @wraps(start)
@@ -53,6 +57,7 @@ def install() -> None:
             # The client's event loop would run in a green thread, where a busy task stops it from
             # extending leases, and where Django refuses the queries of all other green threads.
             raise SystemExit("DSS does not support the eventlet pool. Use --pool=gevent instead")
+        name_process(consumer.hostname)
         _hold_acknowledgements()
         worker = _Worker(consumer)
         try:

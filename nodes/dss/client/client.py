@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dss.base.bearer import authorization, require_single_line
-from dss.base.client_identity import identity_headers
+from dss.base.client_identity import default_name, identity_headers
 from dss.base.errors import DssError
 from dss.base.limits import SESSION_TTL_MS_DEFAULT
 from dss.base.trust import client_context
@@ -204,7 +204,8 @@ class Client:
 
         A leader that dies is replaced after at most `ttl` seconds.
         """
-        request = _request("acquire", (name,), {"name": name}, ttl, wait, priority, None)
+        args = {"name": name, "campaign": True}
+        request = _request("acquire", (name,), args, ttl, wait, priority, None)
         return Election(self._locks, request)
 
     @asynccontextmanager
@@ -242,7 +243,8 @@ def connect(
             One is enough, because the client discovers the other nodes. The default is
             DSS_ENDPOINTS, or else the ports of a local cluster.
         token: the bearer token. The default is DSS_TOKEN.
-        name: this client's name in lock listings, lists of consumers and error messages.
+        name: this client's name in lock listings, lists of consumers and error messages. The
+            listings also show the client's host and process id.
         headers: HTTP headers for every request, such as the Host that an ingress requires.
         cache_wait: the timeout of a cache call in seconds, not counting time spent waiting for
             another caller to load a missing value. By default, the first call to an unavailable
@@ -269,7 +271,7 @@ def connect(
     near_bytes = size_of(near_cache)
     tls = client_context(ca_file)
     urls = endpoints_of(endpoints, tls=tls is not None)
-    return Connection(urls, sent, name, limits, caller(), near_bytes, tls)
+    return Connection(urls, sent, name or default_name(), limits, caller(), near_bytes, tls)
 
 
 class Connection(AsyncOnly):

@@ -86,7 +86,8 @@ def test_lock_show__holders_then_waiters(
     lock = {
         "name": "a", "state": "held", "mode": "exclusive", "token": 7, "waiting": 3,
         "holders": [
-            {"session": "s1", "owner": "", "label": "w-1", "token": 7, "held_ms": 12_000}
+            {"session": "s1", "owner": "", "label": "w-1", "token": 7, "held_ms": 12_000,
+             "process": "web:9"}
         ],
         "waiters": [
             {"session": "s2", "owner": "", "label": "w-2", "mode": "shared", "position": 1,
@@ -96,8 +97,8 @@ def test_lock_show__holders_then_waiters(
     node = serve({"GET /v1/locks/a": (200, lock)})
     assert dss(node, "lock", "show", "a") == 0
     _, holds, waits, more = capsys.readouterr().out.splitlines()
-    assert holds.split() == ["holder", "w-1", "s1", "exclusive", "7", "12", "s"]
-    assert waits.split() == ["waiter", "1", "w-2", "s2", "shared", "-", "300", "ms"]
+    assert holds.split() == ["holder", "w-1", "s1", "exclusive", "7", "12", "s", "web:9"]
+    assert waits.split() == ["waiter", "1", "w-2", "s2", "shared", "-", "300", "ms", "-"]
     assert more == "and 2 more waiting"
 
 

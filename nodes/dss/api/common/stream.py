@@ -124,7 +124,7 @@ class StreamConnection:
         self.app = app
         self.caller = caller
         self.transport = transport
-        self.identity = ("", "")
+        self.identity = ("", "", "")
         """The id and the name that the client sent in its handshake, each "" if it sent none."""
         self._websocket = WebSocketConnection(
             transport,

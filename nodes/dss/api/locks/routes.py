@@ -18,7 +18,7 @@ from dss.api.common import permissions
 from dss.api.common.callers import caller_of
 from dss.api.common.permissions import ANY_TOKEN
 from dss.api.common.problem import result_response
-from dss.api.common.requests import is_disconnected, path_name
+from dss.api.common.requests import is_disconnected, path_name, read_json
 from dss.api.common.routes import Route
 from dss.api.common.stream import session_handler
 from dss.api.locks import events as lock_events
@@ -26,6 +26,7 @@ from dss.api.locks import schemas
 from dss.api.locks import scopes as lock_scopes
 from dss.api.locks.schemas import read_command
 from dss.api.locks.stream import LockStream
+from dss.base.client_identity import PROCESS_HEADER, parse_identity
 from dss.base.errors import DssError, Invalid, Unavailable
 from dss.base.limits import LABEL_CHARS_MAX
 from dss.config.scopes import LOCK_ACQUIRE, LOCK_BREAK, LOCK_READ
@@ -58,6 +59,9 @@ KEY_HEADER: Final = "Idempotency-Key"
 KEY_HEADERS: Final = {
     KEY_HEADER: "Makes the request safe to retry: for 10 minutes, a retry with the same key gets "
     "the original response and is not executed again."
+}
+_PROCESS_HEADERS: Final = {
+    PROCESS_HEADER: "The client's `host:pid`, percent-encoded, for the console and the CLI."
 }
 _WRITE_ERRORS: Final = (429, 503, 504)
 """The error statuses of any write: overloaded, no quorum, and outcome unknown."""
@@ -147,7 +151,9 @@ class _Handlers:
     # --- sessions -----------------------------------------------------------------------
 
     async def create_session(self, request: web.Request) -> web.Response:
-        return await self._write(request, await read_command(request, SessionCreate))
+        command = await read_command(request, SessionCreate)
+        _, _, process = parse_identity(request.headers)
+        return await self._write(request, self._service.new_session(command, process))
 
     async def get_session(self, request: web.Request) -> web.Response:
         return await self._read(GetSession(path_name(request, "session")))
@@ -186,16 +192,32 @@ class _Handlers:
         return await self._write(request, await read_command(request, Cancel))
 
     async def break_lock(self, request: web.Request) -> web.Response:
-        """Force-release a lock (administrators only).
-
-        The audit log and the lock's history record which caller forced the release.
-        """
         name = path_name(request)
-        caller = caller_of(request)
+        if "token" in request.query or "tokens" in request.query:
+            raise Invalid(
+                "this route releases the lock from all of its holders, so nothing was done. To "
+                'name the holder, use POST /v1/locks/{name}/break with {"tokens": [TOKEN]}'
+            )
         reason = request.query.get("reason", "")
         if len(reason) > LABEL_CHARS_MAX:
             raise Invalid(f"reason has at most {LABEL_CHARS_MAX} characters")
-        command, key = Break(name, caller.name, reason), idempotency_key(request)
+        return await self._break(request, name, reason)
+
+    async def break_holders(self, request: web.Request) -> web.Response:
+        """Force-release a lock from the given holders only.
+
+        This is a route of its own, because an older node would ignore a condition on the DELETE
+        route, and release the lock from whichever client holds it.
+        """
+        name, body = path_name(request), await read_json(request, schemas.BreakRequest)
+        return await self._break(request, name, body.reason, tuple(body.tokens))
+
+    async def _break(
+        self, request: web.Request, name: str, reason: str, tokens: tuple[int, ...] = ()
+    ) -> web.Response:
+        """Force-release a lock. The audit log and the lock's history record the caller."""
+        caller = caller_of(request)
+        command, key = Break(name, caller.name, reason, tokens), idempotency_key(request)
         try:
             status, body = await self._service.write(command, key)
         except DssError as error:  # after a 504, the lock may still have been released
@@ -268,7 +290,7 @@ def _session_routes(handlers: _Handlers) -> list[Route]:
         Route(
             method="POST", path="/v1/sessions", handler=handlers.create_session, status=201,
             request=schemas.REQUESTS[SessionCreate], response=schemas.SessionAnswer,
-            errors=_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
+            errors=_WRITE_ERRORS, headers=KEY_HEADERS | _PROCESS_HEADERS, action=LOCK_ACQUIRE,
             summary="Create a session, which holds locks until it ends or its TTL expires",
         ),
         Route(
@@ -278,7 +300,7 @@ def _session_routes(handlers: _Handlers) -> list[Route]:
         ),
         Route(
             method="POST", path="/v1/sessions/{session}/keepalive", handler=handlers.keepalive,
-            response=schemas.SessionAnswer,
+            response=schemas.KeepaliveAnswer,
             errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
             summary="Keep a session alive by restarting its TTL",
         ),
@@ -341,6 +363,12 @@ def _lock_routes(handlers: _Handlers) -> list[Route]:
             query={"reason": "Recorded in the lock's history."},
             errors=(404, *_WRITE_ERRORS), headers=KEY_HEADERS, action=LOCK_BREAK,
             summary="Force-release a lock from all of its holders (audited)",
+        ),
+        Route(
+            method="POST", path="/v1/locks/{name}/break", handler=handlers.break_holders,
+            admin=True, request=schemas.BreakRequest, response=schemas.BreakAnswer,
+            errors=(409, *_WRITE_ERRORS), headers=KEY_HEADERS, action=LOCK_BREAK,
+            summary="Force-release a lock from the holders with the given fencing tokens (audited)",
         ),
     ]  # fmt: skip
 

@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 from aiohttp import web
 
 from dss.api.common.requests import field_error, path_name, read_json
+from dss.api.locks.items import (
+    BrokenHold,
+    HeldLock,
+    LockHolder,
+    LockWaiter,
+    ReservedPosition,
+    SessionLock,
+)
+from dss.base.limits import WAITERS_SHOWN_MAX
 from dss.core.locks.commands import (
     Acquire,
     AcquireMany,
     Cancel,
     Confirm,
     Downgrade,
+    Label,
     Release,
     SessionCreate,
+    TokenValue,
     Upgrade,
     VerifyToken,
 )
@@ -91,7 +102,7 @@ REQUESTS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {
     Acquire: _request_schema(
         "AcquireRequest",
         Acquire,
-        "session owner mode wait_ms permits limit priority confirm_ms seq ack",
+        "session owner mode wait_ms permits limit priority confirm_ms seq ack campaign",
         "The session that acquires the lock, the mode, and how long to wait.",
     ),
     AcquireMany: _request_schema(
@@ -138,6 +149,15 @@ async def read_command(request: web.Request, kind: type[Command]) -> Command:
         raise field_error(str(error)) from error
 
 
+class BreakRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """Identifies the holders that lose the lock."""
+
+    tokens: Annotated[list[TokenValue], msgspec.Meta(min_length=1, max_length=WAITERS_SHOWN_MAX)]
+    """The fencing tokens of those holders, from `GET /v1/locks/{name}`."""
+    reason: Label = ""
+    """Text for the lock's history."""
+
+
 class SessionAnswer(msgspec.Struct):
     """A live session."""
 
@@ -145,6 +165,24 @@ class SessionAnswer(msgspec.Struct):
     """The session's id. Keep it secret: any client that knows it can act for the session."""
     ttl_ms: int
     """The session's TTL in ms. Send a keepalive at least three times per TTL."""
+
+
+class RevokedLock(msgspec.Struct):
+    """A lock that an administrator has force-released."""
+
+    name: str
+    """The name of the lock."""
+    token: int
+    """The fencing token with which the session held the lock."""
+
+
+class KeepaliveAnswer(SessionAnswer):
+    """A live session, and the locks that it has lost."""
+
+    revoked: list[RevokedLock] | msgspec.UnsetType = msgspec.UNSET
+    """The session's 16 most recently force-released locks, oldest first. Every keepalive repeats
+    them. Absent below feature level 5.
+    """
 
 
 class AcquireAnswer(msgspec.Struct):
@@ -217,15 +255,10 @@ class SessionDetail(msgspec.Struct):
     """
     waiting: int
     """The number of the session's requests that wait for a lock."""
-    locks: list[dict[str, Any]]
-    """The locks that the session holds, each as `{name, owner, token, count}`. `count` is the
-    number of re-entrant acquires that have not been released.
-    """
-    kept: list[dict[str, Any]]
-    """The positions in lock wait queues that are reserved for this session, so that a retried
-    acquire keeps its place. Each is `{names, owner, lapses_in_ms}`, where `lapses_in_ms` is the
-    time until the reservation ends, or null if no deadline is set.
-    """
+    locks: list[SessionLock]
+    """The first 100 locks that the session holds."""
+    kept: list[ReservedPosition]
+    """The positions in wait queues that are reserved for this session's retried acquires."""
 
 
 class LockDetail(msgspec.Struct):
@@ -235,16 +268,10 @@ class LockDetail(msgspec.Struct):
     """The name of the lock."""
     state: str
     """Either `held` or `free`."""
-    holders: list[dict[str, Any]]
-    """The first 100 holders, each as `{session, owner, label, token, count, permits, confirmed,
-    held_ms}`.
-    `label` is a name for display, and `count` is the number of re-entrant acquires. `session` is
-    shortened unless the request has an admin token.
-    """
-    waiters: list[dict[str, Any]]
-    """The first 100 waiters in queue order, each with `session`, `owner`, `label`, `mode`,
-    `permits`, `wants`, `priority`, `position` (from 1), `waiting_ms` and `gives_up_in_ms`.
-    """
+    holders: list[LockHolder]
+    """The first 100 holders."""
+    waiters: list[LockWaiter]
+    """The first 100 waiters, in queue order."""
     waiting: int
     """The total number of waiters, including those that `waiters` omits."""
     mode: str | None = None
@@ -303,8 +330,8 @@ class LockHistoryAnswer(msgspec.Struct):
 class BreakAnswer(msgspec.Struct):
     """The result of force-releasing a lock."""
 
-    broken: list[dict[str, Any]]
-    """The holders that lost the lock, each as `{holder, token, held_ms}`."""
+    broken: list[BrokenHold]
+    """The holders that lost the lock."""
 
 
 class WaitEdge(msgspec.Struct):
@@ -324,6 +351,12 @@ class WaitEdge(msgspec.Struct):
     """False if the lock is free but reserved for `holder`, which waits for other locks as well."""
     waiting_ms: int
     """How long the waiter has waited, in ms."""
+    waiter_process: str | None = None
+    """The waiter's `host:pid`, or null if it is unknown."""
+    holder_process: str | None = None
+    """The holder's `host:pid`, or null if it is unknown."""
+    campaign: bool = False
+    """True if the waiter is a standby in a leader election, so that a long wait is normal."""
 
 
 class WaitGraph(msgspec.Struct):
@@ -338,10 +371,8 @@ class WaitGraph(msgspec.Struct):
 class LockPage(msgspec.Struct):
     """One page of held locks."""
 
-    items: list[dict[str, Any]]
-    """The locks in name order, each as `{name, mode, token, holder, holders, held_ms, waiting}`.
-    `holder` names one holder; `holders` and `waiting` are counts.
-    """
+    items: list[HeldLock]
+    """The locks, in name order."""
     next: str | None
     """The `cursor` to pass for the next page, or null if this is the last page."""
 

@@ -46,7 +46,7 @@ class LockStream:
 
     def submit(self, payload: bytes) -> None:
         """Pass one message from the client to the lock service."""
-        self._service.submit_stream(self, payload, self._decode)
+        self._service.submit_stream(self, payload, self._decode, self._connection.identity[2])
         if self._connection.timed_request in self._waits:
             self._connection.skip_timing()
         self._messages += 1

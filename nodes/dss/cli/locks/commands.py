@@ -110,10 +110,11 @@ def list_(args: argparse.Namespace) -> int:
             item["token"],
             duration(item["held_ms"]),
             item["waiting"],
+            item.get("process"),
         )
         for item in items
     ]
-    header = ("lock", "mode", "held by", "token", "held for", "waiting")
+    header = ("lock", "mode", "held by", "token", "held for", "waiting", "process")
     Output(args.json).table({"items": items}, header, rows, "no locks are held")
     return 0
 
@@ -128,15 +129,16 @@ def show(args: argparse.Namespace) -> int:
             lock["mode"],
             h["token"],
             duration(h["held_ms"]),
+            h.get("process"),
         )
         for h in lock["holders"]
     ]
     rows += [
         (Styled(f"waiter {w['position']}", PENDING), w["label"], w["session"], w["mode"], None,
-         duration(w["waiting_ms"]))
+         duration(w["waiting_ms"]), w.get("process"))
         for w in lock["waiters"]
     ]  # fmt: skip
-    header = ("", "client", "session", "mode", "token", "duration")
+    header = ("", "client", "session", "mode", "token", "duration", "process")
     Output(args.json).table(lock, header, rows, f'lock "{args.name}" is free')
     hidden = lock["waiting"] - len(lock["waiters"])
     if hidden > 0 and not args.json:
@@ -179,9 +181,22 @@ def history(args: argparse.Namespace) -> int:
 
 
 def break_(args: argparse.Namespace) -> int:
-    """Force-release a lock from its current holders. Requires an admin token."""
-    path = f"/v1/locks/{segment(args.name)}{query(reason=args.reason or None)}"
-    found = http_client(args).request("lock", "DELETE", path).json()
+    """Force-release a lock from the holders with `--token`, or from all holders."""
+    client, path = http_client(args), f"/v1/locks/{segment(args.name)}"
+    if args.token:
+        body = {"tokens": args.token, "reason": args.reason or ""}
+        try:
+            found = client.request("lock", "POST", f"{path}/break", body).json()
+        except Problem as problem:
+            if problem.code != "feature_level" and problem.status not in (404, 405):
+                raise
+            raise CliError(
+                "nothing was released: --token needs feature level 5. Finish the upgrade, or omit "
+                "--token to release the lock from whichever client holds it",
+                code="feature_level",
+            ) from None
+    else:
+        found = client.request("lock", "DELETE", path + query(reason=args.reason or None)).json()
     lines = [
         f'lock "{args.name}" was force-released from {past["holder"]}, which held it for '
         f"{duration(past['held_ms'])} with token {past['token']}"

@@ -65,10 +65,16 @@ def add_lock(commands: Commands) -> None:
     add("show", "show", "show a lock's holders and waiters")
     add("explain", "explain", "explain what is blocking a lock's waiters")
     add("history", "history", "show a lock's recent holders and their fencing tokens")
-    add(
+    break_ = add(
         "break", "break_", "force-release a lock from its holders",
         "Requires an admin token if authentication is enabled. The action is audited.",
-    ).add_argument("--reason", help="text to record in the lock's history")  # fmt: skip
+    )  # fmt: skip
+    break_.add_argument(
+        "--token", type=int, action="append",
+        help="release the lock only from the holder with this fencing token, from dss lock show; "
+        "repeat it for several holders (default: all current holders)",
+    )  # fmt: skip
+    break_.add_argument("--reason", help="text to record in the lock's history")
     add_aliases(lock)
 
 

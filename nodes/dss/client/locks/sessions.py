@@ -149,8 +149,12 @@ class Session:
             extra_s = RESOLVE_S if isinstance(error, Indeterminate) else 0.0
             return not self.lost and retry_at_s <= until_s + extra_s
 
+        channel = self._channel
         try:
-            _, body = await self._channel.call_unchecked(op, args, should_retry, (), None, first)
+            if "campaign" in args:
+                _, body = await channel.call_campaign(args, should_retry, first)
+            else:
+                _, body = await channel.call_unchecked(op, args, should_retry, (), None, first)
         except (*RETRYABLE, Indeterminate):
             raise
         except Exception:  # the command is not retried, even if it could not be sent

@@ -103,6 +103,7 @@ class LockAcquires(LockDeduplication):
             position,
             command.seq,
             self._key,
+            campaign=plain is not None and plain.campaign,
         )
 
     def _acquire_reentrant(
@@ -157,7 +158,7 @@ class LockAcquires(LockDeduplication):
             waiter.key = self._key
         waiter.deadline_ms = self._now_ms + command.wait_ms
         if isinstance(command, Acquire):
-            waiter.confirm_ms = command.confirm_ms
+            waiter.confirm_ms, waiter.campaign = command.confirm_ms, command.campaign
         self._schedule(waiter.deadline_ms, waiter)
         return self._supersede(waiter, position)
 

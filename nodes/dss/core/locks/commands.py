@@ -12,11 +12,12 @@ client has received every result.
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
+from dss.base.levels import HOLDERS_LEVEL
 from dss.base.limits import (
     CONFIRM_MS_MAX,
     LABEL_CHARS_MAX,
@@ -32,6 +33,7 @@ from dss.base.limits import (
     SESSION_TTL_MS_MIN,
     TOKEN_MAX,
     WAIT_MS_MAX,
+    WAITERS_SHOWN_MAX,
 )
 from dss.base.names import has_dot_segment, size_if_too_long
 from dss.core.machine import CommandCodec
@@ -112,6 +114,10 @@ class SessionCreate(_Command, frozen=True):
     If the client omits it, the service generates one before proposing the command, so that applying
     the log stays deterministic.
     """
+    process: Label = ""
+    """The client's `host:pid`. The node copies it from a header, which older nodes ignore."""
+
+    field_levels: ClassVar[dict[str, int]] = {"process": HOLDERS_LEVEL}
 
 
 class SessionKeepalive(_Command, frozen=True):
@@ -146,6 +152,12 @@ class Acquire(_Command, frozen=True):
     """If nonzero, the grant is revoked unless the client sends `confirm` within this many ms."""
     seq: Count = 0
     ack: Count = 0
+    campaign: bool = False
+    """True if the caller is a standby in a leader election, so that the console does not report
+    its long wait as a problem. It needs feature level 5.
+    """
+
+    field_levels: ClassVar[dict[str, int]] = {"campaign": HOLDERS_LEVEL}
 
     def __post_init__(self) -> None:
         check_name(self.name)
@@ -226,11 +238,16 @@ class Cancel(_Command, frozen=True):
 
 
 class Break(_Command, frozen=True):
-    """Force-release a lock from all of its holders. The history records `by` and `reason`."""
+    """Force-release a lock from its holders. The history records `by` and `reason`."""
 
     name: LockName
     by: Label = ""
     reason: Label = ""
+    """Text for the lock's history."""
+    tokens: Annotated[tuple[TokenValue, ...], Meta(max_length=WAITERS_SHOWN_MAX)] = ()
+    """The fencing tokens of the holds to end. If there are none, all holders lose the lock."""
+
+    field_levels: ClassVar[dict[str, int]] = {"tokens": HOLDERS_LEVEL}
 
 
 class Keyed(_Command, frozen=True):

@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterator, Sequence
 from heapq import heappop
 from typing import Any, Final
 
-from dss.base.levels import TIMERS_LEVEL
+from dss.base.levels import HOLDERS_LEVEL, TIMERS_LEVEL
 from dss.base.limits import (
     DEADLOCK_EDGES_ENTRY_MAX,
     EXPIRY_BATCH_MAX,
@@ -58,7 +58,7 @@ from dss.core.locks.commands import (
     Upgrade,
     Withdraw,
 )
-from dss.core.locks.history import ENDED, EXPIRED, RELEASED
+from dss.core.locks.history import BROKEN, ENDED, EXPIRED, RELEASED
 from dss.core.locks.rejections import OK, problem, session_expired
 from dss.core.locks.revocations import LockRevocations
 from dss.core.locks.state import Expiring, Session
@@ -161,6 +161,11 @@ class LockMachine(LockRevocations):
             # The grace period shrinks, but clients may already have been given its old end.
             for session in self._sessions.values():
                 session.deadline_ms = self.session_deadline_ms(session)
+        if self.level < HOLDERS_LEVEL <= level:
+            # Otherwise an empty `revoked` would tell an earlier victim that its lock is safe.
+            for hold in self.ended_holds.rows():
+                if hold.end_reason.startswith(BROKEN):
+                    self._report_in_keepalives(hold)
         self.level = level
         for session in self._sessions.values():
             for reservation in (session.reservations or {}).values():
@@ -232,6 +237,7 @@ class LockMachine(LockRevocations):
             return problem(429, "overloaded", f"there are {SESSIONS_MAX} sessions: end some")
         ttl_ms = command.ttl_ms
         session = Session(session_id, command.name, ttl_ms, self._now_ms + ttl_ms, 0, {}, {})
+        session.process = command.process
         self._sessions[session_id] = session
         self._schedule(session.deadline_ms, session)
         return 201, {"session": session_id, "ttl_ms": ttl_ms}
@@ -243,7 +249,10 @@ class LockMachine(LockRevocations):
         session.renewals += 1
         # Leave the heap entry alone. `due` reschedules it when the old deadline arrives.
         session.deadline_ms = self._now_ms + session.ttl_ms
-        return 200, {"session": session.id, "ttl_ms": session.ttl_ms}
+        body: dict[str, Any] = {"session": session.id, "ttl_ms": session.ttl_ms}
+        if self.level >= HOLDERS_LEVEL:
+            body["revoked"] = [{"name": name, "token": token} for name, token in session.revoked]
+        return 200, body
 
     def _end(self, command: SessionEnd, position: int) -> Result:
         session = self._sessions.get(command.session)

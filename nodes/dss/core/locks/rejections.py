@@ -131,6 +131,20 @@ def not_holder(name: str, token: int) -> Result:
     )
 
 
+def holder_changed(state: LockState, name: str) -> Result:
+    """Build the result of a force-release whose fencing tokens all belong to former holders."""
+    lock = state.find_lock(name)
+    now = "it is free now"
+    if lock is not None and lock.holders:
+        hold = next(iter(lock.holders.values()))
+        now = f"{state.label(hold.session, hold.owner)} holds it now, with token {hold.token}"
+    return problem(
+        409,
+        "holder_changed",
+        f'lock "{name}": nothing was released, because the given holder no longer has it; {now}.',
+    )
+
+
 def superseded(names: Sequence[str]) -> Result:
     return problem(
         409,

@@ -7,6 +7,8 @@ client never confirmed receiving them. Session expiry is in machine.py.
 
 from __future__ import annotations
 
+from dss.base.levels import HOLDERS_LEVEL
+from dss.base.limits import SESSION_REVOKED_MAX
 from dss.core.locks import rejections
 from dss.core.locks.acquires import LockAcquires
 from dss.core.locks.commands import Break, Cancel, ExpireGrants, ExpireWaits, Withdraw
@@ -69,19 +71,33 @@ class LockRevocations(LockAcquires):
 
     def _break(self, command: Break, position: int) -> Result:
         lock = self._locks.get(command.name)
-        if lock is None or not lock.holders:
+        holds = sorted(lock.holders.values(), key=lambda each: each.token) if lock else []
+        if command.tokens:
+            tokens = set(command.tokens)
+            holds = [hold for hold in holds if hold.token in tokens]
+            if not holds:
+                return rejections.holder_changed(self, command.name)
+        if lock is None or not holds:
             return problem(404, "not_found", f'lock "{command.name}": nobody holds it')
         reason = f"{BROKEN} by {command.by or 'an administrator'}"
         if command.reason:
             reason += f": {command.reason}"
         broken = []
-        for hold in sorted(lock.holders.values(), key=lambda each: each.token):
+        for hold in holds:
             label = self.label(hold.session, hold.owner)
             held_ms = self._now_ms - hold.since_ms
             broken.append({"holder": label, "token": hold.token, "held_ms": held_ms})
             self._revoke(hold, reason)
+            if self.level >= HOLDERS_LEVEL:
+                self._report_in_keepalives(hold)
         self._serve_queue(lock)
         return 200, {"broken": broken}
+
+    def _report_in_keepalives(self, hold: Hold) -> None:
+        """Add a force-released hold to those that its session's keepalives report."""
+        session = self._sessions.get(hold.session)
+        if session is not None:
+            session.revoked = (*session.revoked, (hold.name, hold.token))[-SESSION_REVOKED_MAX:]
 
     def _revoke(self, hold: Hold, reason: str) -> Lock:
         """Take a lock away from its holder, and record the loss so that the client is notified."""

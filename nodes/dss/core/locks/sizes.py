@@ -22,7 +22,7 @@ def size_of(result: Result) -> int:
     with status 0, whose body is the number of bytes reserved for the final result.
     """
     status, body = result
-    if status == 200 and "locks" not in body and "broken" not in body:
+    if status == 200 and "locks" not in body and "broken" not in body and not body.get("revoked"):
         return RESULT_BYTES  # a single grant or release has no variable-length text
     if not status:
         return body if isinstance(body, int) else RESULT_BYTES

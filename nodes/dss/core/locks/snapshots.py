@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import CorruptData
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, HOLDERS_LEVEL
 from dss.base.limits import SNAPSHOT_PIECE_ROWS
 from dss.core.locks.history import Hold
 from dss.core.locks.idempotency_keys import KeyEntry, KeyRow
@@ -58,7 +58,20 @@ class _ReservationRow(msgspec.Struct, array_like=True, frozen=True):
     """When the reserved wait queue position expires. Absent in snapshot version 2."""
 
 
-_SessionRow = tuple[str, str, int, int, int, int, list[_ResultRow], list[_ReservationRow]]
+class _SessionRow(msgspec.Struct, array_like=True, frozen=True):
+    id: str
+    name: str
+    ttl_ms: int
+    deadline_ms: int
+    renewals: int
+    acked_seq: int
+    results: list[_ResultRow]
+    reservations: list[_ReservationRow]
+    process: str = ""
+    """Absent below HOLDERS_LEVEL, like `revoked`."""
+    revoked: tuple[tuple[str, int], ...] = ()
+
+
 _LockRow = tuple[str, str, int, list[Hold]]
 
 
@@ -84,6 +97,8 @@ class _WaiterRow(msgspec.Struct, array_like=True, frozen=True):
     """The (log index, position in the entry) of earlier attempts of the same request. Absent in
     snapshot version 2.
     """
+    campaign: bool = False
+    """Absent below HOLDERS_LEVEL."""
 
 
 class _State(msgspec.Struct, array_like=True, frozen=True):
@@ -111,6 +126,7 @@ class _State(msgspec.Struct, array_like=True, frozen=True):
 
 _FIELDS: Final = _WaiterRow.__struct_fields__
 _FIELDS_2: Final = _FIELDS[: _FIELDS.index("duplicates")]
+_FIELDS_3: Final = _FIELDS[: _FIELDS.index("campaign")]
 
 
 _number: Final = msgspec.msgpack.Decoder(int)
@@ -146,10 +162,11 @@ def pieces(state: LockState) -> Iterator[bytes]:
     has_level = state.level > BASE_LEVEL
     version = SNAPSHOT_VERSION if has_level else _VERSION_WITHOUT_LEVEL
     head = (version, state._token, state._ticket, state._floor_ms)
+    fields = _FIELDS if state.level >= HOLDERS_LEVEL else _FIELDS_3 if has_level else _FIELDS_2
     sections: tuple[_Section, ...] = (
         (state._sessions.values(), partial(_session_row, has_level)),
         (state._locks.values(), _lock_row),
-        (state._waiters.values(), partial(_waiter_row, _FIELDS if has_level else _FIELDS_2)),
+        (state._waiters.values(), partial(_waiter_row, fields)),
         (state.ended_holds.rows(), _identity),
         (state.keys.items(), _key_row),
     )
@@ -188,10 +205,12 @@ def _session_row(has_level: bool, session: Session) -> Sequence[Any]:
         (each.owner, each.names, each.ticket, each.since_ms, *((each.until_ms,) * has_level))
         for each in (session.reservations or {}).values()
     ]
-    return (
+    row = (
         session.id, session.name, session.ttl_ms, session.deadline_ms, session.renewals,
         session.acked_seq, results, reservations,
     )  # fmt: skip
+    # Both fields are empty below HOLDERS_LEVEL, where an older release may have to read the row.
+    return (*row, session.process, session.revoked) if session.process or session.revoked else row
 
 
 def _lock_row(lock: Lock) -> _LockRow:
@@ -252,7 +271,7 @@ def _rows(section: msgspec.Raw, decoder: msgspec.msgpack.Decoder[list[Any]]) -> 
 
 
 def _from_version_1(old: _State1) -> _State:
-    sessions: list[_SessionRow] = [(*row, 0, [], []) for row in old.sessions]
+    sessions = [_SessionRow(*row, 0, [], []) for row in old.sessions]
     names = {row[0]: row[1] for row in old.sessions}
     locks: list[_LockRow] = []
     waiters: list[_WaiterRow] = []
@@ -292,28 +311,20 @@ def _fill(state: LockState, found: _State) -> None:
     state._token = found.token
     state._ticket = found.ticket
     state._floor_ms = found.floor_ms
-    for (
-        session_id,
-        name,
-        ttl_ms,
-        deadline_ms,
-        renewals,
-        acked_seq,
-        results,
-        reservations,
-    ) in found.sessions:
+    for saved in found.sessions:
         session = Session(
-            session_id, name, ttl_ms, deadline_ms, renewals, {}, {}, acked_seq=acked_seq
-        )
-        if results:
-            session.results = {seq: (status, body) for seq, status, body in results}
+            saved.id, saved.name, saved.ttl_ms, saved.deadline_ms, saved.renewals, {}, {},
+            acked_seq=saved.acked_seq, process=saved.process, revoked=saved.revoked,
+        )  # fmt: skip
+        if saved.results:
+            session.results = {seq: (status, body) for seq, status, body in saved.results}
             session.results_bytes = sum(map(size_of, session.results.values()))
-        for row in reservations:
+        for row in saved.reservations:
             reservation = Reservation(
-                row.ticket, session_id, row.owner, row.names, row.since_ms, row.until_ms
+                row.ticket, saved.id, row.owner, row.names, row.since_ms, row.until_ms
             )  # fmt: skip
             state._add_reservation(reservation, session)
-        state._sessions[session_id] = session
+        state._sessions[saved.id] = session
     state.results_bytes = sum(each.results_bytes for each in state._sessions.values())
     for name, mode, limit, holds in found.locks:
         _fill_lock(state, Lock(name, intern(mode), {}, limit=limit), holds)

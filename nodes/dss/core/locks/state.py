@@ -67,6 +67,10 @@ class Session(msgspec.Struct, eq=False, gc=False):
     """The key in `Lock.holders` for requests that name no owner: (session id, session id). All such
     locks of the session share this one tuple, to save memory.
     """
+    process: str = ""
+    """The client's `host:pid`, or "" if it is unknown."""
+    revoked: tuple[tuple[str, int], ...] = ()
+    """The (lock name, fencing token) of the most recent force-released holds, oldest first."""
 
     def __post_init__(self) -> None:
         self.default_holder = (self.id, self.id)
@@ -168,6 +172,10 @@ class LockState:
         """
         session = self._sessions.get(session_id)
         return format_label(session_id, session.name if session else "", owner)
+
+    def process(self, session_id: str) -> str | None:
+        """Return the `host:pid` of a holder's or waiter's session, or None if it is unknown."""
+        return self._sessions[session_id].process or None
 
     # --- wait queues --------------------------------------------------------------------
 

@@ -46,6 +46,7 @@ def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
             "permits": hold.permits,
             "confirmed": not hold.confirm_by_ms,
             "held_ms": max(0, log_ms - hold.since_ms),
+            "process": state.process(hold.session),
         }
         for hold in islice(lock.holders.values(), WAITERS_SHOWN_MAX)
     ]
@@ -61,6 +62,8 @@ def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
             "position": position,
             "waiting_ms": max(0, log_ms - waiter.since_ms),
             "gives_up_in_ms": max(0, waiter.deadline_ms - log_ms),
+            "process": state.process(waiter.session),
+            "campaign": waiter.campaign,
         }
         for position, waiter in enumerate(islice(lock.waiters or (), WAITERS_SHOWN_MAX), start=1)
     ]
@@ -139,6 +142,7 @@ def list_in_steps(
                 "holders": len(lock.holders),
                 "held_ms": max(0, log_ms - hold.since_ms),
                 "waiting": len(lock.waiters or ()),
+                "process": state.process(hold.session),
             }
         )
     yield {"items": items, "next": found[limit - 1] if len(found) > limit else None}
@@ -186,6 +190,9 @@ def wait_edges(
                     "holder_id": holder_id,
                     "held": bool(lock.holders),
                     "waiting_ms": max(0, log_ms - waiter.since_ms),
+                    "waiter_process": state.process(waiter.session),
+                    "holder_process": state.process(blocker[0]),
+                    "campaign": waiter.campaign,
                 }
             )
     return {"edges": edges, "truncated": truncated or next(waits, None) is not None}
@@ -285,7 +292,7 @@ def explain(
             each for each in islice(waits, WAITERS_SHOWN_MAX) if each.startswith(within)
         ]
         line = (
-            f"held {lock.mode} by {shown['label']} for {format_duration(shown['held_ms'])} "
+            f"held {lock.mode} by {_who(shown)} for {format_duration(shown['held_ms'])} "
             f"(token {hold.token})"
         )
         if shown["waits_for"]:
@@ -297,13 +304,19 @@ def explain(
         shown["blocked_by"] = _blocked_by(state, lock, waiter)
         blocked_by = _format_labels(shown["blocked_by"])
         summary.append(
-            f"{ordinal(shown['position'])} in line: {shown['label']}, {shown['mode']}, for "
+            f"{ordinal(shown['position'])} in line: {_who(shown)}, {shown['mode']}, for "
             f"{format_duration(shown['waiting_ms'])}, blocked by {blocked_by}."
         )
     more = found["waiting"] - len(found["waiters"])
     if more:
         summary.append(f"and {more} more in line.")
     return found | {"summary": summary}
+
+
+def _who(shown: dict[str, Any]) -> str:
+    """Return the label of a holder or waiter, with its process unless the label has it."""
+    label, process = shown["label"], shown["process"]
+    return f"{label} on {process}" if process and process not in label else str(label)
 
 
 def _blocked_by(state: LockState, lock: Lock, waiter: Waiter) -> list[str]:

@@ -51,6 +51,8 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
     """Earlier attempts of this request (same `seq` or idempotency key), each as (log index,
     position in the entry). They all receive the same result.
     """
+    campaign: bool = False
+    """True if the waiter is a standby in a leader election. This affects only how it is shown."""
     rank: int = 0
     size: int = 0
     """The estimated memory use in bytes. It is derived, so snapshots omit it."""

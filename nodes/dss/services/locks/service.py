@@ -16,6 +16,7 @@ import msgspec
 
 from dss.base.errors import DssError, Invalid, Overloaded
 from dss.base.ids import LOCK_GROUP
+from dss.base.levels import HOLDERS_LEVEL
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     STREAM_IN_FLIGHT_MAX,
@@ -51,14 +52,6 @@ _NOT_LOGGED: Final = READ_OPS | LOCAL_OPS
 _WAITING: Final = frozenset(get_args(Waiting))
 
 _encode = msgspec.msgpack.Encoder().encode
-
-
-def _with_session_id(command: SessionCreate) -> SessionCreate:
-    """Return `command` with a random session id.
-
-    The id is generated before the command is proposed, so that every replica applies the same id.
-    """
-    return SessionCreate(command.ttl_ms, command.name, secrets.token_hex(16))
 
 
 class LockSink(StreamSink, Watcher, Subscriber, Protocol):
@@ -159,6 +152,17 @@ class LockService:
             "idempotency_keys": len(machine.keys),
         }
 
+    def new_session(self, command: SessionCreate, process: str = "") -> SessionCreate:
+        """Return `command` with a session id, and with `process` if the feature level allows it.
+
+        The id is generated before the command is proposed, so that all replicas apply the same id.
+        """
+        machine = lock_machine(self._consensus)
+        if machine is None or machine.level < HOLDERS_LEVEL:
+            process = ""
+        session = command.session or secrets.token_hex(16)
+        return SessionCreate(command.ttl_ms, command.name, session, command.process or process)
+
     # --- streams ------------------------------------------------------------------------
 
     def submit_stream(
@@ -166,6 +170,7 @@ class LockService:
         sink: LockSink,
         payload: bytes,
         decode: Callable[[str, msgspec.Raw], Any] = CLIENT_CODEC.decode_args,
+        process: str = "",
     ) -> None:
         """Process one WebSocket message: a msgpack array of `[request_id, op, args]` requests.
 
@@ -173,6 +178,7 @@ class LockService:
 
         Args:
             decode: returns the command for an op and its args, or raises DssError to refuse it.
+            process: the client's `host:pid`, to record in its new sessions.
 
         Raises:
             Invalid: the message is malformed or has unusable request ids. The caller must close the
@@ -205,8 +211,8 @@ class LockService:
                 if command.wait_ms:
                     sink.track_wait(request_id, command)
             elif kind is SessionCreate:
-                if command.session is None:
-                    command = _with_session_id(command)
+                if command.session is None or process:
+                    command = self.new_session(command, process)
                     untouched = False
                 self.events.watch(sink, command.session)
             elif kind is SessionKeepalive:
@@ -266,7 +272,7 @@ class LockService:
         if not valid:
             command = _validated(command)
         if isinstance(command, SessionCreate) and command.session is None:
-            command = _with_session_id(command)
+            command = self.new_session(command)
         return self._consensus.call(LOCK_GROUP, _keyed(command, key) if key else command)
 
     async def read(self, query: Read, *, unredacted: bool = False) -> Result:
@@ -277,8 +283,8 @@ class LockService:
 def _keyed(command: Write | Break, key: str) -> Keyed:
     """Wrap `command` with its idempotency key and a digest of the request.
 
-    For a request that creates a session, the digest omits the session id. The node generates a new
-    id on every retry, so the digests would otherwise never match.
+    For a request that creates a session, the digest omits the session id and the process. The node
+    generates a new id on every retry, and an older node does not record the process.
     """
     item = request = KEYED_CODEC.encode_item(0, command)
     if isinstance(command, SessionCreate):

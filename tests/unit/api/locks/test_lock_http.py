@@ -503,7 +503,7 @@ def test_http_break_with_tokens__is_admin_only_and_audited(caplog):
     assert "worker-7" in str(vars(line))
 
 
-EXAMPLES = {"session": sid(1), "token": 1, "owner": "o", "locks": ["a"]}
+EXAMPLES = {"session": sid(1), "token": 1, "owner": "o", "locks": ["a"], "tokens": [1]}
 
 
 def example_of(api, schema):
@@ -536,7 +536,7 @@ async def test_every_route__reads_the_idempotency_key_exactly_where_openapi_docu
                 if reply.status == 422 and "Idempotency-Key has" in await reply.text():
                     read.add((method, path))
     assert read == declared
-    assert len(declared) == 11
+    assert len(declared) == 12
     events = api["paths"]["/v1/locks:events"]["get"]["parameters"]
     assert "Last-Event-ID" in [p["name"] for p in events if p["in"] == "header"]
 

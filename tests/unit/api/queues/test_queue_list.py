@@ -9,7 +9,7 @@ import pytest
 from queue_servers import LONG_MS, run_with_queue_servers
 from waiting import until
 
-from dss.base.client_identity import identity_headers
+from dss.base.client_identity import identity_headers, this_process
 from dss.core.queues.commands import Message, QueueSettings
 from dss.observe.metrics import Registry
 from dss.services.queues import metrics
@@ -196,6 +196,29 @@ def test_connections_of_one_client__count_as_one_named_consumer():
             [one] = (await consumers_of(setting))["items"]
             assert (one["name"], one["received"]) == ("<b>wörker\n1", 2)
             assert (await listed(setting))["items"][0]["consumers"] == 1
+
+    run_with_queue_servers(scenario)
+
+
+def test_consumer__is_working_until_any_of_its_connections_settles_or_its_lease_ends(monkeypatch):
+    async def scenario(setting):
+        async def state():
+            [one] = (await consumers_of(setting))["items"]
+            return one["process"], one["working"]
+
+        await create_jobs(setting, 2)
+        url, headers = f"{setting.urls[0]}/v1/queues/jobs", identity_headers("")
+        async with aiohttp.ClientSession(headers=headers) as other:
+            async with other.post(f"{url}/receive", json={}) as response:
+                [taken] = (await response.json())["messages"]
+            assert await state() == (this_process(), True)
+            body = {"receipt": taken["receipt"]}
+            async with setting.http.post(f"{url}/ack", json=body, headers=headers):
+                assert await state() == (this_process(), False)
+            async with other.post(f"{url}/receive", json={"visibility_ms": 20_000}):
+                assert await state() == (this_process(), True)
+            skip_seconds(monkeypatch, 20)
+            assert await state() == (this_process(), False)
 
     run_with_queue_servers(scenario)
 

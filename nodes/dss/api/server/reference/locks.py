@@ -20,6 +20,7 @@ _HOLDER: Final = {
     "permits": 1,
     "confirmed": True,
     "held_ms": 340,
+    "process": "web-1:4711",
 }
 _WAITER: Final = {
     "session": "bee52f5a",
@@ -32,6 +33,8 @@ _WAITER: Final = {
     "position": 1,
     "waiting_ms": 310,
     "gives_up_in_ms": 4_690,
+    "process": None,
+    "campaign": False,
 }
 _LOCK: Final[dict[str, Any]] = {
     "name": "invoice-7",
@@ -41,6 +44,12 @@ _LOCK: Final[dict[str, Any]] = {
     "holders": [_HOLDER],
     "waiters": [_WAITER],
     "waiting": 1,
+}
+
+_BROKEN: Final = {
+    200: Reply(
+        "The holds were revoked.", {"broken": [{"holder": _LABEL, "token": 42, "held_ms": 912_000}]}
+    )
 }
 
 _SESSION_ERRORS: Final = {
@@ -85,8 +94,20 @@ OPERATIONS: Final = {
     ),
     "POST /v1/sessions/{session}/keepalive": OperationDoc(
         "Send a keepalive at least three times per TTL. An expired session cannot be "
-        "revived: stop the work that its locks protected, and create a new session.",
-        {200: Reply("The TTL was restarted.", {"session": _SESSION, "ttl_ms": 30_000})},
+        "revived: stop the work that its locks protected, and create a new session. A "
+        "live session can still lose a lock by force-release, so also stop the work under each "
+        "lock whose fencing token is in `revoked`. If `revoked` is absent, or has 16 entries that "
+        "are all new, check each lock with `POST /v1/locks/{name}/verify` instead.",
+        {
+            200: Reply(
+                "The TTL was restarted.",
+                {
+                    "session": _SESSION,
+                    "ttl_ms": 30_000,
+                    "revoked": [{"name": "invoice-6", "token": 37}],
+                },
+            )
+        },
         errors=_SESSION_ERRORS,
     ),
     "DELETE /v1/sessions/{session}": OperationDoc(
@@ -156,14 +177,19 @@ OPERATIONS: Final = {
         errors=_SESSION_ERRORS,
     ),
     "DELETE /v1/locks/{name}": OperationDoc(
+        "This affects whichever clients hold the lock when the request arrives. To release it "
+        "only from a holder that you have seen, use `POST /v1/locks/{name}/break`.",
+        _BROKEN,
+    ),
+    "POST /v1/locks/{name}/break": OperationDoc(
         "Use this for a holder that is stuck but still sends keepalives. The former "
         "holder may still be running, so the protected resource should check fencing "
         "tokens. The lock's history records the caller and the reason.",
-        {
-            200: Reply(
-                "The holds were revoked.",
-                {"broken": [{"holder": _LABEL, "token": 42, "held_ms": 912_000}]},
-            )
+        _BROKEN,
+        request={"tokens": [42], "reason": "the import hangs"},
+        errors={
+            409: "Nothing was released: `holder_changed` (none of the tokens holds the lock any "
+            "more) or `feature_level` (the cluster is below feature level 5)."
         },
     ),
     "GET /v1/locks/{name}": OperationDoc(
@@ -180,7 +206,7 @@ OPERATIONS: Final = {
                     "holders": [{**_HOLDER, "waits_for": []}],
                     "waiters": [{**_WAITER, "blocked_by": [_LABEL]}],
                     "summary": [
-                        f"held exclusive by {_LABEL} for 340 ms (token 42).",
+                        f"held exclusive by {_LABEL} on web-1:4711 for 340 ms (token 42).",
                         f"1st in line: billing-2, exclusive, for 310 ms, blocked by {_LABEL}.",
                     ],
                 },
@@ -235,6 +261,9 @@ OPERATIONS: Final = {
                             "holder_id": "c83f19e4a07b5d26",
                             "held": True,
                             "waiting_ms": 1_200,
+                            "waiter_process": "web-2:815",
+                            "holder_process": "web-1:4711",
+                            "campaign": False,
                         }
                     ],
                     "truncated": False,
@@ -257,6 +286,7 @@ OPERATIONS: Final = {
                             "holders": 1,
                             "held_ms": 340,
                             "waiting": 1,
+                            "process": "web-1:4711",
                         }
                     ],
                     "next": None,

@@ -15,6 +15,7 @@ from heapq import nsmallest
 from itertools import islice
 from time import monotonic
 from typing import Final
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -44,10 +45,11 @@ class Client(msgspec.Struct, frozen=True):
     id: str
     """The id that the client sent, or ""."""
     name: str
+    process: str = ""
 
     @classmethod
     def of(cls, connection: asyncio.BaseTransport | None, protocol: str, *identity: str) -> Client:
-        """Describe a connection, given the id and the name that its client sent."""
+        """Describe a connection, given the id, name and process that its client sent."""
         address = connection.get_extra_info("peername") if connection is not None else None
         host, port = address[:2] if address else ("", 0)
         return cls(connection, protocol, host, port, *identity)
@@ -61,6 +63,7 @@ class Client(msgspec.Struct, frozen=True):
         return (
             self.protocol == other.protocol == "http"
             and (self.host, self.id, self.name) == (other.host, other.id, other.name)
+            and self.process == other.process
             and not other.is_connected
         )
 
@@ -69,24 +72,38 @@ NO_CLIENT: Final = Client.of(None, "", "", "")
 """Stands for a caller without a connection, which is never listed."""
 
 
+class Leases:
+    """The messages of a queue that a client has received and not yet settled.
+
+    A client's connections share one object, because it may settle on another connection.
+
+    Attributes:
+        renewed_s: when the client last received a message or extended a lease.
+        visibility_ms: the length of that lease, or None for the queue's default.
+    """
+
+    __slots__ = ("__weakref__", "count", "renewed_s", "visibility_ms")
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.renewed_s = 0.0
+        self.visibility_ms: int | None = None
+
+
 class Consumer:
     """The activity of one connection on one queue.
 
     Attributes:
         waiting: the number of receives in progress.
-        leases: the number of messages that were received and not yet settled.
-        visibility_ms: the length of the newest lease, or None for the queue's default.
     """
 
-    __slots__ = (
-        "active_s", "client", "leases", "received", "since_s", "visibility_ms", "waiting",
-    )  # fmt: skip
+    __slots__ = ("active_s", "client", "leases", "received", "since_s", "waiting")
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, leases: Leases) -> None:
         self.client = client
+        self.leases = leases
         self.since_s = self.active_s = monotonic()
-        self.waiting = self.received = self.leases = 0
-        self.visibility_ms: int | None = None
+        self.waiting = self.received = 0
 
     def end_receive(self, count: int, visibility_ms: int | None) -> None:
         """Record that a receive has ended with `count` messages."""
@@ -94,27 +111,32 @@ class Consumer:
         self.active_s = monotonic()
         if count:
             self.received += count
-            self.leases += count
-            self.visibility_ms = visibility_ms
+            leases = self.leases
+            leases.count += count
+            leases.renewed_s, leases.visibility_ms = self.active_s, visibility_ms
 
     def settle(self, count: int) -> None:
         """Record an ack, nack, reject or release of `count` messages."""
         self.active_s = monotonic()
-        self.leases = self.leases - count if self.leases > count else 0
+        leases = self.leases
+        leases.count = leases.count - count if leases.count > count else 0
 
     def extend(self, count: int, visibility_ms: int) -> None:
         """Record that the leases of `count` messages were extended."""
-        self.active_s = monotonic()
-        self.leases = max(self.leases, count)
-        self.visibility_ms = visibility_ms
+        self.active_s = self.leases.renewed_s = monotonic()
+        self.leases.count = max(self.leases.count, count)
+        self.leases.visibility_ms = visibility_ms
 
     def is_active(self, now_s: float, default_visibility_ms: int) -> bool:
-        """Return True if the connection still counts as a consumer."""
-        connected = self.client.is_connected
+        """Return True if the connection still counts as a consumer. Forget expired leases."""
+        leases, connected = self.leases, self.client.is_connected
+        if leases.count:
+            lease_s = (leases.visibility_ms or default_visibility_ms) / 1_000
+            if now_s - leases.renewed_s >= lease_s:
+                leases.count = 0
         if self.waiting or not (connected or self.client.protocol == "http"):
             return connected
-        lease_s = (self.visibility_ms or default_visibility_ms) / 1_000 if self.leases else 0
-        return now_s - self.active_s < max(lease_s, IDLE_S if connected else RECONNECT_S)
+        return leases.count > 0 or now_s - self.active_s < (IDLE_S if connected else RECONNECT_S)
 
 
 class ConsumerView(msgspec.Struct):
@@ -138,6 +160,10 @@ class ConsumerView(msgspec.Struct):
     """The time since a receive of the consumer ended or it settled or extended a message, in ms."""
     connected_ms: int
     """The time since the consumer began to use the queue, in ms."""
+    process: str | None = None
+    """The `host:pid` from the SDK or the header `DSS-Client-Process`, or null."""
+    working: bool | None = None
+    """True if the consumer holds a lease. Null if a node of an older release serves it."""
 
 
 class ConsumerList(msgspec.Struct):
@@ -165,6 +191,8 @@ class Consumers:
         self._me = node_id
         self._queues: dict[str, dict[object, Consumer]] = {}
         """Each queue's consumers, by connection."""
+        self._leases = WeakValueDictionary[tuple[str, str], Leases]()
+        """The leases of the clients that have an id, by (queue, client id)."""
         self._count = 0
         self._swept_s = monotonic()
 
@@ -180,7 +208,8 @@ class Consumers:
             return self._add(queue, client)
 
     def _add(self, queue: str, client: Client) -> Consumer:
-        consumer = Consumer(client)
+        leases = self._leases.setdefault((queue, client.id), Leases()) if client.id else Leases()
+        consumer = Consumer(client, leases)
         if consumer.since_s - self._swept_s >= SWEEP_INTERVAL_S:
             self._sweep()
         for earlier in islice(reversed(self._queues.get(queue, {}).values()), SUCCESSOR_SEARCH):
@@ -235,6 +264,8 @@ class Consumers:
                 one.received,
                 int(1_000 * (now_s - one.active_s)),
                 int(1_000 * (now_s - one.since_s)),
+                one.client.process or None,
+                one.leases.count > 0,
             )
             for one in oldest
         ]
@@ -269,6 +300,7 @@ def _merged(connections: Iterable[ConsumerView]) -> list[ConsumerView]:
         first = clients.setdefault(one.id, one)
         if first is not one:
             first.received += one.received
+            first.working = first.working or one.working
             first.idle_ms = min(first.idle_ms, one.idle_ms)
             first.connected_ms = max(first.connected_ms, one.connected_ms)
     return list(clients.values())

@@ -1,0 +1,80 @@
+"""Lock holders' processes, campaigns and force-release by token, on new and on released nodes."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from cluster_process import dss, environment, request
+from fault_cluster import FaultCluster
+from waiting import wait_until
+
+from dss.client import sync
+
+FORKS = """
+import os, sys
+from dss.client import sync
+client = sync.connect(sys.argv[1], name="shop")
+with client.lock("forks/parent"):
+    if not os.fork():
+        with client.lock("forks/child"):
+            print(os.getpid(), flush=True)
+            sys.stdin.read()
+        os._exit(0)
+    os.wait()
+"""
+
+
+def standby_of(url, name):
+    """Run an election with two candidates, and return the node's description of the standby."""
+    with ThreadPoolExecutor(1) as pool, sync.connect(url) as one, sync.connect(url) as two:
+        with two.lock(f"{name}-opens-the-session"):
+            pass
+        leader, standby = one.election(name), two.election(name)
+        leader.campaign()
+        elected = pool.submit(standby.campaign)
+        lock = f"{url}/v1/locks/{name}"
+        [waiter] = wait_until("a standby", lambda: request("GET", lock).body["waiters"] or None, 30)
+        leader.resign()
+        elected.result(30)
+        standby.resign()
+    return waiter
+
+
+def test_forked_holder__is_shown_with_its_own_pid_and_broken_only_by_its_token(cluster):
+    url = cluster.url("lock-1")
+    with subprocess.Popen(
+        [sys.executable, "-c", FORKS, url], env=environment(), text=True,
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+    ) as parent:  # fmt: skip
+        pids = [int(parent.stdout.readline()), parent.pid]
+        child, other = request("GET", f"{url}/v1/locks?prefix=forks/").body["items"]
+        processes = [f"{socket.gethostname()[:64]}:{pid}" for pid in pids]
+        assert [child["process"], other["process"]] == processes
+        assert processes[0] in dss("lock", "show", "forks/child", "--endpoints", url).stdout
+        words = ("lock", "break", "forks/child", "--endpoints", url, "--token")
+        refused = dss(*words, str(other["token"]))
+        assert (refused.returncode, "nothing was released" in refused.stderr) == (1, True)
+    assert parent.returncode == 0
+    standby = standby_of(url, "standby")
+    assert (standby["campaign"], standby["process"].endswith(f":{os.getpid()}")) == (True, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("released", ["b578516"], indirect=True)
+def test_rolling_upgrade__elections_work_and_no_node_ignores_the_token(released, tmp_path, request):
+    old = {"PYTHONPATH": str(released), "FEATURE_LEVEL_MAX": "newest"}
+    cluster = FaultCluster(tmp_path / "data", 3, role="lock", env=old)
+    request.addfinalizer(cluster.stop)
+    del cluster.env_of("lock-3")["PYTHONPATH"]
+    cluster.start()
+    for node in ("lock-1", "lock-3"):
+        url = cluster.url(node)
+        assert not standby_of(url, node).get("campaign")
+        with sync.connect(url) as client, client.lock("kept") as held:
+            refused = dss("lock", "break", "kept", "--token", str(held.token), "--endpoints", url)
+            assert "needs feature level 5" in refused.stderr
