@@ -53,6 +53,10 @@ class QueueItem(msgspec.Struct):
     oldest_ready_age_ms: int | None
     """How long the oldest ready message has waited for a consumer in ms, or null if none is ready.
     """
+    dead_from_others: int
+    """How many of the messages failed in queues that use this one as their dead-letter queue."""
+    leaderless_partitions: int
+    """How many of the queue's partitions have no reachable leader."""
 
 
 class QueuePage(msgspec.Struct):
@@ -96,7 +100,8 @@ async def list_queues(service: QueueService, args: ListRequest, caller: Caller) 
                 name, part["ready"], part["leased"], part["delayed"], part["dead"], part["behind"],
                 part["bytes"], part["sent"], part["acked"], part["dead_lettered"], settings.paused,
                 settings.dead_letter_queue, consumers[name], part.get("oldest_age_ms"),
-                part.get("oldest_ready_age_ms"),
+                part.get("oldest_ready_age_ms"), part["dead_from_others"],
+                part.get("leaderless_partitions", 0),
             )
         )  # fmt: skip
     return QueuePage(items, following, len(names))

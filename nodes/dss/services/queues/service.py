@@ -16,6 +16,7 @@ from dss.engine.ports import Consensus, Seeds
 from dss.observe.resources import Resources
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admin.dead_letters import Group, Letters
+from dss.services.queues.admin.history import History, QueueSample
 from dss.services.queues.admin.maintenance import Maintenance
 from dss.services.queues.admin.management import Management
 from dss.services.queues.admin.peek import PeekedItem, Peeker, PeekRequest, Positions
@@ -86,7 +87,8 @@ class QueueService:
             self._maintenance.used,
             admission.limit_reason,
         )
-        self._statistics = Statistics(transport, partitions)
+        self._statistics = Statistics(transport, partitions, self._layout)
+        self.history = History(consensus, transport, partitions, lambda: view.queue_nodes)
         self.consumers = Consumers(transport, view, config.node_id)
         self._leaders = LeaderBalancer(consensus, transport, view, partitions, config.node_id)
         self._reconciler = Reconciler(view, partitions)
@@ -125,6 +127,7 @@ class QueueService:
         self.consumers.start()
         self.polls.start()
         await self.partitions.start()
+        await self.history.start()
         self._reconciler.start()
         self._leaders.start()
         self.moves.start()
@@ -139,6 +142,7 @@ class QueueService:
         self.polls.stop()
         self._receiver.stop()
         await self.moves.stop()
+        await self.history.stop()
         self.partitions.stop()
 
     def readiness(self) -> str | None:
@@ -305,6 +309,14 @@ class QueueService:
     async def figures(self, figure: str, names: Sequence[str]) -> dict[str, int]:
         """Return one statistic of many queues, to sort them by. See `Statistics.figures`."""
         return await self._statistics.figures(figure, names)
+
+    async def recent_counts(self, queue: str) -> list[QueueSample]:
+        """Return the queue's counts of the last 15 minutes. See `History.collect`."""
+        return await self.history.collect(queue, self.partitions.layout(await self.get(queue)))
+
+    def _layout(self, queue: str) -> Sequence[int]:
+        entry = self._view.queues.get(queue)
+        return self.partitions.layout(entry) if entry is not None and self._view.table else ()
 
     def _forget_counts(self) -> None:
         for name in [name for name in self.counts if name not in self._view.queues]:

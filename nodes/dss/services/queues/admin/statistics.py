@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 from dss.core.queues.queue import Queue
@@ -21,7 +21,7 @@ _ByPartition = dict[int, dict[str, Stats]]
 _Figures = dict[int, dict[str, int]]
 """One statistic, by partition and queue. A queue without messages is omitted."""
 
-_SUMMED: Final = (*STATES, "bytes", *Counters.__struct_fields__)
+_SUMMED: Final = (*STATES, "bytes", "dead_from_others", *Counters.__struct_fields__)
 _AGES: Final = ("oldest_age_ms", "oldest_ready_age_ms")
 STATS: Final = Method[Sequence[str], _ByPartition]("queue.stats")
 FIGURES: Final = Method[str, _Figures]("queue.figures")
@@ -34,9 +34,16 @@ def in_steps(names: Sequence[str], partitions: int) -> Iterator[Sequence[str]]:
 
 
 class Statistics:
-    """Collects the statistics of queues, and serves the RPCs that read them."""
+    """Collects the statistics of queues, and serves the RPCs that read them.
 
-    def __init__(self, transport: Transport, partitions: Partitions) -> None:
+    Args:
+        layout: returns the partitions of the named queue.
+    """
+
+    def __init__(
+        self, transport: Transport, partitions: Partitions, layout: Callable[[str], Iterable[int]]
+    ) -> None:
+        self._layout = layout
         self._transport = transport
         self._partitions = partitions
 
@@ -48,16 +55,19 @@ class Statistics:
         """Return the statistics of each named queue, a few queues per event-loop iteration.
 
         Each partition's figures come from its leader, or from this node's replica if the leader
-        does not respond.
+        does not respond. `leaderless_partitions` counts the latter, and is omitted if it is 0.
         """
         partitions, nodes = self._partitions, list(self._partitions.leaders())
         totals: dict[str, Stats] = {}
         for some in in_steps(names, partitions.known):
             found, nodes = await self._request(nodes, some)
+            led = {*found, *partitions.led}
             local = partitions.to_read(found)
             found |= self._read(local, some)
             for name in some:
                 totals[name] = _sum([part[name] for part in found.values() if name in part])
+                if len(led) < partitions.known and (lost := set(self._layout(name)) - led):
+                    totals[name]["leaderless_partitions"] = len(lost)
             await asyncio.sleep(0)
         return totals
 
@@ -81,6 +91,8 @@ class Statistics:
             machine, part = self._partitions.machines[partition], found.setdefault(partition, {})
             for name in filter(machine.was_used, names):
                 stats = part[name] = machine.stats(name) or {}
+                if (queue := machine.queue(name)) is not None:
+                    stats["dead_from_others"] = queue.messages.failures.origins.total()
                 times_ms = stats.pop("oldest_ms", None), machine.ready_since_ms(name)
                 for age, since_ms in zip(_AGES, times_ms, strict=True):
                     if since_ms is not None:
