@@ -14,6 +14,9 @@ from cluster_process import Cluster, dss, request
 from console_page import HTML, SCOPED_TOKEN, TOKENS, expect
 from waiting import wait_until
 
+from dss.base.client_identity import this_process
+from dss.client import sync
+
 pytestmark = pytest.mark.ui
 
 
@@ -80,6 +83,44 @@ def test_lock__shows_who_blocks_it_and_is_force_released_with_a_reason(console, 
     expect(console.card("History")).to_contain_text(f"admin-1: stuck {HTML}")
 
 
+def test_force_release__names_the_holder_and_spares_the_next_one(console, new_client):
+    stuck = new_client("stuck").lock("race")
+    token = stuck.acquire().token
+    page = console.open("locks/race")
+    expect(console.card("Holders")).to_contain_text(this_process())
+    console.button("Force-release").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text(f"on {this_process()} (fencing token {token})")
+    dialog.get_by_role("textbox").fill("it hangs")
+    stuck.release()
+    with new_client("healthy").lock("race"):  # raises on exit if the lock was lost
+        expect(console.card("Holders")).to_contain_text("healthy")
+        console.button("Force-release", dialog).click()
+        expect(dialog.get_by_role("alert")).to_contain_text("nothing was released")
+
+
+def test_force_release__takes_a_semaphore_from_one_holder(console, new_client):
+    permits = [new_client(name).semaphore("pool", limit=2) for name in ("stuck", "healthy")]
+    permits[0].acquire()
+    with permits[1]:
+        console.open("locks/pool")
+        holders = console.card("Holders")
+        console.confirm("Force-release", holders.get_by_role("row", name="stuck"), "it hangs")
+        expect(holders).not_to_contain_text("stuck")
+
+
+def test_overview__lists_several_stuck_locks_and_no_standby(console):
+    edge = {"waiter": "a", "holder": "b", "holder_process": "web:7", "waiting_ms": 40_000}
+    edges = [edge | {"lock": f"stock-{number // 2}"} for number in range(14)]
+    edges.append(edge | {"lock": "scheduler", "campaign": True, "waiting_ms": 90_000})
+    console.page.route("**/locks:waits", lambda route: route.fulfill(json={"edges": edges}))
+    console.open()
+    problems = console.card("Problems")
+    expect(problems.get_by_text("blocked by b on web:7")).to_have_count(5)
+    expect(problems).to_contain_text("2 more locks")
+    expect(problems).not_to_contain_text("scheduler")
+
+
 def test_locks__are_paged_by_the_server(console, client):
     with ExitStack() as stack:
         for number in range(60):
@@ -138,8 +179,12 @@ def test_dead_letter_queue__is_shown_and_redriven_from_the_original_queue(consol
     queue.create(dead_letter_queue="graveyard")
     queue.send(1)
     queue.reject(*queue.receive(), reason="no such user")
-    console.open("queues/moved?tab=dead")
+    wait_until("the letter has moved", lambda: client.queue("graveyard").peek() or None, 30)
+    page = console.open()
+    expect(console.card("Problems")).to_contain_text("graveyard: 1 dead letter from other queues")
+    console.open("queues/moved?tab=dead", None)
     expect(console.card("Dead letters")).to_contain_text("no such user")
+    expect(page.locator(".stat", has_text="Dead letters")).to_contain_text("1in graveyard")
     console.button("Redrive").click()
     (message,) = queue.receive(wait=30)
     assert message.body == 1
@@ -168,7 +213,40 @@ def test_queue__is_sent_to_browsed_paused_and_purged(console, client):
     queue.send(1)
     queue.receive()
     page.get_by_role("link", name="Summary").click()
-    expect(console.card("Consumers")).to_contain_text("shop")
+    for text in ("shop", this_process(), "Working"):
+        expect(console.card("Consumers")).to_contain_text(text)
+
+
+def test_queue__is_created_opens_with_its_history_and_is_deleted(console, client, cluster):
+    name = f"new/{HTML}"
+    page = console.open("queues", "client")
+    console.confirm("Create queue", text=name)
+    expect(page.get_by_role("heading", level=1)).to_have_text(name)
+    client.queue(name).send(1)
+    url = f"{cluster.url('queue-1')}/v1/queues/{quote(name, safe='')}/history"
+    headers = {"Authorization": f"Bearer {TOKENS['viewer']}"}
+
+    def has_history():
+        return sum(one["ready"] for one in request("GET", url, headers=headers).body["samples"]) > 1
+
+    wait_until("two samples", has_history, 30)
+    with page.expect_response("**/history"):
+        page.reload()
+    expect(console.card("Rates").locator(".u-value").nth(1)).to_have_text("0/s", timeout=2_500)
+    console.confirm("Delete queue")
+    expect(console.card("All queues")).not_to_contain_text(name)
+
+
+def test_queue_without_a_quorum__says_so(new_console, tmp_path, request):
+    cluster = Cluster(tmp_path / "data", (1, 3, 1))
+    request.addfinalizer(cluster.stop)
+    cluster.start()
+    with sync.connect(cluster.endpoints()) as client:
+        client.queue("mails").create()
+    console = new_console(cluster.url("queue-1"))
+    with frozen(cluster, "queue-2"), frozen(cluster, "queue-3"):
+        page = console.open("queues/mails", None)
+        expect(page.get_by_role("alert")).to_contain_text("The queue has no quorum")
 
 
 def test_ring__shows_every_partition_and_links_to_its_elections(console):
@@ -183,12 +261,13 @@ def test_ring__shows_every_partition_and_links_to_its_elections(console):
 @pytest.mark.smoke
 def test_cache__shows_a_keys_states_and_deletes_by_key_and_by_prefix(console, client):
     key = f"page/{HTML}"
-    client.cache.set(key, HTML)
+    client.cache.set(key, HTML, ttl=7_200)
     for other in ("page/a", "page/b", "kept"):
         client.cache.set(other, 1)
     page = console.open("cache?prefix=page/", "client")
     page.get_by_role("link", name=key).click()
     expect(console.card("Value")).to_contain_text("<img src=x")
+    expect(console.card("Value")).to_contain_text("in 1 h 59 min")
     expect(console.card("MESI state on each node")).to_contain_text("Invalid")
     console.confirm("Delete")
     assert client.cache.get(key) is None

@@ -12,6 +12,7 @@ import re
 from typing import Any, Final
 
 import aiohttp
+import msgspec
 from aiohttp import hdrs, web
 from yarl import URL
 
@@ -45,7 +46,13 @@ _WRITE_TIMEOUT: Final = aiohttp.ClientTimeout(connect=_CONNECT_S, sock_read=SWEE
 """A purge or redrive of a large backlog takes minutes."""
 _CHUNK_BYTES: Final = 64 * KIB
 _REQUEST_HEADERS: Final = (hdrs.AUTHORIZATION, hdrs.CONTENT_TYPE)
-_RESPONSE_HEADERS: Final = (hdrs.CONTENT_TYPE, hdrs.CONTENT_LENGTH, hdrs.ETAG, hdrs.RETRY_AFTER)
+_RESPONSE_HEADERS: Final = (
+    hdrs.CONTENT_TYPE,
+    hdrs.CONTENT_LENGTH,
+    hdrs.ETAG,
+    hdrs.RETRY_AFTER,
+    "DSS-TTL-MS",
+)
 _FIXED_HEADERS: Final = {
     "Server": "dss",
     "Cache-Control": "no-store",
@@ -116,6 +123,7 @@ class ConsoleProxy:
         headers = {name: value for name in _REQUEST_HEADERS if (value := request.headers.get(name))}
         body = await read_body(request)
         failures = []
+        reasons: dict[str, str] = {}  # the first member that gave each reason for a 503
         for member in members:
             try:
                 response = await self._client().request(
@@ -142,9 +150,9 @@ class ConsoleProxy:
             else:
                 if not is_read or response.status != Unavailable.status or member is members[-1]:
                     return response
-                response.release()
-                failures.append(f"{member['id']} is not available")
-        raise _Unreachable("; ".join(failures), retry_after_ms=1_000)
+                reasons.setdefault(await _reason(response), member["id"])
+        causes = [f"{node}: {reason}" for reason, node in reasons.items()]
+        raise _Unreachable("; ".join(causes + failures), retry_after_ms=1_000)
 
     def _client(self) -> aiohttp.ClientSession:
         if self._session is None:
@@ -159,8 +167,22 @@ class ConsoleProxy:
         return self._session
 
 
+class _Problem(msgspec.Struct):
+    detail: str
+
+
 class _Unreachable(Unavailable):
     code = "node_unreachable"
+
+
+async def _reason(response: aiohttp.ClientResponse) -> str:
+    """Return the cause that a member gives for its 503 response, and release the response."""
+    async with response:
+        try:
+            problem = msgspec.json.decode(await response.content.read(_CHUNK_BYTES), type=_Problem)
+        except (aiohttp.ClientError, TimeoutError, ValueError, msgspec.DecodeError):
+            return "it is not available"
+    return problem.detail.rstrip(".")
 
 
 async def _relay(request: web.Request, upstream: aiohttp.ClientResponse) -> web.StreamResponse:

@@ -13,9 +13,10 @@ const emit = (type, detail) => requests.dispatchEvent(new CustomEvent(type, { de
 /**
  * A button that calls `run(formValues, showProgress)`, which returns a message about its result.
  *
- * With `confirm: {title, text, fields}`, a dialog asks first. The dialog keeps the `run` from the
- * moment of the click, so live updates cannot change what the user confirms. `needs` is the lowest
- * token role that may use the action. `scope` is the `[action, name]` that a scoped token needs.
+ * With `confirm: {title, text, fields, dismiss}`, a dialog asks first. The dialog keeps the `run`
+ * from the moment of the click, so live updates cannot change what the user confirms. `needs` is
+ * the lowest token role that may use the action. `scope` is the `[action, name]` that a scoped
+ * token needs.
  */
 export function Action({ label, run, confirm, scope, needs = "client", tone = "", disabled }) {
   const role = useContext(ClusterContext).caller?.role ?? "admin";
@@ -50,7 +51,7 @@ export function field(label, name, attributes = {}) {
   return html`<label>${label}<${tag} name=${name} spellcheck=${false} ...${attributes} /></label>`;
 }
 
-function Dialog({ title, text, fields, label, tone, run, onClose }) {
+function Dialog({ title, text, fields, dismiss = "Cancel", label, tone, run, onClose }) {
   const dialog = useRef();
   const [{ progress, error }, setState] = useState({});
   useEffect(() => dialog.current.showModal(), []);
@@ -76,7 +77,7 @@ function Dialog({ title, text, fields, label, tone, run, onClose }) {
       <footer>
         <span class="muted" role="status">${progress}</span>
         <button type="button" onClick=${() => dialog.current.close()}>
-          ${progress ? "Continue in the background" : "Cancel"}
+          ${progress ? "Continue in the background" : dismiss}
         </button>
         <button type="submit" class="primary ${tone}" disabled=${!!progress}>${label}</button>
       </footer>

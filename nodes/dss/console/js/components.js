@@ -49,6 +49,12 @@ export const muted = (text) => html`<span class="muted">${text}</span>`;
 export const nameLink = (section, name, parameters) =>
   html`<a class="name" href=${link(section, name, parameters)}>${name}</a>`;
 
+/** A client's name, above its `host:pid`. */
+export const client = (name, process) => [
+  name,
+  process && process !== name && html`<div class="muted process">${process}</div>`,
+];
+
 /** A bar that is filled to `share` (0 to 1). With `warns`, it changes colour when nearly full. */
 export function meter(share, text = percent(share), warns = true) {
   const tone = !warns || share < 0.8 ? "" : share < 0.95 ? "warn" : "bad";

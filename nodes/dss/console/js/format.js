@@ -13,6 +13,10 @@ export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString("en-GB");
 export const list = (names) => new Intl.ListFormat("en").format(names);
 export const sum = (items, value) => items.reduce((total, item) => total + (value(item) ?? 0), 0);
 
+/** Returns a client's name with its `host:pid`, unless that is unknown or part of the name. */
+export const clientName = (name, process) =>
+  process && !name.includes(process) ? `${name} on ${process}` : name;
+
 export function sentence(text) {
   return /[.!?]$/.test(text) ? text : `${text}.`;
 }

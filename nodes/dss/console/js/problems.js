@@ -1,13 +1,15 @@
 // Turns the cluster's state into problems: `{tone, title, next, href}`, the most severe first.
 
 import { ROLES, withRole } from "./cluster.js";
-import { bytes, duration, list, number, percent, plural, sum } from "./format.js";
+import { bytes, clientName, duration, list, number, percent, plural, sum } from "./format.js";
 import { link } from "./router.js";
 
 const FULL = 0.8;
 const LAG_ENTRIES = 10000;
 const OLD_MS = 60000;
 const LONG_WAIT_MS = 30000;
+const LOCKS_MAX = 5;
+const QUEUES_MAX = 3;
 const CERTIFICATE_WARNING_MS = 14 * 86400000;
 const ERROR_SHARE = 0.01;
 const LAST_MINUTE_SAMPLES = 12;
@@ -122,28 +124,54 @@ function* ofRole(role, nodes) {
 
 /** Returns the problems of the queues with the most dead letters and with the oldest messages. */
 export function* queueProblems(mostDead, oldest) {
-  for (const { name, oldest_ready_age_ms: age, ready, consumers, paused } of oldest) {
-    if (!(age >= OLD_MS)) continue;
+  const backlogs = oldest.filter(
+    (queue) => queue.oldest_ready_age_ms >= OLD_MS && !isFailures(queue),
+  );
+  for (const queue of backlogs.slice(0, QUEUES_MAX)) {
+    const { name, oldest_ready_age_ms: age, ready, paused } = queue;
     const title = `${name}: ${plural(ready, "message")} waiting, the oldest for ${duration(age)}`;
-    const running = consumers ? "Its consumers are not keeping up. Add more." : null;
-    const next = paused
-      ? "The queue is paused. Resume it to deliver them."
-      : (running ?? "The queue has no consumer. Start one.");
-    yield problem(paused ? "info" : "warn", title, next, link("queues", name));
+    yield problem(paused ? "info" : "warn", title, backlogAdvice(queue), link("queues", name));
   }
-  for (const { name, dead } of mostDead.filter((queue) => queue.dead)) {
+  const failed = [...mostDead.filter((queue) => queue.dead), ...oldest.filter(isFailures)];
+  const unique = new Map(failed.map((queue) => [queue.name, queue]));
+  for (const { name, dead, dead_from_others: moved = 0 } of [...unique.values()].slice(
+    0,
+    2 * QUEUES_MAX,
+  )) {
+    const origin = moved && !dead ? " from other queues" : "";
     const next = "See why they failed, fix the cause, and redrive them.";
     const href = link("queues", name, { tab: "dead" });
-    yield problem("warn", `${name}: ${plural(dead, "dead letter")}`, next, href);
+    yield problem("warn", `${name}: ${plural(dead + moved, "dead letter")}${origin}`, next, href);
   }
 }
 
-/** Returns the longest wait among the edges of the wait-for graph, if it is a problem. */
+/** True for a dead-letter queue whose messages wait for an administrator, not for a consumer. */
+const isFailures = (queue) =>
+  !queue.consumers && queue.ready > 0 && queue.dead_from_others >= queue.ready;
+
+function backlogAdvice({ leaderless_partitions: leaderless, paused, consumers }) {
+  if (leaderless) return "The queue has no quorum. Restart the queue nodes that are down.";
+  if (paused) return "The queue is paused. Resume it to deliver them.";
+  return consumers
+    ? "Its consumers are not keeping up. Add more."
+    : "The queue has no consumer. Start one.";
+}
+
+/** Returns the locks with the longest waits in the wait-for graph. A standby's wait is normal. */
 export function* lockProblems(edges) {
-  const [edge] = [...edges].sort((a, b) => b.waiting_ms - a.waiting_ms);
-  if (edge?.waiting_ms >= LONG_WAIT_MS) {
-    const title = `${edge.waiter} has waited ${duration(edge.waiting_ms)} for ${edge.lock}`;
-    const next = `It is blocked by ${edge.holder}. Check whether that client is stuck.`;
+  const long = edges.filter((edge) => edge.waiting_ms >= LONG_WAIT_MS && !edge.campaign);
+  long.sort((a, b) => b.waiting_ms - a.waiting_ms);
+  const byLock = [...Map.groupBy(long, (edge) => edge.lock).values()];
+  for (const [edge] of byLock.slice(0, LOCKS_MAX)) {
+    const waiter = clientName(edge.waiter, edge.waiter_process);
+    const holder = clientName(edge.holder, edge.holder_process);
+    const title = `${waiter} has waited ${duration(edge.waiting_ms)} for ${edge.lock}`;
+    const next = `It is blocked by ${holder}. Check whether that client is stuck.`;
     yield problem("warn", title, next, link("locks", edge.lock));
+  }
+  if (byLock.length > LOCKS_MAX) {
+    const title = `${plural(byLock.length - LOCKS_MAX, "more lock")} with a long wait`;
+    const next = "Look for a holder that blocks several of them.";
+    yield problem("warn", title, next, link("locks", "", { waiting: true }));
   }
 }

@@ -158,3 +158,17 @@ def test_requests_in_flight__are_bounded(monkeypatch):
             assert (await first).status == 200
 
     run(scenario())
+
+
+def test_read_that_no_member_serves__fails_with_the_reason_of_the_running_member():
+    async def no_quorum(request):
+        return web.json_response({"detail": "there is no quorum."}, status=503)
+
+    async def scenario():
+        async with node(no_quorum, no_quorum, None) as http:
+            response = await http.get("/ui/api/roles/queue/v1/queues")
+            assert (await response.json())["detail"] == (
+                "queue-1: there is no quorum; queue-3 does not accept connections"
+            )
+
+    run(scenario())

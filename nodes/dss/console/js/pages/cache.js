@@ -19,7 +19,7 @@ import {
   Stats,
   Table,
 } from "../components.js";
-import { bytes, list, number, percent, plural, shorten, sum } from "../format.js";
+import { bytes, duration, list, number, percent, plural, shorten, sum } from "../format.js";
 import { html, useContext } from "../preact.js";
 
 const PAGE_SIZE = 50;
@@ -149,6 +149,7 @@ async function loadValue(key) {
   });
   if (!response) return {};
   const type = response.headers.get("Content-Type");
+  const ttlMs = response.headers.get("DSS-TTL-MS");
   const data = await response.arrayBuffer();
   let text = "This value is binary.";
   try {
@@ -157,7 +158,8 @@ async function loadValue(key) {
   } catch {
     // The value is not JSON, or not text.
   }
-  return { type, size: data.byteLength, text: shorten(text, VALUE_CHARACTERS_MAX) };
+  const expiresAt = ttlMs && Date.now() + Number(ttlMs);
+  return { type, size: data.byteLength, expiresAt, text: shorten(text, VALUE_CHARACTERS_MAX) };
 }
 
 const mesi = ({ data }) =>
@@ -178,10 +180,15 @@ export function CacheKey({ name: key }) {
     return html`<${Table} columns=${LINES} rows=${rows} />
       <${Facts} items=${[["Owner", owner || null], ["Sharers", list(sharers ?? []) || null]]} />`;
   };
-  const content = ({ type, size, text }) =>
+  const facts = ({ type, size, expiresAt }) => [
+    ["Content type", type],
+    ["Size", bytes(size)],
+    ["Expires", expiresAt ? `in ${duration(Math.max(0, expiresAt - Date.now()))}` : "Never"],
+  ];
+  const content = ({ text, ...about }) =>
     text === undefined
       ? html`<${Empty} title="The key has no value">It was never set, has expired or was deleted.<//>`
-      : html`<${Facts} items=${[["Content type", type], ["Size", bytes(size)]]} /><pre>${text}</pre>`;
+      : html`<${Facts} items=${facts(about)} /><pre>${text}</pre>`;
   return html`
     <${Header} title=${key} parent=${["cache", "Cache"]}>${deleteKey(key)}<//>
     <${Card} title="MESI state on each node" note="Viewing a key does not change its state.">

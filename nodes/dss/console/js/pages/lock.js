@@ -2,13 +2,27 @@
 
 import { Action, field } from "../actions.js";
 import { locks, path, usePoll } from "../api.js";
-import { badge, Card, Empty, Header, Loaded, muted, nameLink, Table } from "../components.js";
-import { ago, duration, list, plural } from "../format.js";
+import {
+  badge,
+  Card,
+  client,
+  Empty,
+  Header,
+  Loaded,
+  muted,
+  nameLink,
+  Table,
+} from "../components.js";
+import { ago, clientName, duration, list, plural } from "../format.js";
 import { html } from "../preact.js";
 import { WaitGraph } from "./wait_graph.js";
 
+const HOLDERS_NAMED_MAX = 5;
+const NEEDS_UPGRADE =
+  "Nothing was released: below feature level 5, the cluster cannot check who holds the lock. " +
+  "Finish the upgrade, or run “dss lock break”, which releases it from any holder.";
 const HOLDERS = [
-  ["Holder", ({ label }) => html`<strong>${label}</strong>`],
+  ["Holder", ({ label, process }) => html`<strong>${client(label, process)}</strong>`],
   ["Held for", ({ held_ms }) => duration(held_ms), "number"],
   ["Fencing token", ({ token }) => token, "number wide"],
   [
@@ -19,8 +33,8 @@ const HOLDERS = [
 ];
 const WAITERS = [
   ["Position", ({ position }) => position, "wide"],
-  ["Waiter", ({ label }) => label],
-  ["Mode", ({ mode }) => badge(mode), "wide"],
+  ["Waiter", ({ label, process }) => client(label, process)],
+  ["Mode", ({ mode, campaign }) => badge(campaign ? "standby" : mode), "wide"],
   ["Blocked by", ({ blocked_by }) => list(blocked_by)],
   ["Waiting for", ({ waiting_ms }) => duration(waiting_ms), "number"],
 ];
@@ -32,6 +46,35 @@ const HISTORY = [
   ["Ended", ({ ended }) => ended ?? badge("Still held", "info")],
 ];
 
+/** Force-releases the lock from `holders` only, even if another client has it by then. */
+function ForceRelease({ name, holders, label = "Force-release" }) {
+  const describe = (holder) =>
+    `${clientName(holder.label, holder.process)} (fencing token ${holder.token})`;
+  const others = holders.length - HOLDERS_NAMED_MAX;
+  const names = holders.slice(0, HOLDERS_NAMED_MAX).map(describe);
+  const confirm = {
+    title: `Force-release ${name}?`,
+    text:
+      `This takes the lock from ${list(others > 0 ? [...names, `${others} more`] : names)}, and ` +
+      "from no other client. A former holder may still be working: only a fencing token keeps " +
+      "it from writing.",
+    fields: field("Reason, for the lock's history", "reason", { required: true, maxlength: 128 }),
+  };
+  async function release({ reason }) {
+    const body = { tokens: holders.map(({ token }) => token), reason };
+    const { broken } = await locks.post(path`locks/${name}/break`, body).catch((error) => {
+      // Older nodes lack the route. Their own force-release could hit the next holder.
+      if (error.code === "feature_level" || [404, 405].includes(error.status)) {
+        throw new Error(NEEDS_UPGRADE);
+      }
+      throw error;
+    });
+    return `Released ${name} from ${list(broken.map(({ holder }) => holder))}`;
+  }
+  return html`<${Action} label=${label} needs="admin" tone="danger" confirm=${confirm}
+    run=${release} scope=${["lock.break", name]} disabled=${!holders.length} />`;
+}
+
 export function Lock({ name }) {
   const route = path`locks/${name}`;
   const poll = usePoll(
@@ -40,20 +83,12 @@ export function Lock({ name }) {
   );
   const lock = poll.data?.[0];
   const waits = usePoll(() => locks.get("locks:waits"), []).data;
-  const confirm = {
-    title: `Force-release ${name}?`,
-    text:
-      "The current holder loses the lock, and the next waiter gets it. The former holder " +
-      "may still be working: only a fencing token keeps it from writing.",
-    fields: field("Reason, for the lock's history", "reason", { required: true, maxlength: 200 }),
-  };
-  async function release({ reason }) {
-    const { broken } = await locks.delete(route, { reason });
-    return `Released ${name} from ${list(broken.map(({ holder }) => holder))}`;
-  }
+  const isShared = lock?.holders.length > 1;
+  const releaseOne = (holder) => html`<${ForceRelease} name=${name} holders=${[holder]} />`;
+  const columns = [...HOLDERS, isShared && ["Action", releaseOne, "number"]];
   const page = ([{ holders, waiters, waiting }, history]) => html`
     <${Card} title="Holders">
-      <${Table} columns=${HOLDERS} rows=${holders} empty=${html`<${Empty} title="The lock is free" />`} />
+      <${Table} columns=${columns} rows=${holders} empty=${html`<${Empty} title="The lock is free" />`} />
     <//>
     <${Card} title="Waiters" note=${waiting > waiters.length && `The first of ${plural(waiting, "waiter")}`}>
       <${Table} columns=${WAITERS} rows=${waiters} empty=${html`<${Empty} title="No client is waiting" />`} />
@@ -65,8 +100,8 @@ export function Lock({ name }) {
   return html`
     <${Header} title=${name} parent=${["locks", "Locks"]}
       badges=${lock && badge(lock.mode ?? "free", lock.mode ? "info" : "good")}>
-      <${Action} label="Force-release" needs="admin" tone="danger" confirm=${confirm} run=${release}
-        scope=${["lock.break", name]} disabled=${!lock?.holders.length} />
+      <${ForceRelease} name=${name} holders=${lock?.holders ?? []}
+        label=${isShared ? "Force-release all" : undefined} />
     <//>
     <${Loaded} poll=${poll}>${page}<//>`;
 }

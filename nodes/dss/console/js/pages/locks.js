@@ -6,6 +6,7 @@ import {
   badge,
   Card,
   Choice,
+  client,
   code,
   Empty,
   Header,
@@ -22,10 +23,12 @@ import { html, useContext } from "../preact.js";
 import { WaitGraph } from "./wait_graph.js";
 
 const PAGE_SIZE = 50;
+const heldBy = ({ holder, holders, process }) =>
+  client(holders > 1 ? [holder, muted(` and ${holders - 1} more`)] : holder, process);
 const COLUMNS = [
   ["Lock", ({ name }) => nameLink("locks", name)],
   ["Mode", ({ mode }) => badge(mode), "wide"],
-  ["Held by", ({ holder, holders }) => [holder, holders > 1 && muted(` and ${holders - 1} more`)]],
+  ["Held by", heldBy],
   ["Held for", ({ held_ms }) => duration(held_ms), "number wide"],
   ["Waiters", ({ waiting }) => (waiting ? badge(number(waiting), "warn") : muted(0)), "number"],
   ["Fencing token", ({ token }) => token, "number wide"],

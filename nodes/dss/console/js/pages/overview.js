@@ -16,9 +16,10 @@ async function loadWorkloadProblems(allows) {
   const nothing = { items: [], edges: [] };
   const read = (action, api, route, query) =>
     allows(action) ? api.get(route, query).catch(() => nothing) : nothing;
-  const worst = (sort) => read("queue.describe", queues, "queues", { sort, limit: 3 });
+  const worst = (sort, limit) => read("queue.describe", queues, "queues", { sort, limit });
   const waits = read("lock.read", locks, "locks:waits");
-  const [dead, old, { edges }] = await Promise.all([worst("dead"), worst("age"), waits]);
+  // Dead-letter queues have the oldest messages, and must not hide the other backlogs.
+  const [dead, old, { edges }] = await Promise.all([worst("dead", 3), worst("age", 20), waits]);
   return [...queueProblems(dead.items, old.items), ...lockProblems(edges)];
 }
 
@@ -88,7 +89,7 @@ function nodeColumns(nodes) {
   return [
     ["Node", ({ id }) => html`<strong class="nowrap">${id}</strong>`],
     ["Status", status],
-    ["Role", ({ role }) => role, "wide"],
+    ["Role", ({ role }) => role, "wide nowrap"],
     ["Raft", known(leadership), "nowrap"],
     [
       "Lag",

@@ -3,10 +3,11 @@
 import { Action, field } from "../actions.js";
 import { path, queues, usePoll } from "../api.js";
 import { Chart } from "../chart.js";
-import { HISTORY_MS } from "../cluster.js";
+import { HISTORY_MS, useScope } from "../cluster.js";
 import {
   badge,
   Card,
+  client,
   code,
   Empty,
   Facts,
@@ -18,8 +19,9 @@ import {
   Table,
   Tabs,
 } from "../components.js";
-import { ago, bytes, compact, duration, number, plural, rate } from "../format.js";
+import { ago, bytes, compact, duration, list, number, plural, rate, sum } from "../format.js";
 import { html } from "../preact.js";
+import { link } from "../router.js";
 import { DeadLetters } from "./dead_letters.js";
 import { Messages } from "./messages.js";
 import { withRates } from "./queues.js";
@@ -28,29 +30,66 @@ const TABS = new Map([
   ["messages", Messages],
   ["dead", DeadLetters],
 ]);
+/** After a longer pause, such as in a hidden tab, the charts are reloaded from the nodes. */
+const GAP_MS = 20000;
 const CONSUMERS = [
-  ["Client", ({ name }) => name || muted("unnamed")],
+  ["Client", ({ name, process }) => client(name || muted("unnamed"), process)],
   ["Address", ({ address }) => address, "wide"],
   ["Through", ({ node, protocol }) => `${node} (${protocol})`, "wide"],
-  ["State", ({ waiting }) => (waiting ? badge("Waiting") : badge("Working", "good"))],
+  ["State", consumerState],
   ["Received", ({ received }) => number(received), "number"],
   ["Last active", ({ idle_ms }) => ago(idle_ms), "number wide"],
 ];
 
+const NO_QUORUM = html`<p class="notice bad" role="alert">
+  The queue has no quorum, so sends and receives can fail, and these counts may be out of date.
+  Restart the queue nodes that <a href=${link("overview")}>the overview</a> lists as unreachable.
+</p>`;
+
+function consumerState({ working, waiting }) {
+  if (working ?? !waiting) return badge("Working", "good");
+  return badge(waiting ? "Waiting" : "Idle");
+}
+
+/** Returns the samples that the nodes have kept. A node of an older release has none. */
+async function loadHistory(route) {
+  const { samples } = await queues.get(`${route}/history`).catch(() => ({ samples: [] }));
+  const [now, history] = [Date.now(), []];
+  // A sample from just before the first live one would give a meaningless rate.
+  for (const one of samples.filter(({ ago_ms }) => ago_ms >= 1000)) {
+    history.push(withRates(one, history.at(-1), now - one.ago_ms));
+  }
+  return history;
+}
+
+/** Counts the letters in the "Dead letters" tab. With a dead-letter queue, they are stored there. */
+async function countDead(name, { dead_letter_queue: target }, stats, allows) {
+  if (!target || stats.dead) return stats.dead + (stats.dead_from_others ?? 0);
+  if (!allows("queue.peek", target)) return null;
+  return queues.get(path`queues/${target}/dead/reasons`, { source: name, limit: 1 }).then(
+    ({ items, other }) => sum(items, (group) => group.count) + other,
+    (error) => (error.status === 404 ? 0 : null),
+  );
+}
+
 export function Queue({ name, parameters }) {
   const route = path`queues/${name}`;
+  const allows = useScope();
   async function load(previous) {
+    const isRecent = previous?.stats.at > Date.now() - GAP_MS;
+    const earlier = isRecent ? previous.history : await loadHistory(route);
     const parts = ["", "/stats", "/consumers"].map((part) => queues.get(route + part));
     const [settings, counts, consumers] = await Promise.all(parts);
-    const stats = withRates(counts, previous?.stats);
-    const history = [...(previous?.history ?? []), stats].filter(
-      (one) => one.at > stats.at - HISTORY_MS,
-    );
-    return { name, route, settings, stats, consumers, history };
+    const stats = withRates(counts, earlier.at(-1));
+    const history = [...earlier, stats].filter((one) => one.at > stats.at - HISTORY_MS);
+    const dead = await countDead(name, settings, stats, allows);
+    return { name, route, settings, stats, consumers, history, dead };
   }
   const poll = usePoll(load, [name]);
   const settings = poll.data?.settings;
+  const leaderless = poll.data?.stats.leaderless_partitions > 0;
   const badges = [
+    leaderless && badge("No quorum", "bad"),
     settings?.paused && badge("Paused", "warn"),
     settings?.ordered && badge("Ordered"),
   ];
@@ -59,9 +98,10 @@ export function Queue({ name, parameters }) {
     const tabs = [
       [null, "Summary"],
       ["messages", "Messages"],
-      ["dead", "Dead letters", queue.stats.dead],
+      ["dead", "Dead letters", queue.dead],
     ];
     return html`
+      ${leaderless && NO_QUORUM}
       <${Stats} items=${figures(queue)} />
       <${Tabs} section="queues" name=${name} value=${parameters.tab} tabs=${tabs} />
       <${Tab} queue=${queue} parameters=${parameters} />`;
@@ -73,12 +113,16 @@ export function Queue({ name, parameters }) {
     <${Loaded} poll=${poll}>${page}<//>`;
 }
 
-function figures({ stats, consumers }) {
+function figures({ stats, consumers, settings: { dead_letter_queue: target }, dead }) {
+  const whereDead =
+    target && !stats.dead
+      ? `in ${target}`
+      : stats.dead_from_others > 0 && `${number(stats.dead_from_others)} from other queues`;
   return [
     ["Ready", number(stats.ready), stats.behind > 0 && `${number(stats.behind)} more behind a key`],
     ["In flight", number(stats.leased), plural(consumers.total, "consumer")],
     ["Delayed", number(stats.delayed)],
-    ["Dead letters", number(stats.dead), null, stats.dead ? "bad" : ""],
+    ["Dead letters", number(dead), whereDead, dead ? "bad" : ""],
     ["Oldest message", duration(stats.oldest_age_ms), `${bytes(stats.bytes)} stored`],
   ];
 }
@@ -111,27 +155,41 @@ function Actions({ name, route, settings: { paused }, stats }) {
     title: `Purge ${name}?`,
     text: `This permanently deletes all waiting and delayed messages (now ${waiting}). Messages in flight and dead letters stay.`,
   };
+  const stored = stats.ready + stats.delayed + stats.behind + stats.leased;
+  const deleteDialog = {
+    title: `Delete ${name}?`,
+    text: `This permanently deletes the queue, its settings, ${plural(stored, "message")} and ${plural(stats.dead, "dead letter")}.`,
+  };
+  async function remove() {
+    await queues.delete(route);
+    window.location.hash = link("queues");
+    return `Deleted ${name}`;
+  }
   const manage = ["queue.manage", name];
   return html`
     <${Action} label="Send" scope=${["queue.send", name]} confirm=${sendDialog} run=${send} />
     <${Action} label=${paused ? "Resume" : "Pause"} scope=${manage}
       confirm=${!paused && pauseDialog} run=${toggle} />
-    <${Action} label="Purge" scope=${manage} tone="danger" confirm=${purgeDialog} run=${purge} />`;
+    <${Action} label="Purge" scope=${manage} tone="danger" confirm=${purgeDialog} run=${purge} />
+    <${Action} label="Delete queue" scope=${manage} tone="danger" confirm=${deleteDialog} run=${remove} />`;
 }
 
-function Summary({ queue: { settings, consumers, history } }) {
+function Summary({ queue: { settings, stats, consumers, history } }) {
+  // A node does not notice that a lease has ended before its timeout, as after a deletion.
+  const rows = consumers.items.map((one) => (stats.leased ? one : { ...one, working: false }));
   const chart = (title, format, fields) => {
     const series = Object.entries(fields).map(([label, name]) => ({
       label,
       values: history.map((one) => one[name] ?? null),
     }));
-    return html`<${Card} title=${title} note="Since this page was opened">
+    return html`<${Card} title=${title} note="Up to the last 15 minutes">
       <${Chart} label=${title} times=${history.map((one) => one.at)} series=${series} format=${format} />
     <//>`;
   };
   const noConsumer = html`<${Empty} title="No consumer is connected">
     Messages wait until a ${code("Worker")} or ${code("queue.consume()")} receives them.
   <//>`;
+  const missing = consumers.missing_nodes;
   const target = settings.dead_letter_queue;
   const facts = [
     ["Visibility timeout", duration(settings.visibility_ms)],
@@ -148,6 +206,8 @@ function Summary({ queue: { settings, consumers, history } }) {
       ${chart("Depth", compact, { ready: "ready", "in flight": "leased", dead: "dead" })}
       ${chart("Rates", rate, { sent: "sentRate", acked: "ackRate" })}
     </div>
-    <${Card} title="Consumers"><${Table} columns=${CONSUMERS} rows=${consumers.items} empty=${noConsumer} /><//>
+    <${Card} title="Consumers" note=${missing.length > 0 && `Without those of ${list(missing)}`}>
+      <${Table} columns=${CONSUMERS} rows=${rows} empty=${noConsumer} />
+    <//>
     <${Card} title="Settings"><${Facts} items=${facts} /><//>`;
 }

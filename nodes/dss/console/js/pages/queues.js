@@ -1,6 +1,7 @@
 // The list of queues, and the tab with the hash ring.
 
-import { queues, usePoll } from "../api.js";
+import { Action, field } from "../actions.js";
+import { path, queues, usePoll } from "../api.js";
 import {
   badge,
   Card,
@@ -31,11 +32,12 @@ const SORTS = [
 const count = (value) => (value ? number(value) : muted(0));
 const deadLink = ({ name, dead }) =>
   html`<a href=${link("queues", name, { tab: "dead" })}>${badge(number(dead), "bad")}</a>`;
+const stateBadge = ({ leaderless_partitions: leaderless, paused, dead_from_others: moved }) =>
+  (leaderless > 0 && badge("No quorum", "bad")) ||
+  (paused && badge("Paused", "warn")) ||
+  (moved > 0 && badge("Dead-letter queue"));
 const COLUMNS = [
-  [
-    "Queue",
-    ({ name, paused }) => [nameLink("queues", name), " ", paused && badge("Paused", "warn")],
-  ],
+  ["Queue", (queue) => [nameLink("queues", queue.name), " ", stateBadge(queue)]],
   ["Ready", ({ ready }) => count(ready), "number"],
   ["In flight", ({ leased }) => count(leased), "number wide"],
   ["Delayed", ({ delayed }) => count(delayed), "number wide"],
@@ -47,8 +49,7 @@ const COLUMNS = [
 ];
 
 /** Adds `sentRate` and `ackRate` to a queue's counters, by comparison with the `previous` ones. */
-export function withRates(queue, previous) {
-  const at = Date.now();
+export function withRates(queue, previous, at = Date.now()) {
   const perSecond = (field) =>
     previous && Math.max(0, ((queue[field] - previous[field]) * 1000) / (at - previous.at));
   return { ...queue, at, sentRate: perSecond("sent"), ackRate: perSecond("acked") };
@@ -60,9 +61,34 @@ export function Queues({ parameters }) {
     ["ring", "Hash ring"],
   ];
   return html`
-    <${Header} title="Queues" />
+    <${Header} title="Queues"><${CreateQueue} /><//>
     <${Tabs} section="queues" value=${parameters.tab} tabs=${tabs} />
     <${parameters.tab === "ring" ? Ring : QueueList} ...${parameters} />`;
+}
+
+function CreateQueue() {
+  const whole = { type: "number", min: 1, required: true };
+  const confirm = {
+    title: "Create a queue",
+    fields: [
+      field("Name", "name", { required: true, maxlength: 256 }),
+      field("Visibility timeout, in seconds", "visibility", { ...whole, defaultValue: 30 }),
+      field("Delivery attempts", "deliveries", { ...whole, defaultValue: 20 }),
+    ],
+  };
+  async function create({ name, visibility, deliveries }) {
+    // The request below would change the settings of an existing queue.
+    const found = await queues.get(path`queues/${name}`).catch((error) => {
+      if (error.code !== "unknown_queue") throw error;
+    });
+    if (found) throw new Error(`The queue ${name} exists already. Choose another name`);
+    const settings = { visibility_ms: visibility * 1000, max_deliveries: Number(deliveries) };
+    await queues.patch(path`queues/${name}`, settings);
+    window.location.hash = link("queues", name);
+    return `Created ${name}`;
+  }
+  return html`<${Action} label="Create queue" scope=${["queue.create"]} confirm=${confirm}
+    run=${create} />`;
 }
 
 function QueueList({ prefix, sort, cursor }) {

@@ -1,7 +1,7 @@
 // The wait-for graph. Arrows lead from a waiter to a lock, and from a lock to its holder.
 
 import { Card, Empty } from "../components.js";
-import { shorten } from "../format.js";
+import { clientName, shorten } from "../format.js";
 import { html } from "../preact.js";
 import { link } from "../router.js";
 
@@ -22,8 +22,9 @@ function connectedParts(edges) {
   }
   for (const edge of edges) {
     const lock = vertex(`lock ${edge.lock}`, edge.lock, true);
-    connect(vertex(edge.waiter_id, edge.waiter), lock);
-    if (edge.held !== false) connect(lock, vertex(edge.holder_id, edge.holder));
+    connect(vertex(edge.waiter_id, clientName(edge.waiter, edge.waiter_process)), lock);
+    const holder = clientName(edge.holder, edge.holder_process);
+    if (edge.held !== false) connect(lock, vertex(edge.holder_id, holder));
   }
   const left = new Set(vertices.values());
   const parts = [];
