@@ -94,13 +94,16 @@ ROUTES = {
     **{f"POST /v1/locks/{{name}}/{op}": ("lock.acquire", HOLD)
        for op in ("release", "upgrade", "downgrade", "confirm")},
     "DELETE /v1/locks/{name}": ("lock.break", None),
+    "POST /v1/locks/{name}/break": ("lock.break", {"tokens": [1]}),
     **{f"GET /v1/locks{path}": ("lock.read", None) for path in (
         "/{name}", "/{name}/explain", "/{name}/history", "?prefix=NAME", ":events?prefix=NAME",
         ":waits")},
     "POST /v1/locks/{name}/verify": ("lock.read", {"token": 1}),
 
     **{f"GET /v1/queues{path}": ("queue.describe", None)
-       for path in ("?prefix=NAME", "/{name}", "/{name}/stats", "/{name}/consumers")},
+       for path in (
+           "?prefix=NAME", "/{name}", "/{name}/stats", "/{name}/history", "/{name}/consumers"
+       )},
     **{f"GET /v1/queues/{{name}}/{path}": ("queue.peek", None)
        for path in ("messages", "dead", "dead/reasons")},
     "PUT /v1/queues/{name}": ("queue.manage", {}),
@@ -235,7 +238,13 @@ def names_for(text):
 
 def routes_of(cluster, role):
     paths = request("GET", cluster.url(f"{role}-1") + "/openapi.json").body["paths"]
-    return {f"{method.upper()} {path}" for path, methods in paths.items() for method in methods}
+    return {
+        f"{method.upper()} {path}"
+        for path, methods in paths.items()
+        for method, operation in methods.items()
+        # Other nodes check the token on the membership routes, and then respond with 421.
+        if role in operation["x-roles"] or path.startswith("/v1/raft/members")
+    }
 
 
 def test_table__lists_exactly_the_routes_of_the_nodes(guarded):

@@ -33,6 +33,7 @@ from dss.client import connect, sync
 
 DONE = "-- done --"
 TIMEOUT_S = 60
+PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 SETUP = ("installation", "docker", "kubernetes")
 """The requirements of the commands that start a cluster, which may precede a first example."""
 PORTS = re.compile(r"127\.0\.0\.1:8(\d\d\d)|localhost:8(\d\d\d)")
@@ -58,7 +59,7 @@ class Shell:
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
             env=environment() | {
                 "DSS_ENDPOINTS": cluster.endpoints(),
-                "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+                "PATH": PATH,
             },
         )  # fmt: skip
         self._write("set -o pipefail; make() { :; }; export PYTHONUNBUFFERED=1\n")
@@ -181,7 +182,7 @@ def run_as_program(example: Example, cluster: Cluster, folder: Path) -> tuple[in
     interpreter = {"python": [sys.executable], "sh": ["bash", "-eo", "pipefail"]}[example.language]
     ended = subprocess.run(
         [*interpreter, program], cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_S,
-        env=environment() | {"DSS_ENDPOINTS": cluster.endpoints()},
+        env=environment() | {"DSS_ENDPOINTS": cluster.endpoints(), "PATH": PATH},
     )  # fmt: skip
     return ended.returncode, ended.stdout + ended.stderr
 

@@ -116,7 +116,8 @@ class Queues:
     async def create(self, name: str) -> None:
         """Create the queue. Default settings need no right to manage it."""
         expires_s = self.declaration(name).expires_s
-        await self[name].create(**({} if expires_s is None else {"expires": expires_s}))
+        queue = self[name]
+        await (queue.create() if expires_s is None else queue.create(expires=expires_s))
 
     async def creating(self, name: str, request: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `request`. If its queue is missing, create the queue and retry."""

@@ -52,7 +52,7 @@ def worker(alias: str = "default") -> Worker:
     registered = {}
     for path, task in imported_tasks().items():
         options = backend.task_options(task)
-        add = made.task(path, queue=task.queue_name, **options)
+        add: Any = made.task(path, queue=task.queue_name, **options)
         execution = _Execution(backend, task, options["retries"])
         registered[path] = add(execution.run).with_options(priority=queue_priority(task.priority))
     for name, entry in backend.options.get("schedules", {}).items():

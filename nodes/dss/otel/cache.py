@@ -93,13 +93,13 @@ def _blocking_get(get: Function) -> Function:
 
 
 def _get_many(get_many: Function) -> Function:
-    async def call(self: Cache, keys: Iterable[str]) -> Any:
+    async def call(self: Cache, keys: Iterable[str], **options: Any) -> Any:
         if not is_enabled():
-            return await get_many(self, keys)
+            return await get_many(self, keys, **options)
         keys = key_list(keys)
         span = _start("get_many")
         with sdk_scope(span):
-            found = await get_many(self, keys)
+            found = await get_many(self, keys, **options)
             span.set_attributes({_BATCH_SIZE: len(keys), "dss.cache.hit_count": len(found)})
         return found
 

@@ -26,6 +26,7 @@ SHOWN_BY_DSS_ERROR = {kind.__name__ for kind in DssError.__subclasses__()} - {"C
 """The errors of base/errors.py, which share the example in DssError's docstring."""
 ASYNC_ONLY = {
     "Client": {"aclose"},  # sync: close
+    "Task": {"send_blocking"},  # sync: send
     "Held": {
         "became",
         "give_back",

@@ -56,7 +56,7 @@ from dss.api.queues.schemas import (
 )
 from dss.api.queues.stream import stream_route
 from dss.api.queues.stream_schemas import SettingsArgs
-from dss.base.client_identity import parse_identity
+from dss.base.client_identity import PROCESS_HEADER, parse_identity
 from dss.config.scopes import (
     QUEUE_CREATE,
     QUEUE_DESCRIBE,
@@ -277,6 +277,7 @@ def routes(service: QueueService) -> list[Route]:
             method="POST", path=f"{queue}/receive", handler=handlers.receive, waits=True,
             request=ReceiveRequest, response=ReceivedMessages, errors=(404, 429, 503, 504),
             action=QUEUE_RECEIVE,
+            headers={PROCESS_HEADER: "The client's `host:pid`, for the list of consumers"},
             summary="Receive messages and lease them for the visibility timeout; waits up to "
             "wait_ms for the first one",
         ),

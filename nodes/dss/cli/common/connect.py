@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import argparse
 import os
-import socket
 from typing import TYPE_CHECKING
 
 from dss.base.endpoints import local_endpoints
+from dss.base.client_identity import this_process
 from dss.cli.common.http import HttpClient
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def sdk_headers() -> dict[str, str]:
 
 def session_label() -> str:
     """Return `host:pid`, the name under which other users see this command's lock session."""
-    return f"{socket.gethostname()[:64]}:{os.getpid()}"
+    return this_process()
 
 
 def _endpoints(args: argparse.Namespace) -> list[str]:

@@ -26,7 +26,7 @@ _SETTINGS: Final[dict[str, dict[str, Any]]] = {
     "warehouse-export": {},
 }
 NAMES: Final = tuple(PREFIX + name for name in _SETTINGS)
-_LIMITS: Final = {"max_length": 10_000, "max_dead_letters": 200}
+_LIMITS: Final[dict[str, Any]] = {"max_length": 10_000, "max_dead_letters": 200}
 _TTL_S: Final = 900
 _EXPIRES_S: Final = 3_600
 """How long the queues outlive a demo that was killed before it could delete them."""

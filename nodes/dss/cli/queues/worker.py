@@ -9,8 +9,9 @@ import inspect
 import os
 import sys
 
+from dss.base.client_identity import name_clients
 from dss.base.errors import Invalid
-from dss.cli.common.connect import sdk_headers, session_label
+from dss.cli.common.connect import sdk_headers
 from dss.client import Worker, sync
 
 _OPTIONS = ("queues", "concurrency", "processes", "max_tasks", "max_memory_mib", "grace")
@@ -20,6 +21,7 @@ def worker(args: argparse.Namespace) -> int:
     """Run the worker until a signal stops it."""
     if args.endpoints:  # the module may connect while it is imported
         os.environ["DSS_ENDPOINTS"] = args.endpoints
+    name_clients(args.target)
     sys.path.insert(0, os.getcwd())
     if os.environ.get("DJANGO_SETTINGS_MODULE") and importlib.util.find_spec("django"):
         importlib.import_module("django").setup()
@@ -27,9 +29,9 @@ def worker(args: argparse.Namespace) -> int:
     given = {name: getattr(args, name) for name in _OPTIONS}
     found.configure(**{name: value for name, value in given.items() if value is not None})
     if isinstance(found, Worker):
-        found.main(name=session_label(), headers=sdk_headers())
+        found.main(headers=sdk_headers())
     elif found.client is None:
-        with sync.connect(name=session_label(), headers=sdk_headers()) as found.client:
+        with sync.connect(headers=sdk_headers()) as found.client:
             found.run()
     else:
         found.run()

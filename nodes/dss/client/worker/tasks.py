@@ -17,7 +17,7 @@ from dss.client.signatures import signature_of
 from dss.client.worker.task_arguments import ArgumentConverter
 
 P = ParamSpec("P")
-R = TypeVar("R")
+R = TypeVar("R", covariant=True)
 
 RETRIES: Final = 5
 BACKOFF_S: Final = 1.0

@@ -17,18 +17,19 @@ from contextlib import (
     suppress,
 )
 from functools import partial
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 
 from dss.base.errors import Invalid
 from dss.client.checks import Duration
 from dss.client.client import Client, Connection, connect
+from dss.client.keywords import ConnectKeywords, Scalar, TaskKeywords, TaskSendKeywords
 from dss.client.worker.attempts import abandoned_threads_block_exit, kill_abandoned_subprocesses
 from dss.client.worker.base import RunOnClient, WorkerBase, log_to_terminal
 from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
 from dss.client.worker.stop_signals import stopped_by_signals
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy
-from dss.client.worker.thread_sends import BlockingInThreads, WorkerLoop
+from dss.client.worker.thread_sends import BlockingInThreads, WorkerLoop, with_plain_ids
 
 T = TypeVar("T")
 
@@ -62,7 +63,7 @@ class Task(SendableTask[P, R]):
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Enqueue a call of the task, and return the message's id. Arguments are encoded as JSON.
 
-        In a `def` task, call it without `await`: it blocks until the message is sent.
+        In a `def` task, it blocks instead. Type checkers accept only `send_blocking` there.
 
         Raises:
             Invalid: the arguments do not match the function's signature.
@@ -70,32 +71,51 @@ class Task(SendableTask[P, R]):
         body = self.body(args, kwargs)
         return await self._send(body, self._worker.connected())
 
+    def send_blocking(self, *args: P.args, **kwargs: P.kwargs) -> str:
+        """Enqueue a call like `send`, from a `def` task or another thread without an event loop."""
+        send = self._blocking_sender("send_blocking", self._worker.connected())
+        return send(self.body(with_plain_ids(args), with_plain_ids(kwargs)))
+
     def send_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
         """Enqueue a call once the transaction on Django's default database has committed.
 
         A rollback discards the call. Outside a transaction, it is sent at once. Like Django's
         transactions, this method blocks, so use it in a `def` task or through `sync_to_async`.
         """
-        client = self._worker.connected()
+        send = self._blocking_sender("send_on_commit", self._worker.connected())
+        self._on_commit(self.body(args, kwargs), send)
+
+    def _blocking_sender(self, method: str, client: Client) -> Callable[[dict[str, Any]], str]:
+        """Return a function that sends a message body, and blocks the calling thread meanwhile."""
         where = WorkerLoop(client._locks.affinity.loop, client._locks.affinity._pid)
         if asyncio._get_running_loop() is not None or not where.loop.is_running():
             raise Invalid(
-                "send_on_commit blocks while the client's event loop sends the task: call it in a "
+                f"{method} blocks while the client's event loop sends the task: call it in a "
                 "`def` task or through sync_to_async, or use dss.client.sync"
             )
         send = BlockingInThreads.of(self._send, lambda: where)
-        self._on_commit(self.body(args, kwargs), lambda body: send(body, client))
+        return lambda body: str(send(body, client))
 
     @overload
     async def result(
-        self: Task[..., Coroutine[Any, Any, T]], message_id: str, *, wait: Duration | None = ...
-    ) -> T: ...
+        self: Task[..., Coroutine[Any, Any, Scalar]],
+        message_id: str,
+        *,
+        wait: Duration | None = ...,
+    ) -> Scalar: ...
 
     @overload
-    async def result(self, message_id: str, *, wait: Duration | None = ...) -> R: ...
+    async def result(
+        self: Task[..., Scalar], message_id: str, *, wait: Duration | None = ...
+    ) -> Scalar: ...
+
+    @overload
+    async def result(self, message_id: str, *, wait: Duration | None = ...) -> Any: ...
 
     async def result(self, message_id: str, *, wait: Duration | None = RESULT_WAIT_S) -> Any:
         """Wait for a call of the task to end, and return its value. The task needs `result_ttl`.
+
+        The value is JSON, unless the task has `convert=True`.
 
         Args:
             message_id: the id that `send` returned.
@@ -107,14 +127,30 @@ class Task(SendableTask[P, R]):
         """
         return await self._result(message_id, wait, self._worker.connected())
 
-    def with_options(self, **options: Any) -> Task[P, R]:
+    def with_options(self, **options: Unpack[TaskSendKeywords]) -> Self:
         """Return a copy of the task whose `send` uses these options of `Queue.send`.
 
         The options are `delay`, `at`, `ttl`, `priority`, `key`, `dedup_id` and `headers`. With
         `queue`, the copy uses another queue.
         """
         merged = {**self._options, **options}
-        return Task(self.name, self.function, self.retry_policy, self._worker, **merged)
+        return type(self)(self.name, self.function, self.retry_policy, self._worker, **merged)
+
+
+class ConvertingTask(Task[P, R]):
+    """A task with `convert=True`, whose result has the function's return type instead of JSON."""
+
+    if TYPE_CHECKING:
+
+        @overload
+        async def result(
+            self: Task[..., Coroutine[Any, Any, T]], message_id: str, *, wait: Duration | None = ...
+        ) -> T: ...
+
+        @overload
+        async def result(self, message_id: str, *, wait: Duration | None = ...) -> R: ...
+
+        async def result(self, message_id: str, *, wait: Duration | None = ...) -> Any: ...
 
 
 class Worker(WorkerBase[Client]):
@@ -150,6 +186,16 @@ class Worker(WorkerBase[Client]):
     _may_await = True
     _loop: WorkerLoop | None = None
 
+    @overload
+    def task(
+        self, name: str, *, convert: Literal[True], **options: Unpack[TaskKeywords]
+    ) -> Callable[[Callable[P, R]], ConvertingTask[P, R]]: ...
+
+    @overload
+    def task(
+        self, name: str, *, convert: bool = False, **options: Unpack[TaskKeywords]
+    ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
+
     def task(
         self,
         name: str,
@@ -182,7 +228,9 @@ class Worker(WorkerBase[Client]):
         options = {} if queue is None else {"queue": queue}
 
         def add(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(name, function, retry_policy, self, **options)
+            task = (ConvertingTask if convert else Task)(
+                name, function, retry_policy, self, **options
+            )
             self.add(task)
             return task
 
@@ -210,7 +258,9 @@ class Worker(WorkerBase[Client]):
                 with stopped_by_signals(self.stop) if signals else nullcontext():
                     await self._work(client)
 
-    def main(self, endpoints: str | Sequence[str] | None = None, **options: Any) -> None:
+    def main(
+        self, endpoints: str | Sequence[str] | None = None, **options: Unpack[ConnectKeywords]
+    ) -> None:
         """Connect and run the worker as the whole program. Log to stderr unless logging is set up.
 
         The arguments are those of `connect`.

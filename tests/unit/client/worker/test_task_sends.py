@@ -18,7 +18,9 @@ from worker_scenarios import dead_letter_reasons, running, with_worker
 from dss.client import Invalid, Queue, Worker
 
 
-@pytest.mark.parametrize("variant", ["called", "returned", "from a pool", "handed to the loop"])
+@pytest.mark.parametrize(
+    "variant", ["called", "returned", "from a pool", "handed to the loop", "send_blocking"]
+)
 def test_send_in_a_def_task__sends_once(variant: str) -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         loop, sent, received = asyncio.get_running_loop(), [], []
@@ -36,10 +38,14 @@ def test_send_in_a_def_task__sends_once(variant: str) -> None:
                     sent.extend(pool.map(send, [7]))
             elif variant == "handed to the loop":
                 sent.append(asyncio.run_coroutine_threadsafe(send(7), loop).result())
+            elif variant == "send_blocking":
+                sent.append(mail.send_blocking(7))
             else:
                 sent.append(send(7))
             return sent[0] if variant == "returned" else None
 
+        with pytest.raises(Invalid, match="send_blocking blocks"):
+            newsletter.send_blocking()
         await newsletter.send()
         async with running(worker):
             await counts(queue, acked=2, ready=0, leased=0, dead=0)

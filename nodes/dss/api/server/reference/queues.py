@@ -22,6 +22,8 @@ _ITEM: Final = {
     "consumers": 1,
     "oldest_age_ms": 61_000,
     "oldest_ready_age_ms": 2_400,
+    "dead_from_others": 0,
+    "leaderless_partitions": 0,
 }
 _QUEUE: Final[dict[str, Any]] = {
     "name": "emails",
@@ -99,6 +101,8 @@ OPERATIONS: Final = {
                             "received": 1_010,
                             "idle_ms": 420,
                             "connected_ms": 3_600_000,
+                            "process": "mail-2:4711",
+                            "working": False,
                         }
                     ],
                     "total": 1,
@@ -136,6 +140,27 @@ OPERATIONS: Final = {
             )
         },
     ),
+    "GET /v1/queues/{name}/history": OperationDoc(
+        "Each queue node keeps the samples of its replicas in memory. A time is omitted if no "
+        "running node has a sample of one of the queue's partitions from that time.",
+        {
+            200: Reply(
+                "The queue's recent counts.",
+                {
+                    "samples": [
+                        {
+                            "ago_ms": 6_200,
+                            "ready": 9,
+                            "leased": 4,
+                            "dead": 1,
+                            "sent": 1_004,
+                            "acked": 990,
+                        }
+                    ]
+                },
+            )
+        },
+    ),
     "POST /v1/queues/{name}/messages": OperationDoc(
         "The response comes once a majority of the replicas has stored the message. To "
         'send a batch, use `{"messages": [{"body": 1}, {"body": 2}]}`. Set `dedup_id` to '
@@ -155,7 +180,8 @@ OPERATIONS: Final = {
     ),
     "GET /v1/queues/{name}/messages": OperationDoc(
         "Peeking is for inspection: it changes nothing, and returns no receipts. Pass `next` as "
-        "`cursor` until it is null. A page can be short or empty before that.",
+        "`cursor` until it is null. A page can be short or empty before that, especially with "
+        "`search`. A message of `Worker`, Django, Celery or Dramatiq also has a `task`.",
         {
             200: Reply(
                 "The messages.",

@@ -93,9 +93,12 @@ export function DeadLetters({
     ],
   ];
   const nothing = poll.data?.isStopped ? "No match so far" : "No dead letter matches";
-  const empty = html`<${Empty} title=${isFiltered || search ? nothing : "No dead letters"}>
-    A message becomes a dead letter when it is rejected or has used up its delivery attempts.
-  <//>`;
+  const hasOthers = !scope.source && queue.stats.dead_from_others > 0;
+  const none = hasOthers ? "No dead letters of this queue itself" : "No dead letters";
+  const hint = hasOthers
+    ? "Select a reason above to list the dead letters from other queues."
+    : "A message becomes a dead letter when it is rejected or has used up its delivery attempts.";
+  const empty = html`<${Empty} title=${isFiltered || search ? nothing : none}>${hint}<//>`;
   const page = (found) => html`
     <${MessageTable} items=${found.items} before=${[["Select", select]]} after=${letterColumns} empty=${empty} />
     ${pageFooter(found, cursor)}`;
