@@ -507,7 +507,8 @@ class Node:
         bootstrap = Bootstrap(self.config, host, links, machines, self._seeding)
         metadata = MetadataService(host, links, self.config)
         self._nodes = metadata.nodes
-        locks = LockService(host, links)
+        lock_bytes = self._shared.lock_bytes if self._shared else 0
+        locks = LockService(host, links, entries_max=lock_bytes // limits.LOCK_ENTRY_BYTES)
         register_metrics(self.registry, locks)
         self._locks = locks
         self._members = RaftMembers(self.config, host, links)

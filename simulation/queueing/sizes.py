@@ -58,6 +58,7 @@ class QueuePlan:
             "base.limits.SNAPSHOT_KEEP_MS": 10_000,
             "core.queues.index.BLOCK_ROWS": self.block_rows,
             "core.queues.settlements.DUE_ITEMS_MAX": self.due_items_max,
+            "core.queues.settlements.RETRY_FAILURES_MAX": self.sweep_items_max,
             "core.queues.receives.DUE_ITEMS_MAX": self.due_items_max,
             "core.queues.sends.SWEEP_ITEMS_MAX": self.sweep_items_max,
             "core.queues.dead_letters.SWEEP_ITEMS_MAX": self.sweep_items_max,

@@ -308,7 +308,7 @@ def test_all_roles_full__refuse_work_within_the_shared_budget(serve: Serve) -> N
     sessions = [post("sessions", {"ttl_ms": 600_000}).json["session"] for _ in range(8)]
     for batch in range(2 * entries_max // 100):
         names = [f"lock/{batch}/{each}" for each in range(100)]
-        refusal = post("locks:acquire", {"session": sessions[batch % 8], "names": names})
+        refusal = post("locks:acquire", {"session": sessions[batch % 8], "locks": names})
         if refusal.status != 200:
             break
     assert (refusal.status, batch) == (429, entries_max // 100 + 1), refusal.body

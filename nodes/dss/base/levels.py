@@ -89,8 +89,8 @@ LEVELS: Final[dict[int, str]] = {
     "cannot be guessed, and a message whose TTL expires after a failed attempt becomes a dead "
     "letter; cache: waiting for a key without polling, deduplication of retried writes",
     5: "queues: delays count downtime, a task that never started uses no attempt, and messages "
-    "keep the reason and traceback of their last failure; locks: a leader "
-    "change does not restart session TTLs, force-release by fencing token, keepalives "
-    "report force-released locks; cache: the Redis pair",
+    "keep the reason and traceback of their last failure; locks: a leader change does not restart "
+    "session TTLs, a force-release can name its holders, and keepalives report force-released "
+    "locks; cache: the Redis pair",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

@@ -748,6 +748,11 @@ TRACEBACK_CHARS_MAX: Final = 4_096
 """The traceback of a failed attempt keeps about its last 25 frames. Queue nodes hold each distinct
 traceback in memory.
 """
+RETRY_FAILURES_MAX: Final = 5_000
+"""How many distinct failures the waiting messages of a queue keep in one partition. Further retries
+keep no reason, so that a failing backlog cannot use up the memory for sends. The value is a
+replicated rule of feature level 5.
+"""
 TASK_TEXT_CHARS_MAX: Final = 1_024
 """A listing shows and searches this much of a task's name, id, `args` and `kwargs`. Celery cuts its
 own description of the arguments at the same length.

@@ -6,8 +6,8 @@ import argparse
 import os
 from typing import TYPE_CHECKING
 
-from dss.base.endpoints import local_endpoints
 from dss.base.client_identity import this_process
+from dss.base.endpoints import local_endpoints
 from dss.cli.common.http import HttpClient
 
 if TYPE_CHECKING:

@@ -16,7 +16,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, RETRY_REASONS_LEVEL
-from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
+from dss.base.limits import (
+    DUE_ITEMS_MAX,
+    DUE_TIMES_MAX,
+    INTERRUPTIONS_MAX,
+    LOST_LEASES_MAX,
+    RETRY_FAILURES_MAX,
+)
 from dss.core.machine import Result
 from dss.core.queues.blocks import RECEIPT, SEQUENCE
 from dss.core.queues.commands import (
@@ -244,6 +250,8 @@ class Settlements(DeadLetters):
             and self.level >= RETRY_REASONS_LEVEL
             and not record.failure.moved
         ):
+            if len(queue.messages.failures) >= RETRY_FAILURES_MAX:
+                reason, report = "", None
             failure = replace(record.failure, cause=cause, reason=reason, report=report)
             queue.messages.set_failure(record.sequence, failure)
         self._redeliver(queue, record, delay_ms)

@@ -43,6 +43,19 @@ def test_retry__keeps_its_last_failure_until_the_next_one() -> None:
     assert bench.machine.memory_bytes == 0
 
 
+def test_backlog_of_distinct_failures__stops_storing_reasons(monkeypatch) -> None:
+    monkeypatch.setattr("dss.core.queues.settlements.RETRY_FAILURES_MAX", 3)
+    bench = Bench(5)
+    bench.send(*[b"1"] * 20)
+    for number, one in enumerate(bench.receive(20)):
+        bench.do(Fail("jobs", deliveries_of(one), 0, f"order {number}", REPORT))
+    stored = [Failure(NACKED, f"order {number}", report=REPORT) for number in range(3)]
+    assert failures(bench) == stored + [Failure(NACKED)] * 17
+    bench.do(Ack("jobs", deliveries_of(*bench.receive(3))))
+    bench.do(Fail("jobs", deliveries_of(*bench.receive()), 0, "again"))
+    assert failures(bench)[0] == Failure(NACKED, "again")
+
+
 def test_level_4__ignores_reports_and_keeps_its_snapshot_format() -> None:
     snapshots = []
     for report in (REPORT, None):
