@@ -27,6 +27,7 @@ from dss.api.cluster import routes as cluster
 from dss.api.cluster.node_status import NodeReporter, ServiceStatus
 from dss.api.common.auth import Guard
 from dss.api.common.plaintext import PlaintextClients
+from dss.api.common.request_memory import RequestMemory
 from dss.api.common.routes import Route
 from dss.api.common.stream import ADMISSION_CHECK, close_streams, evict_streams
 from dss.api.common.token_monitor import TokenMonitor
@@ -111,6 +112,8 @@ class SharedProcess:
     """The TLS state of the port for clients, or None if TLS is off."""
     lock_bytes: int
     """The lock node's share of the memory."""
+    cache_request_bytes: int
+    """The limit on the size of the cache node's pending requests."""
     reserved_bytes: int
     """The part of the process's memory limit that the queue node must not use."""
     drain: Callable[[], Awaitable[None]]
@@ -337,6 +340,8 @@ class Node:
     async def _listen(self, links: Links, stack: contextlib.AsyncExitStack) -> web.AppRunner:
         config = self.config
         self._watch_settings(links)
+        shared = self._shared
+        request_bytes = shared.cache_request_bytes if shared else limits.CACHE_REQUESTS_BYTES_MAX
         app = web_app.build_app(
             config=config,
             routes=self._routes,
@@ -353,6 +358,7 @@ class Node:
             traffic=self._traffic,
             tls=self._tls,
             disk=self._disk,
+            memory=RequestMemory(request_bytes) if config.role == "cache" else None,
         )
         app.on_shutdown.append(close_streams)
         if self._host is not None and (disk := self._disk) is not None:

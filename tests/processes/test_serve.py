@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import os
+import shutil
 import signal
 import socket
 import ssl
@@ -64,6 +66,11 @@ def health_check(server: Serve) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         command, env={"DATA_DIR": str(server.data)}, capture_output=True, text=True, check=False
     )
+
+
+def peak_bytes(server: Serve) -> int:
+    status = Path(f"/proc/{server.process.pid}/status").read_text()
+    return int(status.split("VmHWM:")[1].split()[0]) * 1024
 
 
 def test_one_url__serves_the_sdk_the_cli_and_the_console(running: Serve) -> None:
@@ -313,15 +320,66 @@ def test_all_roles_full__refuse_work_within_the_shared_budget(serve: Serve) -> N
             break
     assert (refusal.status, batch) == (429, entries_max // 100 + 1), refusal.body
     assert "--memory-limit-mib" in refusal.json["detail"]
-    status = Path(f"/proc/{serve.process.pid}/status").read_text()
-    assert int(status.split("VmHWM:")[1].split()[0]) * 1024 < 256 * MIB
-    with sync.connect(serve.url, timeout=1) as client:
+    assert peak_bytes(serve) < 256 * MIB
+    with sync.connect(serve.url) as client:
         with pytest.raises(Overloaded):
             client.lock("one-more", wait=0).acquire()
         assert http("DELETE", f"{serve.url}/v1/sessions/{sessions[0]}").status < 300
         with client.lock("one-more"):
             assert client.cache.get("k0") == bytes(50_000)
         assert client.queue("jobs").receive()
+
+
+@pytest.mark.slow
+def test_many_large_values_at_once__stay_within_the_budget(serve: Serve) -> None:
+    serve.start("--memory-limit-mib=256")
+    keys, value = [f"k{number}" for number in range(300)], bytes(1_000_000)
+
+    async def write_and_read() -> None:
+        async with connect(serve.url, cache_wait=120) as client:
+            await asyncio.gather(*(client.cache.set(key, value) for key in keys))
+            assert await asyncio.gather(*map(client.cache.get, keys)) == [value] * len(keys)
+            assert list((await client.cache.get_many(keys)).values()) == [value] * len(keys)
+
+    run(write_and_read(), 400)
+    with ThreadPoolExecutor(64) as pool:
+        puts = pool.map(lambda key: http("PUT", f"{serve.url}/v1/cache/{key}", value), keys)
+        assert {put.status for put in puts} <= {200, 201, 204, 429}
+    assert peak_bytes(serve) < 256 * MIB
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small file system needs root")
+def test_cache_fills_the_disk__queues_and_deletes_still_work(serve: Serve) -> None:
+    serve.data.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256m", "tmpfs", serve.data], check=True)
+    try:
+        serve.start()
+        value = bytes(500_000)
+        for count in itertools.count():
+            if (refusal := http("PUT", f"{serve.url}/v1/cache/k{count}", value)).status >= 300:
+                break
+        assert "disk is nearly full" in refusal.json["detail"]
+        full = shutil.disk_usage(serve.data).free
+        wait_until(
+            "dss status names the store",
+            lambda: "is full" in dss("status", f"--endpoints={serve.url}").stdout,
+            60,
+        )
+        serve.kill()
+        serve.start()
+        with sync.connect(serve.url) as client:
+            client.queue("jobs").create()
+            client.queue("jobs").send(value)
+            assert client.cache.get("k0") == value.decode()
+            client.cache.delete_many([f"k{number}" for number in range(count)])
+            wait_until(
+                "the file shrinks", lambda: shutil.disk_usage(serve.data).free > full + 8 * MIB, 60
+            )
+            client.cache.set("again", value)
+    finally:
+        serve.kill()
+        subprocess.run(["umount", serve.data], check=True)
 
 
 @pytest.mark.slow

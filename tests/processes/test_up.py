@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import socket
 from pathlib import Path
@@ -129,7 +128,7 @@ def test_stop_and_restart__no_process_is_left_and_data_is_kept(
 
     refused = dss("up", "--lock", "5", "--data-dir", str(own_cluster.data_dir))
     assert refused.returncode == 78
-    assert re.search("dss up .*--lock 3 --queue 3 --cache 2", refused.stderr)
+    assert "dss up --lock 3 --queue 3 --cache 2" in refused.stderr
 
     own_cluster.start()
     held = request("GET", f"{lock}/v1/locks/kept").body

@@ -544,6 +544,12 @@ STREAM_IN_FLIGHT_BYTES_MAX: Final = 64 * MIB
 it, further requests get 429. The limit equals the amount of uncommitted data that a Raft leader
 accepts. A client with small messages never gets near it.
 """
+CACHE_REQUESTS_BYTES_MAX: Final = 48 * MIB
+"""The total size of the pending requests of all clients of a cache node. Above it, large requests
+get 429. A value is in memory about three times until the backing store has it.
+"""
+SMALL_REQUEST_BYTES: Final = 8 * KIB
+"""A cache request of up to this size is exempt from that limit, so that reads continue."""
 STREAM_HEARTBEAT_S: Final = 10.0
 """The WebSocket ping interval. Pings detect clients that vanished without closing the connection,
 and stop proxies from closing an idle stream, which some do after 15 s.
@@ -667,6 +673,14 @@ in-process (near) caches for a while.
 """
 CACHE_NEAR_KEYS_MAX: Final = 1_000
 """The number of keys in one message between a client's in-process (near) cache and its node."""
+SQLITE_READ_BYTES_MAX: Final = 2 * MIB
+"""A batch of the SQLite backing store defers its further reads once it has read this much, because
+all of its values are in memory at once.
+"""
+SQLITE_RESERVE_FACTOR: Final = 2
+"""A SQLite backing store refuses values while the free disk space is less than this multiple of a
+queue node's reserve. Deletes then still work, and so do the queues on the same disk.
+"""
 MEMORY_BATCH_OPS_MAX: Final = 512
 """Operations in one transaction or pipeline of the backing store. A larger batch would delay its
 first operation too long.
@@ -846,6 +860,8 @@ SERVE_SHARE_DIVISOR: Final = 8
 """In `dss serve`, the locks and the cached values each get 1/8 of the memory budget, so that a full
 queue cannot starve them. The queues get the rest.
 """
+SERVE_REQUESTS_DIVISOR: Final = 32
+"""In `dss serve`, this fraction of the memory budget limits the pending cache requests."""
 SERVE_BASE_BYTES: Final = 16 * MIB
 """The memory that an idle lock node and an idle cache node add to the process of a queue node."""
 LOCK_ENTRY_BYTES: Final = 1 * KIB

@@ -26,7 +26,7 @@ from typing import IO
 import msgspec
 
 from dss.base.errors import ConfigProblem, DssError
-from dss.local.options import Options, UpOptions
+from dss.local.options import ServeOptions, UpOptions
 
 _FORMAT = 1
 _URL_FILE = "serve.url"
@@ -64,7 +64,7 @@ class DataDir:
         options: the user's options, from which error messages build suggested commands.
     """
 
-    def __init__(self, path: Path, options: Options | None = None) -> None:
+    def __init__(self, path: Path, options: UpOptions | ServeOptions | None = None) -> None:
         self.path = path.absolute()
         self._options = options or UpOptions()
         self._lock: IO[str] | None = None
@@ -77,9 +77,12 @@ class DataDir:
             lock = open(self.path / "up.lock", "a+", encoding="utf-8")
         except OSError as error:
             home = Path.home() / "dss-data"
+            advice = f"Make it writable for user {os.geteuid()}"
+            if home != self.path and os.access(home.parent, os.W_OK):
+                example = self._options.command_line(data_dir=home)
+                advice += f". Or choose another one, for example: {example}"
             raise ConfigProblem(
-                f"--data-dir {self.path}: cannot be written ({error.strerror}). "
-                f"Choose another one, for example: {self._options.command_line(data_dir=home)}"
+                f"--data-dir {self.path}: cannot be written ({error.strerror}). {advice}"
             ) from error
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -89,7 +92,7 @@ class DataDir:
             lock.close()
             raise AlreadyRunning(
                 f"{self.command()} (pid {pid}) is already running on {self.path}. Stop it with: "
-                f"{self._options.down_command()}, or start a second cluster: "
+                f"{self._options.down_command(self._options.data_dir)}, or start a second cluster: "
                 + self._options.with_other_ports(data_dir=f"{self._options.data_dir}-2")
             ) from None
         self._remove_process_files()  # an earlier process may have had the same pid

@@ -24,7 +24,6 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     port_option: ClassVar[str]
     """The name of the field that selects the ports."""
     program: str = "dss"
-    data_dir: Path = UP_DATA_DIR
 
     def command_line(self, **changed: object) -> str:
         """Return the command line for these options, with `changed` overriding them."""
@@ -41,9 +40,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
                         words.append(str(each))
         return shlex.join(words)
 
-    def down_command(self, data_dir: Path | None = None) -> str:
-        """Return the command line that stops this cluster, or the one in `data_dir`."""
-        path = data_dir or self.data_dir
+    def down_command(self, path: Path) -> str:
+        """Return the command line that stops the cluster whose data directory is `path`."""
         options = () if path == UP_DATA_DIR else ("--data-dir", str(path))
         return shlex.join((self.program, "down", *options))
 
@@ -62,6 +60,7 @@ class UpOptions(Options, frozen=True, kw_only=True):
     lock: int = 3
     queue: int = 3
     cache: int = 2
+    data_dir: Path = UP_DATA_DIR
     log_dir: Path | None = None
     base_port: int = BASE_PORT
     memory: str = ""

@@ -1,4 +1,4 @@
-"""Finds the process that listens on a TCP port.
+"""Checks and reserves the ports of a local cluster, and finds the process that listens on one.
 
 `/proc/net/tcp` maps the port to a socket inode, and `/proc/*/fd` maps the inode to a process; see
 proc(5). On systems other than Linux, the process is reported as unknown.
@@ -10,7 +10,8 @@ import contextlib
 import errno
 import os
 import socket
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -57,6 +58,28 @@ def check_free(host: str, ports: Iterable[int], options: Options) -> None:
             f"with: {options.down_command(path)}, or start a second one: {other}"
         )
     raise PortInUse(f"port {taken.port} is in use by {taken.holder}. Stop it, or run: {other}")
+
+
+@contextlib.contextmanager
+def reserved(host: str, ports: Iterable[int]) -> Iterator[list[int]]:
+    """Keep `ports` available for the nodes, and yield them, with a free port in place of each 0.
+
+    Linux never gives an outgoing connection a port to which a socket is bound, but lets a node bind
+    it too unless that socket listens. Otherwise even a probe of a node that is not listening yet
+    could take the node's port, by connecting to itself. Other systems would refuse the node's
+    socket, so there the ports are only selected.
+    """
+    with contextlib.ExitStack() as stack:
+        found = []
+        for port in ports:
+            sock = stack.enter_context(socket.socket())
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            with contextlib.suppress(OSError):  # The node reports a port that is not available.
+                sock.bind((host, port))
+            found.append(port or sock.getsockname()[1])
+        if sys.platform != "linux":
+            stack.close()
+        yield found
 
 
 def _data_dir_of(pid: int) -> Path | None:

@@ -10,9 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import socket
-import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +26,7 @@ from dss.config.nodes import NodeConfig
 from dss.config.variables import PEER_LISTS
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import HOST, render_local
+from dss.local import port_owners
 from dss.node import Node, SharedProcess
 from dss.transport.tls import Tls
 
@@ -62,7 +61,7 @@ class SingleProcess:
         self._settings = settings
         self._reservations = contextlib.ExitStack()
         self._stop = asyncio.Event()
-        configs = _node_configs(settings, self._reserve_port)
+        configs = _node_configs(settings, self._reserve_ports(2 * len(PEER_LISTS)))
         self.config = configs[0]
         """The lock node's settings, with the TLS settings of the port for clients."""
         self._tls = None if self.config.tls == "off" else Tls(self.config, for_clients_only=True)
@@ -71,22 +70,15 @@ class SingleProcess:
         shared = SharedProcess(
             plaintext=plaintext,
             lock_bytes=lock_bytes,
+            cache_request_bytes=settings.memory_limit_mib * MIB // limits.SERVE_REQUESTS_DIVISOR,
             reserved_bytes=_reserved_bytes(settings, self.config, lock_bytes),
             drain=lambda: self._port.drain(),
         )
         self.nodes = [Node(msgspec.structs.replace(each, tls="off"), shared) for each in configs]
         self._port: SharedPort = SharedPort(self.nodes, plaintext)
 
-    def _reserve_port(self) -> int:
-        """Return a free loopback port.
-
-        On Linux, the socket stays bound without listening, so the kernel gives the port to no other
-        program. Other systems would then refuse the node's own socket.
-        """
-        sock = self._reservations.enter_context(socket.socket())
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind((HOST, 0))
-        return int(sock.getsockname()[1])
+    def _reserve_ports(self, count: int) -> Iterator[int]:
+        return iter(self._reservations.enter_context(port_owners.reserved(HOST, [0] * count)))
 
     def stop(self) -> None:
         """Request a graceful shutdown."""
@@ -114,8 +106,6 @@ class SingleProcess:
             if self._tls is not None:
                 await self._tls.start()
                 stack.push_async_callback(self._tls.stop)
-            if sys.platform != "linux":
-                self._reservations.close()
             running = [asyncio.create_task(node.serve()) for node in self.nodes]
             stopping = asyncio.create_task(self._stop.wait())
             stack.callback(stopping.cancel)
@@ -150,13 +140,13 @@ class SingleProcess:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
 
-def _node_configs(settings: Settings, free_port: Callable[[], int]) -> list[NodeConfig]:
+def _node_configs(settings: Settings, ports: Iterator[int]) -> list[NodeConfig]:
     """Return the settings of the lock, queue and cache node, in that order."""
     limit_mib, user = settings.memory_limit_mib, dict(settings.environ)
     shared = _RAFT_TIMING | {"QUEUE_MEMORY_MIB": str(limit_mib)}
     shared["CACHE_CAPACITY_MIB"] = str(min(65_536, limit_mib // limits.SERVE_SHARE_DIVISOR))
     for name, role in PEER_LISTS.items():
-        peer = {"id": f"{role}-1", "host": HOST, "port": free_port(), "peer_port": free_port()}
+        peer = {"id": f"{role}-1", "host": HOST, "port": next(ports), "peer_port": next(ports)}
         shared[name] = json.dumps([peer])
     if not _is_set(user, "TLS_CA_FILE") and "TLS_CERT_FILE" in user:
         user["TLS_CA_FILE"] = user["TLS_CERT_FILE"]  # The process verifies no peer's certificate.

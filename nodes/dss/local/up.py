@@ -84,11 +84,12 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
             memory_url=options.memory,
             memory_mib=options.memory_mib,
         )
-        port_owners.check_free(HOST, [port for node in nodes for port in node.ports], options)
+        ports = [port for node in nodes for port in node.ports]
+        port_owners.check_free(HOST, ports, options)
         if options.tls:
             nodes = _with_tls(nodes, data.path / "tls")
         data.save_counts(options.lock, options.queue, options.cache)
-        with own_foreground(environ):
+        with own_foreground(environ), port_owners.reserved(HOST, ports):
             return asyncio.run(
                 _Cluster(options, nodes, out, environ, headers, data, background).run()
             )
@@ -298,7 +299,7 @@ class _Cluster:
             screen.line("Ctrl-C stops all nodes.")
         else:
             screen.line(f"Running in the background  (log: {_short_path(self._log)})")
-            screen.line(f"Stop it with: {self._options.down_command()}")
+            screen.line(f"Stop it with: {self._options.down_command(self._options.data_dir)}")
 
 
 def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:

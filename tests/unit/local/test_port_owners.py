@@ -6,9 +6,10 @@ import os
 import socket
 from pathlib import Path
 
+import pytest
 from marks import linux_only
 
-from dss.local.port_owners import Holder, first_taken, holder_of
+from dss.local.port_owners import Holder, first_taken, holder_of, reserved
 
 
 @linux_only
@@ -39,3 +40,11 @@ def test_port_on_every_address__is_found_too() -> None:
 def test_no_proc__holder_unknown(tmp_path: Path) -> None:
     assert holder_of(8001, proc=tmp_path) == Holder()
     assert str(Holder()) == "another process"
+
+
+@linux_only
+def test_reserved_port__is_available_only_to_a_listener() -> None:
+    with reserved("127.0.0.1", [0]) as [port]:
+        with socket.socket() as client, pytest.raises(OSError, match="in use"):
+            client.bind(("127.0.0.1", port))
+        socket.create_server(("127.0.0.1", port)).close()

@@ -23,7 +23,7 @@ from dss.api.common.audit import CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED
 from dss.api.common.callers import Caller
 from dss.api.common.problem import ErrorReply
 from dss.base import limits
-from dss.base.errors import Conflict, Invalid, TooLarge
+from dss.base.errors import Conflict, Invalid
 from dss.core.mesi.agent import ID_EXPIRED, ID_UNSUPPORTED
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.lines import Line
@@ -269,9 +269,8 @@ def render_lines(lines: Sequence[Line]) -> Response:
 
 
 def _check_total_size(found: Sequence[CacheResult] | Sequence[Line]) -> None:
-    limit = limits.STREAM_MESSAGE_BYTES_MAX
-    if sum([len(each.value) for each in found]) > limit:
-        raise TooLarge(f"the values total more than {limit} bytes: request fewer keys", limit=limit)
+    if sum([len(each.value) for each in found]) > limits.STREAM_MESSAGE_BYTES_MAX:
+        raise operations.too_many_bytes()
 
 
 def _render_set_many(args: schemas.SetManyArgs, results: Sequence[CacheResult]) -> Response:

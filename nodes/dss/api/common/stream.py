@@ -125,7 +125,7 @@ class StreamConnection:
         self.caller = caller
         self.transport = transport
         self.identity = ("", "", "")
-        """The id and the name that the client sent in its handshake, each "" if it sent none."""
+        """The id, name and process in the client's handshake, each "" if it sent none."""
         self._websocket = WebSocketConnection(
             transport,
             self._on_message,

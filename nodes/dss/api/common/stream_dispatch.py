@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final, TypeVar
 import msgspec
 
 from dss.api.common.permissions import Permission
+from dss.api.common.request_memory import REQUEST_MEMORY
 from dss.api.common.requests import field_error
 from dss.api.common.stream import StreamConnection
 from dss.base.errors import DssError, Forbidden, Invalid, Overloaded, Unauthenticated
@@ -70,9 +71,10 @@ class StreamDispatcher:
         self._sizes: dict[int, int] = {}
         """The encoded size of each request that is waiting for its response, by request id."""
         self._in_flight_bytes = 0
+        self._memory = connection.app.get(REQUEST_MEMORY)
         self._flush_scheduled = False
-        self._tasks: dict[asyncio.Task[None], bool] = {}
-        """The running tasks, each mapped to True if a disconnect should cancel it."""
+        self._tasks: dict[asyncio.Task[None], Sequence[int] | None] = {}
+        """The running tasks. Those that a disconnect should cancel map to their request ids."""
 
     def ops(self) -> Mapping[str, Op]:
         """Return the operations that this connection accepts, by name."""
@@ -95,12 +97,11 @@ class StreamDispatcher:
             try:
                 deferred = self._handle(request_id, op, raw)
             except Exception as exception:
-                client_error = _to_client_error(exception)
-                connection.respond(request_id, client_error.status, client_error.body())
+                connection.respond(request_id, *_error_response(exception))
                 continue
             if deferred:
                 size = self._sizes[request_id] = len(raw)
-                self._in_flight_bytes += size
+                self._count(size)
         if admitted < len(requests):
             body = Overloaded(_TOO_MANY, retry_after_ms=RETRY_MS).body()
             for request_id, _, _ in requests[admitted:]:
@@ -114,6 +115,8 @@ class StreamDispatcher:
             raise Invalid(f"unknown op {op!r}; known: {', '.join(sorted(self._ops))}")
         if self._in_flight_bytes > STREAM_IN_FLIGHT_BYTES_MAX:
             raise Overloaded(_TOO_LARGE, retry_after_ms=RETRY_MS)
+        if self._memory is not None:
+            self._memory.check(len(raw))
         decoder, handle = entry
         try:
             args = decoder.decode(raw)
@@ -122,6 +125,11 @@ class StreamDispatcher:
         except DECODE_ERRORS as error:
             raise Invalid(f"the args of {op}: {error}") from error
         return handle(request_id, args, len(raw))
+
+    def _count(self, size: int) -> None:
+        self._in_flight_bytes += size
+        if self._memory is not None:
+            self._memory.used += size
 
     def _authorized(
         self, op: str, handle: OpHandler, request_id: int, args: Any, size: int
@@ -140,7 +148,7 @@ class StreamDispatcher:
         All such responses of one event loop iteration are sent together. The last pending response
         is sent immediately.
         """
-        self._in_flight_bytes -= self._sizes.pop(request_id, 0)
+        self._count(-self._sizes.pop(request_id, 0))
         self.connection.respond(request_id, status, body)
         if self._flush_scheduled:
             return
@@ -159,9 +167,10 @@ class StreamDispatcher:
 
         Writes run to completion.
         """
-        for task, cancel_on_disconnect in list(self._tasks.items()):
-            if cancel_on_disconnect:
+        for task, request_ids in list(self._tasks.items()):
+            if request_ids is not None:
                 task.cancel()
+                self._count(-sum(self._sizes.pop(request_id, 0) for request_id in request_ids))
 
     # --- deferred responses -------------------------------------------------------------------
 
@@ -190,8 +199,7 @@ class StreamDispatcher:
         try:
             status, body = render(future.result())
         except Exception as exception:
-            error = _to_client_error(exception)
-            status, body = error.status, error.body()
+            status, body = _error_response(exception)
         self.finish(request_id, status, body)
 
     def spawn(
@@ -207,7 +215,7 @@ class StreamDispatcher:
             cancel_on_disconnect: True for work that is useless once the client has disconnected.
         """
         task = self._loop.create_task(self._run_and_report_error(request_ids, work))
-        self._tasks[task] = cancel_on_disconnect
+        self._tasks[task] = request_ids if cancel_on_disconnect else None
         task.add_done_callback(self._tasks.pop)
         return task
 
@@ -221,11 +229,10 @@ class StreamDispatcher:
 
     def fail(self, request_ids: Sequence[int], exception: Exception) -> None:
         """Respond with an error to those of `request_ids` that are still pending."""
-        error = _to_client_error(exception)
-        body = error.body()
+        status, body = _error_response(exception)
         for request_id in request_ids:
             if request_id in self._sizes:
-                self.finish(request_id, error.status, body)
+                self.finish(request_id, status, body)
 
 
 @cache
@@ -233,9 +240,12 @@ def _decoder(schema: Any) -> msgspec.msgpack.Decoder[Any]:
     return msgspec.msgpack.Decoder(schema)
 
 
-def _to_client_error(error: Exception) -> DssError:
-    """Return the error for the client. An unexpected exception is logged and becomes a 500."""
-    if isinstance(error, DssError):
-        return error
-    log_unexpected(_log, "stream", error)
-    return DssError("internal error; the node's log has the cause")
+def _error_response(error: Exception) -> tuple[int, Any]:
+    """Return the status and body for an error. An unexpected one is logged and becomes a 500."""
+    if not isinstance(error, DssError):
+        log_unexpected(_log, "stream", error)
+        return DssError.status, DssError("internal error; the node's log has the cause").body()
+    # The traceback's frames hold the request. In a reference cycle, a refused request would stay in
+    # memory until the next garbage collection, and overload would then exhaust the memory.
+    error.__traceback__ = None
+    return error.status, error.body()

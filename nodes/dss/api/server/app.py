@@ -29,6 +29,7 @@ from dss.api.common.callers import AUDIT_LOG, TOKEN, caller_of
 from dss.api.common.permissions import ANY_TOKEN
 from dss.api.common.plaintext import PlaintextClients
 from dss.api.common.problem import problem_response, result_response
+from dss.api.common.request_memory import REQUEST_MEMORY, RequestMemory
 from dss.api.common.routes import Handler, Route
 from dss.api.common.stream import STREAM_METRICS, drain_streams
 from dss.api.server import console, console_proxy
@@ -158,6 +159,7 @@ def build_app(
     traffic: Traffic | None = None,
     tls: Tls | None = None,
     disk: DiskMonitor | None = None,
+    memory: RequestMemory | None = None,
 ) -> web.Application:
     """Build a node's HTTP application.
 
@@ -170,6 +172,7 @@ def build_app(
         traffic: keeps the recent history of the client requests.
         tls: verifies the nodes to which console requests are forwarded. None if TLS is off.
         disk: refuses client requests while the disk is stalled. None on a cache node.
+        memory: limits the size of the client requests in flight. Only a cache node has it.
     """
     shutdown = shutdown or ShutdownFlag()
     traffic = traffic or Traffic(registry)
@@ -179,11 +182,17 @@ def build_app(
     app = web.Application(client_max_size=BODY_BYTES_MAX)
     app[STREAM_METRICS] = traffic.streams
     app[AUDIT_LOG] = AuditLog()
+    if memory is not None:
+        app[REQUEST_MEMORY] = memory
     app.on_cleanup.append(_flush_audit_log)
     for route in all_routes:
         is_for_clients = route.path.startswith(CLIENT_PREFIXES)
+        handler = route.handler
+        if is_for_clients:
+            handler = _unless_stalled(handler, disk) if disk else handler
+            handler = memory.limit(handler) if memory and route.request else handler
         handler = _instrumented(
-            _unless_stalled(route.handler, disk) if disk and is_for_clients else route.handler,
+            handler,
             route.path,
             route.method,
             registry,
@@ -226,7 +235,7 @@ def build_app(
     _add_console(
         app, console_proxy.ConsoleProxy(cluster, tls), guard, hosts, registry, shutdown, unmatched
     )
-    app.router.add_route("*", "/{path:.*}", unmatched)
+    app.router.add_route("*", r"/{path:[\s\S]*}", unmatched)
     return app
 
 

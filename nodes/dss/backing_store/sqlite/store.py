@@ -12,23 +12,32 @@ from __future__ import annotations
 import asyncio
 import os
 import queue
+import shutil
 import sqlite3
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from dss.backing_store import batching
 from dss.backing_store.batching import Operation, OperationQueue
-from dss.backing_store.ports import Usage
+from dss.backing_store.ports import StoreFull, Usage
 from dss.backing_store.sqlite import library as sqlite_library
 from dss.backing_store.sqlite import tables
 from dss.base import limits
+from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
 
 SWEEP_EVERY_S: Final = 1.0
 STOP_TIMEOUT_S: Final = 5.0
 _BUSY_RETRY_S: Final = 0.005
+_VACUUM_PAGES: Final = 4_096
+"""How many free pages one sweep returns to a full disk, which is 16 MiB."""
+_NO_SPACE: Final = object()
+"""The outcome of a write that was refused because the disk is nearly full."""
+_DEFERRED: Final = object()
+"""The outcome of a read that must wait for the next batch."""
 _READS: Final = (batching.READ, batching.KEYS, batching.OWNER, batching.USAGE)
 
 
@@ -134,7 +143,17 @@ class SqliteStore(OperationQueue):
                 operation.abandon(error, begun=begun)
         else:
             for operation, outcome in zip(batch, outcomes, strict=True):
-                if operation.kind == batching.ACQUIRE:
+                if outcome is _DEFERRED:
+                    self.requeue(operation)
+                elif outcome is _NO_SPACE:
+                    self.writes_refused += 1
+                    operation.fail(
+                        StoreFull(
+                            f"backing store (sqlite, {self.path}): its disk is nearly full. Delete "
+                            "keys or other files, or enlarge the disk"
+                        )
+                    )
+                elif operation.kind == batching.ACQUIRE:
                     self.finish_acquire(operation, outcome)
                 elif operation.kind in (batching.KEYS, batching.OWNER):
                     operation.succeed(outcome)
@@ -180,7 +199,8 @@ class SqliteStore(OperationQueue):
             database = self._open()
             reading = all(op.kind in _READS for op in batch)
             database.execute("BEGIN" if reading else "BEGIN IMMEDIATE")
-            outcomes = [tables.apply(database, operation) for operation in batch]
+            space = 0 if reading else max(self._spare_bytes(), tables.free_bytes(database))
+            outcomes = list(_apply(database, batch, space))
             if self._bytes_max and not reading:
                 written = (op.key for op in batch if op.kind == batching.WRITE)
                 tables.evict_oldest(database, written, self._bytes_max)
@@ -192,6 +212,13 @@ class SqliteStore(OperationQueue):
             begun = not self._roll_back() or committing
             return [], f"backing store (sqlite, {self.path}): {error}", begun
         return outcomes, "", False
+
+    def _spare_bytes(self) -> int:
+        """Return how many bytes of values fit on the disk, which is negative inside the reserve."""
+        total, _, free = shutil.disk_usage(Path(self.path).parent)
+        reserve = min(limits.DISK_RESERVE_BYTES, total // limits.DISK_RESERVE_DIVISOR)
+        # A value is in the write-ahead log and in the database.
+        return (free - limits.SQLITE_RESERVE_FACTOR * reserve) // 2
 
     def _roll_back(self) -> bool:
         """Roll back by closing the connection, which is reopened later. Return True on success."""
@@ -210,7 +237,8 @@ class SqliteStore(OperationQueue):
             try:
                 full = tables.sweep(self._database, batching.unix_ms())
                 self._shrink(self._database)
-            except sqlite3.Error:  # locked, or the disk is full; the next batch reports it
+                self._release_space(self._database)
+            except (sqlite3.Error, OSError):  # locked or full; the next batch reports it
                 self._roll_back()
         self._sweep_at = time.monotonic() + (0.0 if full else SWEEP_EVERY_S)
 
@@ -220,6 +248,15 @@ class SqliteStore(OperationQueue):
             database.execute("BEGIN IMMEDIATE")
             tables.evict_oldest(database, (), self._bytes_max)
             database.execute("COMMIT")
+
+    def _release_space(self, database: sqlite3.Connection) -> None:
+        """Return the space of deleted values to the file system, if the disk is nearly full."""
+        can_shrink = database.execute("PRAGMA auto_vacuum").fetchone()[0]  # not in older files
+        is_full = self._spare_bytes() < limits.BODY_BYTES_MAX
+        if is_full and can_shrink and tables.free_bytes(database):
+            database.executescript(
+                f"PRAGMA incremental_vacuum({_VACUUM_PAGES}); PRAGMA wal_checkpoint(TRUNCATE)"
+            )
 
     def _open(self) -> sqlite3.Connection:
         if self._database is not None:
@@ -243,6 +280,29 @@ class SqliteStore(OperationQueue):
         return database
 
 
+def _apply(database: sqlite3.Connection, batch: list[Operation], space: int) -> Iterator[Any]:
+    """Yield each operation's outcome. The batch may add `space` bytes of values to the file."""
+    read_bytes = 0
+    for operation in batch:
+        is_read, size = operation.kind == batching.READ, _growth(operation)
+        if size and (space := space - size) < 0:
+            yield _NO_SPACE
+        elif is_read and read_bytes > limits.SQLITE_READ_BYTES_MAX:
+            yield _DEFERRED
+        else:
+            outcome: Any = tables.apply(database, operation)
+            read_bytes += len(outcome[2].value) if is_read and outcome[2] else 0
+            yield outcome
+
+
+def _growth(operation: Operation) -> int:
+    """Return the bytes that an operation adds, or 0 if it may use the disk's reserve."""
+    if operation.kind != batching.WRITE or operation.stored is None:
+        return 0
+    size = len(operation.key) + len(operation.stored.value)
+    return 0 if size <= limits.SMALL_REQUEST_BYTES and is_control_key(operation.key) else size
+
+
 def _enable_wal(database: sqlite3.Connection, timeout_s: float) -> None:
     """Switch the database to WAL mode, retrying while another connection has locked it.
 
@@ -252,6 +312,8 @@ def _enable_wal(database: sqlite3.Connection, timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     while True:
         try:
+            if not database.execute("PRAGMA page_count").fetchone()[0]:
+                database.execute("PRAGMA auto_vacuum=INCREMENTAL")  # possible only in a new file
             database.execute("PRAGMA journal_mode=WAL")
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or time.monotonic() >= deadline:

@@ -275,6 +275,15 @@ def excess_bytes(database: sqlite3.Connection, bytes_max: int) -> int:
     return max(0, (pages - free) * size - bytes_max)
 
 
+def free_bytes(database: sqlite3.Connection) -> int:
+    """Return the size of the file's free pages, which new values use before the file grows."""
+    free, size = (
+        int(database.execute(f"PRAGMA {name}").fetchone()[0])
+        for name in ("freelist_count", "page_size")
+    )
+    return free * size
+
+
 def _check(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, int, int]:
     """Check that the calling process still owns its hash slot, and that the slot has lost no data.
 

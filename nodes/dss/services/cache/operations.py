@@ -21,7 +21,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from dss.base import limits
-from dss.base.errors import Indeterminate
+from dss.base.errors import Indeterminate, TooLarge
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH, RequestId
 from dss.core.mesi.request_ids import FINAL_REFUSAL
@@ -63,9 +63,25 @@ async def finish_read(service: CacheService, read: PendingRead) -> CacheResult:
 
 
 async def finish_reads(service: CacheService, reads: Sequence[PendingRead]) -> list[CacheResult]:
-    """Wait for several reads. A value with an invalidated tag is reported as missing."""
-    results = [read if isinstance(read, CacheResult) else await read for read in reads]
+    """Wait for several reads. A value with an invalidated tag is reported as missing.
+
+    Raises:
+        TooLarge: the values far exceed one response, so the node must not collect them all.
+    """
+    results, size = [], 0
+    for read in reads:
+        results.append(read if isinstance(read, CacheResult) else await read)
+        size += len(results[-1].value)
+        # The factor allows for invalidated values, which the response omits.
+        if size > 4 * limits.STREAM_MESSAGE_BYTES_MAX:
+            raise too_many_bytes()
     return await tags.verify_many(service, results)
+
+
+def too_many_bytes() -> TooLarge:
+    """Return the error for a read whose values do not fit one response."""
+    limit = limits.STREAM_MESSAGE_BYTES_MAX
+    return TooLarge(f"the values total more than {limit} bytes: request fewer keys", limit=limit)
 
 
 async def wait(service: CacheService, versions: Mapping[str, int], wait_ms: int) -> list[str]:

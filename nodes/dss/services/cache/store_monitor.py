@@ -124,9 +124,10 @@ class StoreMonitor:
         if self._is_silent and pair is not None and pair.state == "no_primary":
             found[STORE_UNREACHABLE] = f"its backing store has no primary: {pair.advice}"
         elif self._is_silent:
-            found[STORE_UNREACHABLE] = (
-                "its backing store does not respond. Check the store that MEMORY_URL names"
-                + (self._error and f". The last error: {self._error}")
+            is_file = self._memory.scheme == "sqlite"
+            suspect = "the SQLite file's disk" if is_file else "the store that MEMORY_URL names"
+            found[STORE_UNREACHABLE] = f"its backing store does not respond. Check {suspect}" + (
+                self._error and f". The last error: {self._error}"
             )
         elif self._write_error:
             found[STORE_UNREACHABLE] = f"its backing store refuses writes: {self._write_error}"

@@ -147,6 +147,7 @@ class FakeConnection:
     """The part of a StreamConnection that StreamDispatcher uses."""
 
     def __init__(self) -> None:
+        self.app = {}
         self.caller = Caller(None, "127.0.0.1", AuditLog())
         self.pending: list[Any] = []
         self.frames: list[list[Any]] = []
