@@ -36,6 +36,7 @@ def test_windows__client_commands_work(cluster: Cluster) -> None:
     program = "import os; print(os.environ['DSS_LOCK_NAME'])"
     held = succeed(cluster, "lock", "run", "windows", "--", sys.executable, "-c", program)
     assert held == "windows\n"
+    succeed(cluster, "queue", "create", "windows")
     succeed(cluster, "queue", "send", "windows", "-", stdin='\ufeff{"id": 1}\r\n')
     assert '{"id": 1}' in succeed(cluster, "queue", "receive", "windows", "--ack", "--wait", "20")
     succeed(cluster, "cache", "put", "windows", "11")
@@ -73,6 +74,7 @@ def test_macos__dss_up_runs_every_role_and_keeps_its_data(tmp_path: Path) -> Non
         cluster.start()
         assert all((tmp_path / name).exists() for name in ("up", *cluster.all_names()))
         succeed(cluster, "lock", "run", "mac", "--", "true")
+        succeed(cluster, "queue", "create", "mac")
         succeed(cluster, "queue", "send", "mac", "hello")
         succeed(cluster, "cache", "put", "mac", "15", "--ttl", "600")
         assert cluster.stop() == 0

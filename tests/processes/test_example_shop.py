@@ -17,7 +17,7 @@ TIMEOUT_S = 120
 @pytest.mark.slow
 def test_shop__passes_its_own_tests():
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "no:kmock", "-p", "no:locust", "examples/shop"],
+        [sys.executable, "-m", "pytest", "examples/shop"],
         cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=300,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr

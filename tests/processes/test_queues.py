@@ -160,3 +160,10 @@ def test_queue_node_killed_under_load__no_acknowledged_message_lost(cluster: Clu
     assert not lost, (
         f"{len(lost)} of {len(expected)} acknowledged messages lost: {sorted(lost)[:10]}"
     )
+
+
+def test_name_with_a_newline__reaches_its_queue_through_any_node(cluster: Cluster) -> None:
+    path = "/v1/queues/two%0Alines"
+    assert request("PUT", cluster.url("queue-1") + path, {}).status == 201
+    assert request("GET", cluster.url("lock-1") + path).status == 421
+    assert request("DELETE", f"{cluster.url('lock-1')}/ui/api/roles/queue{path}").status < 300

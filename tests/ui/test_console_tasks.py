@@ -37,7 +37,7 @@ def test_failed_tasks__show_why_and_where_and_a_retry_can_be_cancelled(console, 
     worker = Worker(client, queue="billing")
     retried = worker.task("invoice", pause=600, result_ttl=60)(add_vat)
     fails = worker.task("refund", retries=0)(add_vat)
-    sent, _, _ = retried.send(42, note=HTML), fails.send(43), fails.send(0)
+    sent, _, _ = retried.send(42, note=HTML), fails.send(43), fails.send(0, "\u202e")
     with running(worker):
         page, messages = console.open("queues/billing?tab=messages"), console.card("Messages")
         for text in ("invoice [42]", "<img src=x", "Retrying", "Last failure: KeyError: 'vat'"):
@@ -54,6 +54,7 @@ def test_failed_tasks__show_why_and_where_and_a_retry_can_be_cancelled(console, 
         rows = console.card(card).get_by_role("row")
         expect(rows.filter(has_text="KeyError")).to_contain_text("Failed every attempt")
         expect(rows.filter(has_text="does not exist")).to_contain_text("Rejected")
+    expect(console.card("Dead letters")).to_contain_text('[0, "\\u202e"]')
     page.get_by_label("Search tasks").fill("[43]")
     expect(console.card("Dead letters").get_by_role("checkbox")).to_have_count(1)
     expect(console.button("Delete selected")).to_be_disabled()

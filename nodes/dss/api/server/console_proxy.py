@@ -23,7 +23,7 @@ from dss.base.limits import CONSOLE_READ_MS_MAX, CONSOLE_REQUESTS_MAX, KIB, SWEE
 from dss.base.trust import describe_tls_error
 from dss.transport.tls import Tls
 
-PATH: Final = "/ui/api/{kind:nodes|roles}/{target}/v1/{rest:.*}"
+PATH: Final = r"/ui/api/{kind:nodes|roles}/{target}/v1/{rest:[\s\S]*}"
 METHODS: Final = ("GET", "POST", "PUT", "PATCH", "DELETE")
 CONSOLE_HEADER: Final = "DSS-Console"
 """Marks a request from the console. The metrics list these under the route `console`, so that an

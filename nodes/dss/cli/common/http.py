@@ -43,6 +43,7 @@ _READ_TIMEOUT_S = 5.0
 
 It must still exceed the time that a node takes to report that it has no quorum.
 """
+_PROBE_TIMEOUT_S = 1.0
 _TRY_AGAIN_CODES = frozenset({"lock_timeout", "deadlock", "no_quorum", "overloaded"})
 _TRY_AGAIN_STATUSES = frozenset({429, 503})
 
@@ -131,6 +132,7 @@ class HttpClient:
             name: text.encode().decode("latin-1") for name, text in extra_headers.items()
         }
         self._endpoint_by_role: dict[str, str] = {}
+        self._probed: set[str] = set()
         self._unresponsive: set[str] = set()
         """Endpoints that failed to respond. Later requests try them last."""
         self.expired: set[str] = set()
@@ -180,6 +182,10 @@ class HttpClient:
             endpoint = candidates.pop(0)
             if endpoint in tried:
                 continue
+            has_alternative = set(candidates) - tried - {endpoint}
+            if method != "GET" and has_alternative and self._is_hung(endpoint):
+                candidates.append(endpoint)
+                continue
             tried.add(endpoint)
             try:
                 response = self._send(endpoint, method, path, data, request_headers, timeout_s)
@@ -200,6 +206,18 @@ class HttpClient:
         if refusal is not None:
             raise refusal
         raise CliError(self._unreachable_message(role, failures), EXIT_UNREACHABLE, "unreachable")
+
+    def _is_hung(self, endpoint: str) -> bool:
+        """Return True if an endpoint that has not been used yet does not respond to a probe.
+
+        A write to a hung node would have an unknown outcome, so it could not be retried elsewhere.
+        """
+        if endpoint in self._probed or endpoint in self._endpoint_by_role.values():
+            return False
+        self._probed.add(endpoint)
+        with contextlib.suppress(CliError):
+            return self.get_from(endpoint, "/healthz", _PROBE_TIMEOUT_S) is None
+        return False
 
     def get_from(
         self, endpoint: str, path: str, timeout_s: float = _DEFAULT_TIMEOUT_S
@@ -275,10 +293,10 @@ class HttpClient:
             causes = [f"{endpoint}: {error}" for endpoint, error in failures.items()]
             reason = "; ".join(causes[:2]) or "the endpoints belong to other roles"
         shown = ", ".join(self.endpoints[:3]) + (", …" if len(self.endpoints) > 3 else "")
-        return (
-            f"cannot reach a {target} at {shown} ({reason}). "
-            f"Start a cluster with: {program()} up, or point to one with --endpoints"
-        )
+        advice = f"Start a cluster with: {program()} up, or point to one with --endpoints"
+        if any(error.timed_out for error in failures.values()):
+            advice = f"Check the nodes with: {program()} status"
+        return f"cannot reach a {target} at {shown} ({reason}). {advice}"
 
     def _send(
         self,
@@ -375,6 +393,7 @@ class _NoResponse(Exception):
     def __init__(self, cause: object) -> None:
         super().__init__(_describe(cause))
         self.connection_refused = isinstance(cause, ConnectionRefusedError)
+        self.timed_out = isinstance(cause, TimeoutError)
         self.is_tls_failure = isinstance(cause, ssl.SSLError)
 
 

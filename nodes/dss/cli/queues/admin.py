@@ -20,6 +20,7 @@ _SOURCE_QUEUE_HEADER: Final = "dss-dead-queue"
 """The header that names the source queue of a message in a dead-letter queue."""
 _NOT_DEAD: Final = "the remaining ids are not dead letters of this queue"
 _ORPHAN_SCAN_LIMIT: Final = 100
+_NO_QUORUM: Final = "no quorum, so the counts may be stale: run `dss status`"
 
 
 def list_(args: argparse.Namespace) -> int:
@@ -32,6 +33,8 @@ def list_(args: argparse.Namespace) -> int:
     else:
         empty = f"no queues yet. Create one: {command(args, 'queue', 'create', 'NAME')}"
     Output(args.json).table({"items": items}, ("queue", *columns), rows, empty)
+    if any(item.get("leaderless_partitions") for item in items):
+        print(f"warning: {_NO_QUORUM}", file=sys.stderr)
     return 0
 
 
@@ -56,7 +59,7 @@ def show(args: argparse.Namespace) -> int:
         *(("consumer", _consumer(one)) for one in consumers),
     ]  # fmt: skip
     if stats.get("leaderless_partitions"):
-        rows.insert(0, ("problem", "no quorum, so the counts may be stale: run `dss status`"))
+        rows.insert(0, ("problem", _NO_QUORUM))
     found = {"name": args.queue, "settings": settings, "stats": stats, "consumers": consumers}
     Output(args.json).table(found, ("", args.queue), rows, "")
     return 0

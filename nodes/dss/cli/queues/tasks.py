@@ -24,6 +24,7 @@ CANCELLED_TTL_MS: Final = 86_400_000
 OVERDUE_S: Final = 60.0
 """A schedule is overdue once its next run is this late."""
 _MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
+_RUNNING: Final = "a worker has received it. Wait for the task to end, or stop that worker"
 _NOT_NOTIFIED: Final = {
     "celery": "Celery is not notified, so the task's result stays PENDING, and its chain or chord "
     "never finishes",
@@ -34,7 +35,12 @@ _NOT_NOTIFIED: Final = {
 def cancel(args: argparse.Namespace) -> int:
     """Delete a waiting task, and make a `Worker` or Django task's result a failure."""
     message = _find(args)
-    QueueClient(args).request("POST", args.queue, "/withdraw", {"id": message["id"]})
+    try:
+        QueueClient(args).request("POST", args.queue, "/withdraw", {"id": message["id"]})
+    except Problem as problem:
+        if problem.code == "leased":
+            problem.args = (f"message {message['id']} was not cancelled: {_RUNNING}",)
+        raise
     task = message.get("task")
     what = f"task {task['name']} (message {message['id']})" if task else f"message {message['id']}"
     Output(args.json).show({"id": message["id"], "task": task}, f"cancelled {what}")

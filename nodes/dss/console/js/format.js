@@ -39,7 +39,12 @@ export const duration = orDash((ms) => {
 
 export const ago = orDash((ms) => (ms < 1000 ? "just now" : `${duration(ms)} ago`));
 
-export function shorten(text, length) {
+/** Escapes the characters that would reverse the direction of the text that follows them. */
+export const withoutOverrides = (text) =>
+  text?.replace(/[\u202a-\u202e\u2066-\u2069]/g, (mark) => `\\u${mark.charCodeAt(0).toString(16)}`);
+
+export function shorten(whole, length) {
+  const text = withoutOverrides(whole);
   const characters = [...text];
   return characters.length > length ? `${characters.slice(0, length - 1).join("")}…` : text;
 }

@@ -73,8 +73,8 @@ class LockRevocations(LockAcquires):
         lock = self._locks.get(command.name)
         holds = sorted(lock.holders.values(), key=lambda each: each.token) if lock else []
         if command.tokens:
-            tokens = set(command.tokens)
-            holds = [hold for hold in holds if hold.token in tokens]
+            named = set(command.tokens)
+            holds = [hold for hold in holds if hold.token in named]
             if not holds:
                 return rejections.holder_changed(self, command.name)
         if lock is None or not holds:

@@ -230,7 +230,7 @@ class Capacity:
         """Periodically free unused memory, and find the queues that use the most memory and disk.
 
         Each partition shrinks the dicts that grew during a backlog and are now mostly empty. The
-        task yields to the event loop between partitions.
+        task yields to the event loop after each partition that holds messages.
         """
         while True:
             await asyncio.sleep(HOUSEKEEPING_EVERY_S)
@@ -242,7 +242,7 @@ class Capacity:
                     for queue in machine.queues_in_use():
                         memory[queue] += machine.memory_of(queue)
                         disk[queue] += machine.disk_of(queue)
-                await asyncio.sleep(0)
+                    await asyncio.sleep(0)
             self._largest = _largest(memory), _largest(disk)
 
     def _on_report(self, peer: Peer, body: bytes) -> None:

@@ -32,7 +32,7 @@ def test_proxy_error_after_a_write__is_indeterminate_and_not_resent(
     proxy, other = serve({".*": reply}), serve({})
     assert main([*words, "--json", "--endpoints", f"{proxy.url},{other.url}"]) == 1
     assert json.loads(capsys.readouterr().err)["code"] == "indeterminate"
-    assert (len(proxy.requests), other.requests) == (1, [])
+    assert (len(proxy.requests), other.requests) == (2, [])  # a probe, and then the write
 
 
 @pytest.mark.parametrize("words", WRITES, ids=lambda words: words[1])
@@ -51,9 +51,10 @@ def test_connection_dropped_after_a_write__is_indeterminate_and_not_resent(
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def drop() -> None:
-            with server.accept()[0] as connection:
-                connection.recv(65_536)
-                connection.sendall(partial)
+            for reply in (b"HTTP/1.1 204 No Content\r\n\r\n", partial):  # a probe, then the write
+                with server.accept()[0] as connection:
+                    connection.recv(65_536)
+                    connection.sendall(reply)
 
         thread = threading.Thread(target=drop, daemon=True)
         thread.start()
@@ -65,6 +66,18 @@ def test_connection_dropped_after_a_write__is_indeterminate_and_not_resent(
             server.accept()
     assert json.loads(capsys.readouterr().err)["code"] == "indeterminate"
     assert other.requests == []
+
+
+def test_first_endpoint_hangs__a_write_goes_to_the_next_one(
+    serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dss.cli.common.http._PROBE_TIMEOUT_S", 0.05)
+    other = serve({".*": (200, {"value": 1, "version": 1})})
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        endpoints = f"http://127.0.0.1:{hung.getsockname()[1]},{other.url}"
+        assert main(["cache", "incr", "k", "--endpoints", endpoints]) == 0
+        with hung.accept()[0] as connection:
+            assert connection.recv(100).startswith(b"GET /healthz")
 
 
 def test_503_of_a_node__still_means_try_again(serve: Callable[..., Node]) -> None:

@@ -3,7 +3,7 @@
 import { Action } from "../actions.js";
 import { cache, queues } from "../api.js";
 import { useScope } from "../cluster.js";
-import { shorten } from "../format.js";
+import { shorten, withoutOverrides } from "../format.js";
 import { html } from "../preact.js";
 
 const FRAMEWORKS = { worker: "Worker", django: "Django", celery: "Celery", dramatiq: "Dramatiq" };
@@ -35,8 +35,8 @@ export function taskFacts(task) {
   return [
     ["Task", `${task.name} (${FRAMEWORKS[task.framework] ?? task.framework})`],
     ["Task id", task.id],
-    ["Arguments", task.args ?? (task.kwargs ? null : NOT_SHOWN)],
-    ["Keyword arguments", task.kwargs === "{}" ? null : task.kwargs],
+    ["Arguments", withoutOverrides(task.args) ?? (task.kwargs ? null : NOT_SHOWN)],
+    ["Keyword arguments", task.kwargs === "{}" ? null : withoutOverrides(task.kwargs)],
   ];
 }
 

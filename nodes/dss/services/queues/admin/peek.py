@@ -301,12 +301,16 @@ class Peeker:
         """Read one partition from `position` on. Return None if it has moved meanwhile."""
         items: list[PeekedItem] = []
         count = SEARCH_BATCH if request.text else request.limit
+        # All ages of a page need the same clock reading. Otherwise sorting by age could reorder the
+        # partition's messages, and the cursor would repeat or skip some.
+        log_ms: int | None = None
         while True:
             records, end = await search.run(partition, position, count + 1)
             if partition not in self._partitions.machines:
                 return None
+            log_ms = self._partitions.log_ms(partition) if log_ms is None else log_ms
             read = budget.to_read(records[:count])
-            found = await self._items(request, partition, read)
+            found = await self._items(request, partition, read, log_ms)
             kept = budget.to_return(found[: request.limit - len(items)])
             items += kept
             if len(kept) < len(found):
@@ -319,12 +323,11 @@ class Peeker:
                 return Page(items, True, position)
 
     async def _items(
-        self, request: PeekRequest, partition: int, records: list[Record]
+        self, request: PeekRequest, partition: int, records: list[Record], log_ms: int
     ) -> list[PeekedItem]:
         """Describe the `records` that have the request's text, unless they have been deleted."""
         if not records:
             return []
-        log_ms = self._partitions.log_ms(partition)
         machine = self._partitions.machines[partition]
         queue = machine.queue(request.queue)
         payloads = await self._payloads.read(partition, [record.sequence for record in records])
