@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Final
+from typing import Any, Final
 
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from dss.api.common.routes import Handler
 from dss.base.errors import Overloaded
@@ -31,20 +31,50 @@ class RequestMemory:
     def limit(self, handler: Handler) -> Handler:
         """Wrap an HTTP handler, so that the body of each of its requests counts."""
 
-        async def counted(request: web.Request, size: int) -> web.StreamResponse:
-            self.check(size)
-            self.used += size
+        async def counted(request: web.Request) -> web.StreamResponse:
+            reservation = request[_RESERVATION] = _Reservation(self)
             try:
+                reservation.grow(min(request.content_length or 0, BODY_BYTES_MAX))
                 return await handler(request)
             finally:
-                self.used -= size
+                reservation.release()
 
         def handle(request: web.Request) -> Awaitable[web.StreamResponse]:
-            size = min(request.content_length or 0, BODY_BYTES_MAX)
-            return counted(request, size) if size > SMALL_REQUEST_BYTES else handler(request)
+            size = None if hdrs.CONTENT_ENCODING in request.headers else request.content_length
+            is_small = size is not None and size <= SMALL_REQUEST_BYTES
+            return handler(request) if is_small else counted(request)
 
         return handle
 
 
+class _Reservation:
+    """The bytes that are counted for one HTTP request."""
+
+    def __init__(self, memory: RequestMemory) -> None:
+        self._memory = memory
+        self._size = 0
+
+    def grow(self, size: int) -> None:
+        if size > self._size:
+            self.release()
+            self._memory.check(size)
+            self._memory.used += size
+            self._size = size
+
+    def release(self) -> None:
+        self._memory.used -= self._size
+        self._size = 0
+
+
+def count_body(request: web.Request, size: int) -> None:
+    """Count the `size` bytes of a body that have been read. Raise Overloaded if they do not fit.
+
+    The headers do not give the size of a chunked or compressed body.
+    """
+    if size > SMALL_REQUEST_BYTES and _RESERVATION in request:
+        request[_RESERVATION].grow(size)
+
+
+_RESERVATION: Final[Any] = getattr(web, "RequestKey", str)("reservation")  # new in aiohttp 3.14
 REQUEST_MEMORY: Final = web.AppKey("request_memory", RequestMemory)
 """The aiohttp application key for the limit. Only cache nodes have one."""

@@ -8,8 +8,9 @@ from typing import Any, Final, NoReturn, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import msgspec
-from aiohttp import StreamReader, web
+from aiohttp import web
 
+from dss.api.common.request_memory import count_body
 from dss.base.errors import DssError, Invalid, TooLarge
 from dss.base.limits import BODY_BYTES_MAX, BODY_IDLE_MS_MAX, BODY_MS_MAX, NAME_BYTES_MAX
 from dss.base.names import has_dot_segment, size_if_too_long
@@ -42,33 +43,36 @@ async def read_body(request: web.Request) -> bytes:
         TooLarge: the body exceeds BODY_BYTES_MAX. Content-Length is checked before reading.
         BodyTimeout: the rest of the body did not arrive in time.
         Invalid: the chunked encoding or the compression is broken.
+        Overloaded: the node has no memory for the body at the moment.
     """
     declared_length = request.content_length
     if declared_length is not None and declared_length > BODY_BYTES_MAX:
         _body_too_large()
     content = request.content
     try:
-        body = await (content.readany() if content.is_eof() else _read_with_timeouts(content))
+        body = await (content.readany() if content.is_eof() else _read_with_timeouts(request))
     except web.RequestPayloadError:  # its message quotes the body, so do not pass it on
         raise Invalid(
             "the body cannot be read: its Transfer-Encoding or Content-Encoding is broken"
         ) from None
     if len(body) > BODY_BYTES_MAX:
         _body_too_large()
+    count_body(request, len(body))
     return body
 
 
-async def _read_with_timeouts(content: StreamReader) -> bytes:
+async def _read_with_timeouts(request: web.Request) -> bytes:
     """Read a body that is still arriving, with an idle timeout and an overall timeout."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + BODY_MS_MAX / 1_000
     body = bytearray()
     try:
         async with asyncio.timeout(BODY_IDLE_MS_MAX / 1_000) as limit:
-            while chunk := await content.readany():
+            while chunk := await request.content.readany():
                 body += chunk
                 if len(body) > BODY_BYTES_MAX:
                     _body_too_large()
+                count_body(request, len(body))
                 limit.reschedule(min(deadline, clock() + BODY_IDLE_MS_MAX / 1_000))
     except TimeoutError:
         raise BodyTimeout(
