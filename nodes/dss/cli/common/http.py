@@ -16,7 +16,7 @@ import json
 import ssl
 import urllib.error
 import urllib.request
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
@@ -173,20 +173,8 @@ class HttpClient:
             request_headers.setdefault("Content-Type", "application/json")
         timeout_s = (_READ_TIMEOUT_S if method == "GET" else _DEFAULT_TIMEOUT_S) + wait_ms / 1000
         failures: dict[str, _NoResponse] = {}
-        tried: set[str] = set()
-        discovered = False
         refusal: Problem | None = None
-        candidates = [e for e in (self._endpoint_by_role.get(role), *self.endpoints) if e]
-        candidates.sort(key=lambda endpoint: endpoint in self._unresponsive)
-        while candidates:
-            endpoint = candidates.pop(0)
-            if endpoint in tried:
-                continue
-            has_alternative = set(candidates) - tried - {endpoint}
-            if method != "GET" and has_alternative and self._is_hung(endpoint):
-                candidates.append(endpoint)
-                continue
-            tried.add(endpoint)
+        for endpoint in self._candidates(role, is_write=method != "GET"):
             try:
                 response = self._send(endpoint, method, path, data, request_headers, timeout_s)
             except _NoResponse as error:
@@ -199,13 +187,29 @@ class HttpClient:
                     raise
             else:
                 self._endpoint_by_role[role] = endpoint
+                self._unresponsive.discard(endpoint)
                 return response
-            if not candidates and not discovered and role in ROLES:
-                discovered = True
-                candidates = [e for e in self._discover(role) if e not in tried]
         if refusal is not None:
             raise refusal
         raise CliError(self._unreachable_message(role, failures), EXIT_UNREACHABLE, "unreachable")
+
+    def _candidates(self, role: str, *, is_write: bool) -> Iterator[str]:
+        """Yield the URLs to try for a request, with the unresponsive ones last."""
+        postponed = []
+        for url in self._urls(role):
+            is_only = self.endpoints == [url]  # Other nodes can be discovered only through it.
+            if not is_only and (url in self._unresponsive or (is_write and self._is_hung(url))):
+                postponed.append(url)
+            else:
+                yield url
+        yield from postponed
+
+    def _urls(self, role: str) -> Iterator[str]:
+        """Yield the known URLs, and then discover the other nodes of `role`."""
+        known = dict.fromkeys(filter(None, (self._endpoint_by_role.get(role), *self.endpoints)))
+        yield from known
+        if role in ROLES:
+            yield from (url for url in dict.fromkeys(self._discover(role)) if url not in known)
 
     def _is_hung(self, endpoint: str) -> bool:
         """Return True if an endpoint that has not been used yet does not respond to a probe.
@@ -295,7 +299,7 @@ class HttpClient:
         shown = ", ".join(self.endpoints[:3]) + (", …" if len(self.endpoints) > 3 else "")
         advice = f"Start a cluster with: {program()} up, or point to one with --endpoints"
         if any(error.timed_out for error in failures.values()):
-            advice = f"Check the nodes with: {program()} status"
+            advice = "Check whether the nodes are paused or overloaded, or a firewall blocks them"
         return f"cannot reach a {target} at {shown} ({reason}). {advice}"
 
     def _send(

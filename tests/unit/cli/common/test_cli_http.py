@@ -68,16 +68,25 @@ def test_connection_dropped_after_a_write__is_indeterminate_and_not_resent(
     assert other.requests == []
 
 
-def test_first_endpoint_hangs__a_write_goes_to_the_next_one(
-    serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dss.cli.common.http._PROBE_TIMEOUT_S", 0.05)
+def test_first_endpoint_hangs__a_write_goes_to_the_next_one(serve: Callable[..., Node]) -> None:
     other = serve({".*": (200, {"value": 1, "version": 1})})
     with socket.create_server(("127.0.0.1", 0)) as hung:
         endpoints = f"http://127.0.0.1:{hung.getsockname()[1]},{other.url}"
         assert main(["cache", "incr", "k", "--endpoints", endpoints]) == 0
         with hung.accept()[0] as connection:
             assert connection.recv(100).startswith(b"GET /healthz")
+
+
+@pytest.mark.parametrize("order", ["{hung},{lock}", "{lock},{hung}", "{lock}"])
+def test_node_hangs__a_write_goes_to_a_discovered_node(serve, order) -> None:
+    cache = serve({".*": (200, {"value": 1, "version": 1})})
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        hung = f"http://127.0.0.1:{server.getsockname()[1]}"
+        nodes = [{"id": url, "role": "cache", "url": url} for url in (hung, cache.url)]
+        lock = serve({"GET /v1/cluster": (200, {"nodes": nodes})})
+        endpoints = order.format(hung=hung, lock=lock.url)
+        assert main(["cache", "incr", "k", "--endpoints", endpoints]) == 0
+    assert cache.requests[-1][0] == "POST /v1/cache:incr"
 
 
 def test_503_of_a_node__still_means_try_again(serve: Callable[..., Node]) -> None:
