@@ -45,6 +45,8 @@ def test_failed_tasks__show_why_and_where_and_a_retry_can_be_cancelled(console, 
     console.button(sent).click()
     expect(messages.get_by_label("Traceback")).to_contain_text('return {}["vat"]')
     expect(messages).to_contain_text(f"(pid {os.getpid()})")
+    for request in ("**/cache:value?*", "**/cache:set"):  # as during a cache failover
+        page.route(request, lambda route: route.fulfill(status=503, json={}), times=1)
     console.confirm("Cancel task")
     with pytest.raises(TaskFailed, match="it was cancelled"):
         retried.result(sent)

@@ -153,6 +153,8 @@ def _details(message: Item) -> Iterator[str]:
         "pid": report.get("pid"),
     }
     yield from (f"{name:<13} {value}" for name, value in facts.items() if value or value == 0)
-    # The indentation keeps a line of the traceback from passing for one of the facts.
-    yield from (f"    {line}" for line in report.get("traceback", "").splitlines())
+    if stack := report.get("traceback"):
+        error = _retry_reason(message) or message.get("reason") or ""
+        # The indentation keeps a line of the traceback from passing for one of the facts.
+        yield from (f"    {line}" for line in f"{stack}\n{error}".splitlines())
     yield ""

@@ -21,6 +21,11 @@ from dss.cli.queues.peek import Item, read_page
 
 CANCELLED_TTL_MS: Final = 86_400_000
 """How long a cancelled task's result is kept. Only its worker knows the task's `result_ttl`."""
+NOTIFY_S: Final = 15.0
+"""How long a cancellation retries storing that result. The message is gone by then, so the user
+could not retry the command.
+"""
+NOTIFY_BACKOFF_S: Final = 0.5
 OVERDUE_S: Final = 60.0
 """A schedule is overdue once its next run is this late."""
 _MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
@@ -68,8 +73,10 @@ def _find(args: argparse.Namespace) -> Item:
             f"the task is not among the oldest messages. Find its message id with: {search}",
             EXIT_FAILED,
         )
+    dead = command(args, "queue", "peek", args.queue, "--dead", "--search", args.id)
     raise CliError(
-        f'queue "{args.queue}" has no message or task with the id {args.id}: it may have ended',
+        f'queue "{args.queue}" has no waiting message or task with the id {args.id}: it may have '
+        f"ended. To look for a dead letter, which `drop` deletes: {dead}",
         EXIT_FAILED,
         "unknown_message",
     )
@@ -83,12 +90,19 @@ def _store_failure(args: argparse.Namespace, message: Item) -> str:
     outcome = json.dumps({"finished_s": time.time(), "error": "it was cancelled"}).encode()
     path = "/v1/cache:value" + query(key=key, ttl_ms=CANCELLED_TTL_MS)
     headers = {"Content-Type": "application/json", "If-None-Match": "*"}
-    try:
-        http_client(args).request("cache", "PUT", path, raw=outcome, headers=headers)
-    except CliError as error:
-        if not (isinstance(error, Problem) and error.status == 412):
-            return f"a caller that waits for the result is not notified: {error}"
-    return ""
+    deadline_s = time.monotonic() + NOTIFY_S
+    while True:
+        try:
+            http_client(args).request("cache", "PUT", path, raw=outcome, headers=headers)
+        except CliError as error:
+            status = error.status if isinstance(error, Problem) else 503
+            if status == 412:
+                return ""
+            if (status < 500 and status != 429) or time.monotonic() >= deadline_s:
+                return f"a caller that waits for the result is not notified: {error}"
+            time.sleep(NOTIFY_BACKOFF_S)
+        else:
+            return ""
 
 
 def schedules(args: argparse.Namespace) -> int:

@@ -61,6 +61,23 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
     with_dss(capsys, scenario)
 
 
+@pytest.mark.parametrize(
+    ("statuses", "warns"), [([503, 201], False), ([504, 412], False), ([403], True)]
+)
+def test_cancel__retries_the_result_while_the_cache_fails_over(serve, capsys, statuses, warns):
+    message = {"id": "0-1", "task": {"framework": "worker", "name": "invoice"}}
+    replies = [(status, {"code": "error", "detail": "not now"}) for status in statuses]
+    node = serve(
+        {
+            "GET /v1/queues/shop/messages.*": (200, {"items": [message]}),
+            "POST /v1/queues/shop/withdraw": (200, {}),
+            "PUT /v1/cache:value.*": lambda _: replies.pop(0),
+        }
+    )
+    assert main(["queue", "cancel", "shop", "0-1", "--endpoints", node.url]) == 0
+    assert (replies, "not notified" in capsys.readouterr().err) == ([], warns)
+
+
 def test_failed_tasks__show_their_reason_traceback_and_worker(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -84,6 +101,7 @@ def test_failed_tasks__show_their_reason_traceback_and_worker(
             identity = ["billing", socket.gethostname(), str(os.getpid())]
             assert [facts["worker"], facts["host"], facts["pid"]] == identity
             assert "in look_up_vat" in out
+            assert out.splitlines()[-1].startswith("    KeyError: 'vat")
             assert "runner.py" not in out
         _, out, _ = await dss("peek", "tasks", "--dead")
         rows = {line.split()[-2]: line for line in out.splitlines()}

@@ -11,6 +11,8 @@ const NO_ARGUMENTS = ["[]", "()", "{}"];
 const NOT_SHOWN = "Not shown, because the message is large or not JSON";
 /** Only a task's worker knows its `result_ttl`. `dss queue cancel` uses the same time. */
 const CANCELLED_TTL_MS = 86400000;
+const NOTIFY_MS = 15000;
+const NOTIFY_BACKOFF_MS = 500;
 const NOT_NOTIFIED = {
   celery:
     "Celery is not notified: the result stays PENDING, and a chain or chord never finishes. " +
@@ -52,6 +54,20 @@ async function storeFailure(key) {
   if (!result.ok) throw new Error(result.message);
 }
 
+/** Retries through a cache failover, because a message cannot be cancelled a second time. */
+async function notifyCallers(key) {
+  const deadline = performance.now() + NOTIFY_MS;
+  while (true) {
+    try {
+      return await storeFailure(key);
+    } catch (error) {
+      const isFinal = error.status >= 400 && error.status < 500 && error.status !== 429;
+      if (isFinal || performance.now() >= deadline) throw error;
+    }
+    await new Promise((resolve) => setTimeout(resolve, NOTIFY_BACKOFF_MS));
+  }
+}
+
 /** A button that deletes a message which no consumer has leased. */
 export function Cancel({ queue, message: { id, task, source } }) {
   const key = `dss/results/${source ?? queue.name}/${id}`;
@@ -65,7 +81,7 @@ export function Cancel({ queue, message: { id, task, source } }) {
   const effect = hasResult ? result : (NOT_NOTIFIED[task?.framework] ?? "");
   async function run() {
     await queues.post(`${queue.route}/withdraw`, { id });
-    const failure = notifies && (await storeFailure(key).catch((error) => error));
+    const failure = notifies && (await notifyCallers(key).catch((error) => error));
     return `Cancelled ${what}${failure ? `, but could not notify callers: ${failure.message}` : ""}`;
   }
   const confirm = {
