@@ -78,6 +78,8 @@ class DataDir:
         except OSError as error:
             home = Path.home() / "dss-data"
             advice = f"Make it writable for user {os.geteuid()}"
+            if isinstance(error, FileExistsError | NotADirectoryError):
+                advice = "Move the file that is in the place of a directory"
             if home != self.path and os.access(home.parent, os.W_OK):
                 example = self._options.command_line(data_dir=home)
                 advice += f". Or choose another one, for example: {example}"

@@ -75,6 +75,12 @@ def _check_options(options: ServeOptions, environ: Mapping[str, str]) -> None:
             "TLS_CERT_FILE is set, but would not be used. To use it, set TLS=require, and omit "
             "--tls, which creates a certificate"
         )
+    uses_tls = environ.get("TLS", "").strip().lower() not in ("", "off")
+    if uses_tls and not options.tls and "TLS_CERT" not in given:
+        raise ConfigProblem(
+            "TLS is set, but there is no certificate. Set TLS_CERT_FILE and TLS_KEY_FILE, or add "
+            "--tls to create one"
+        )
     if options.store_mib and "MEMORY_URL" in given:
         raise ConfigProblem(
             "--store-mib limits only the default backing store, but MEMORY_URL names another one. "
