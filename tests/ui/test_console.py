@@ -74,6 +74,7 @@ def test_lock__shows_who_blocks_it_and_is_force_released_with_a_reason(console, 
         page.get_by_role("searchbox").fill("orders/<")
         console.button("With waiters").click()
         expect(console.card("Who blocks whom").locator(".blocker")).to_contain_text("importer")
+        expect(page.locator(".blocker text").last).to_contain_text(this_process()[-10:])
         console.card("Held locks").get_by_role("link", name=name).click()
         expect(page.get_by_role("heading", level=1)).to_have_text(name)
         expect(console.card("Waiters")).to_contain_text(HTML)
@@ -119,6 +120,16 @@ def test_overview__lists_several_stuck_locks_and_no_standby(console):
     expect(problems.get_by_text("blocked by b on web:7")).to_have_count(5)
     expect(problems).to_contain_text("2 more locks")
     expect(problems).not_to_contain_text("scheduler")
+
+
+def test_overview__says_that_it_omits_queues(console):
+    queue = {"dead": 1, "ready": 1, "oldest_ready_age_ms": 90_000}
+    items = [queue | {"name": f"jobs-{number}"} for number in range(6)]
+    console.page.route("**/queues?sort=*", lambda route: route.fulfill(json={"items": items}))
+    console.open()
+    problems = console.card("Problems")
+    expect(problems.get_by_role("link", name="jobs-")).to_have_count(10)
+    expect(problems.get_by_role("link", name="More queues have")).to_have_count(2)
 
 
 def test_locks__are_paged_by_the_server(console, client):

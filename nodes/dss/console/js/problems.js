@@ -9,7 +9,7 @@ const LAG_ENTRIES = 10000;
 const OLD_MS = 60000;
 const LONG_WAIT_MS = 30000;
 const LOCKS_MAX = 5;
-const QUEUES_MAX = 3;
+const QUEUES_MAX = 5;
 const CERTIFICATE_WARNING_MS = 14 * 86400000;
 const ERROR_SHARE = 0.01;
 const LAST_MINUTE_SAMPLES = 12;
@@ -132,17 +132,21 @@ export function* queueProblems(mostDead, oldest) {
     const title = `${name}: ${plural(ready, "message")} waiting, the oldest for ${duration(age)}`;
     yield problem(paused ? "info" : "warn", title, backlogAdvice(queue), link("queues", name));
   }
+  if (backlogs.length > QUEUES_MAX) yield moreQueues("old messages", "age");
   const failed = [...mostDead.filter((queue) => queue.dead), ...oldest.filter(isFailures)];
-  const unique = new Map(failed.map((queue) => [queue.name, queue]));
-  for (const { name, dead, dead_from_others: moved = 0 } of [...unique.values()].slice(
-    0,
-    2 * QUEUES_MAX,
-  )) {
+  const unique = [...new Map(failed.map((queue) => [queue.name, queue])).values()];
+  for (const { name, dead, dead_from_others: moved = 0 } of unique.slice(0, QUEUES_MAX)) {
     const origin = moved && !dead ? " from other queues" : "";
     const next = "See why they failed, fix the cause, and redrive them.";
     const href = link("queues", name, { tab: "dead" });
     yield problem("warn", `${name}: ${plural(dead + moved, "dead letter")}${origin}`, next, href);
   }
+  if (unique.length > QUEUES_MAX) yield moreQueues("dead letters", "dead");
+}
+
+function moreQueues(what, sort) {
+  const href = link("queues", "", { sort });
+  return problem("info", `More queues have ${what}`, "The list of queues shows them.", href);
 }
 
 /** True for a dead-letter queue whose messages wait for an administrator, not for a consumer. */

@@ -51,9 +51,12 @@ def test_history__sums_the_partitions_and_omits_times_that_no_replica_knows(repl
         await record(setting, 10)
         assert (await counts(setting), setting.entries()) == ([0, 30, 30, 29], entries)
         assert await counts(setting, "acked") == [0, 0, 0, 1]
+        await setting.post("jobs/messages", {"body": 1, "delay_ms": 600_000})
+        await record(setting, 5)
+        assert await counts(setting, "delayed") == [0, 0, 0, 0, 1]
         assert (await setting.get("other/history"))[0] == 404
         await setting.world.restart("queue-2")
-        assert await counts(setting) == ([0, 30, 30, 29] if replicas == 3 else [])
+        assert await counts(setting) == ([0, 30, 30, 29, 29] if replicas == 3 else [])
 
     run_with_queue_servers(scenario, replication_factor=replicas)
 

@@ -152,6 +152,7 @@ OPERATIONS: Final = {
                             "ago_ms": 6_200,
                             "ready": 9,
                             "leased": 4,
+                            "delayed": 0,
                             "dead": 1,
                             "sent": 1_004,
                             "acked": 990,

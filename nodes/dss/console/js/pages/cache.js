@@ -27,8 +27,8 @@ const PAGE_SIZE = 50;
 const STORE_POLL_MS = 15000;
 const VALUE_CHARACTERS_MAX = 20000;
 const MESI = {
-  M: ["Modified", "warn", "This node wrote the value, and has the only copy."],
-  E: ["Exclusive", "info", "This node has the only copy."],
+  M: ["Modified", "warn", "This node wrote the value, and no other node caches it."],
+  E: ["Exclusive", "info", "No other node caches the value."],
   S: ["Shared", "good", "This node has a copy, and others may too."],
   I: ["Invalid", "", "This node has no valid copy."],
 };

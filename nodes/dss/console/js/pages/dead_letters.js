@@ -3,7 +3,7 @@
 import { Action } from "../actions.js";
 import { path, queues, usePoll } from "../api.js";
 import { badge, Card, Empty, Loaded, muted, nameLink, Search, Table } from "../components.js";
-import { ago, number, plural } from "../format.js";
+import { ago, number, plural, shorten } from "../format.js";
 import { html, useState } from "../preact.js";
 import { link } from "../router.js";
 import { MessageTable, pageFooter, searchField, usePage } from "./messages.js";
@@ -14,7 +14,7 @@ const CAUSES = {
   expired: "Timed out",
   ttl: "TTL expired",
 };
-const reasonOf = ({ reason }) => reason ?? muted("No reason given");
+const reasonOf = ({ reason }) => (reason ? shorten(reason, 160) : muted("No reason given"));
 const causeOf = (cause, exhausted) => badge(CAUSES[exhausted ? "nacked" : cause] ?? "Unknown");
 
 export function DeadLetters({

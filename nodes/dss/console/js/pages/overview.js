@@ -19,7 +19,7 @@ async function loadWorkloadProblems(allows) {
   const worst = (sort, limit) => read("queue.describe", queues, "queues", { sort, limit });
   const waits = read("lock.read", locks, "locks:waits");
   // Dead-letter queues have the oldest messages, and must not hide the other backlogs.
-  const [dead, old, { edges }] = await Promise.all([worst("dead", 3), worst("age", 20), waits]);
+  const [dead, old, { edges }] = await Promise.all([worst("dead", 20), worst("age", 20), waits]);
   return [...queueProblems(dead.items, old.items), ...lockProblems(edges)];
 }
 

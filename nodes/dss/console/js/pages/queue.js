@@ -203,7 +203,7 @@ function Summary({ queue: { settings, stats, consumers, history } }) {
   ];
   return html`
     <div class="columns">
-      ${chart("Depth", compact, { ready: "ready", "in flight": "leased", dead: "dead" })}
+      ${chart("Depth", compact, { ready: "ready", "in flight": "leased", dead: "dead", delayed: "delayed" })}
       ${chart("Rates", rate, { sent: "sentRate", acked: "ackRate" })}
     </div>
     <${Card} title="Consumers" note=${missing.length > 0 && `Without those of ${list(missing)}`}>

@@ -58,7 +58,7 @@ async function load(prefix, previous) {
 
 const isOverdue = ({ next }) => next > 0 && next < Date.now() - OVERDUE_MS;
 const time = (unixMs, relative) =>
-  html`<div class="lines nowrap">${relative}<small class="wide">${new Date(unixMs).toLocaleString("en-GB")}</small></div>`;
+  html`<div class="lines nowrap">${relative}<small class="wide">${new Date(unixMs).toLocaleString("en-GB", { timeZoneName: "short" })}</small></div>`;
 
 function nextRun(schedule) {
   const left = schedule.next - Date.now();

@@ -5,14 +5,15 @@ import { clientName, shorten } from "../format.js";
 import { html } from "../preact.js";
 import { link } from "../router.js";
 
-const [WIDTH, HEIGHT, COLUMN, ROW] = [172, 30, 204, 40];
+const [WIDTH, HEIGHT, COLUMN, ROW] = [184, 42, 216, 52];
+const LINE_CHARS = 23;
 const EDGES_MAX = 60;
 
-/** Returns the connected parts of the graph, each as a list of `{label, isLock, to}`. */
+/** Returns the connected parts of the graph, each as a list of `{label, process, isLock, to}`. */
 function connectedParts(edges) {
   const vertices = new Map();
-  function vertex(id, label, isLock) {
-    if (!vertices.has(id)) vertices.set(id, { label, isLock, to: new Set(), near: new Set() });
+  function vertex(id, fields) {
+    if (!vertices.has(id)) vertices.set(id, { ...fields, to: new Set(), near: new Set() });
     return vertices.get(id);
   }
   function connect(from, to) {
@@ -21,9 +22,9 @@ function connectedParts(edges) {
     to.near.add(from);
   }
   for (const edge of edges) {
-    const lock = vertex(`lock ${edge.lock}`, edge.lock, true);
-    connect(vertex(edge.waiter_id, clientName(edge.waiter, edge.waiter_process)), lock);
-    const holder = clientName(edge.holder, edge.holder_process);
+    const lock = vertex(`lock ${edge.lock}`, { label: edge.lock, isLock: true });
+    connect(vertex(edge.waiter_id, { label: edge.waiter, process: edge.waiter_process }), lock);
+    const holder = { label: edge.holder, process: edge.holder_process };
     if (edge.held !== false) connect(lock, vertex(edge.holder_id, holder));
   }
   const left = new Set(vertices.values());
@@ -75,11 +76,19 @@ function arrow(from, to) {
     <path class="head" d="M${x2} ${y2}l-7 -4v8z" />`;
 }
 
-function box({ x, y, label, isLock, to }) {
+function box({ x, y, label, process, isLock, to }) {
+  const title = clientName(label, process);
+  const lines = [shorten(label, LINE_CHARS)];
+  if (title !== label) {
+    // The processes of an application differ at the end: in the pod's suffix, and in the pid.
+    const end = process.length > LINE_CHARS ? `…${process.slice(1 - LINE_CHARS)}` : process;
+    lines.push(shorten(end, LINE_CHARS));
+  }
+  const top = y + (lines.length > 1 ? 18 : 25);
   const shape = html`<g class=${isLock ? "lock" : to.size ? "waiter" : "blocker"}>
-    <title>${label}</title>
+    <title>${title}</title>
     <rect x=${x} y=${y} width=${WIDTH} height=${HEIGHT} rx=${isLock ? 6 : HEIGHT / 2} />
-    <text x=${x + WIDTH / 2} y=${y + 19}>${shorten(label, 25)}</text>
+    ${lines.map((line, at) => html`<text x=${x + WIDTH / 2} y=${top + 15 * at}>${line}</text>`)}
   </g>`;
   return isLock ? html`<a href=${link("locks", label)}>${shape}</a>` : shape;
 }

@@ -26,9 +26,9 @@ from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
 from dss.transport.rpc import Method
 
-_Row = tuple[int, int, int, int, int]
-"""One queue's `ready`, `leased`, `dead`, `sent` and `acked` in one partition."""
-_UNUSED: Final[_Row] = (0, 0, 0, 0, 0)
+_Row = tuple[int, int, int, int, int, int]
+"""One queue's counts in one partition, in the order of `QueueSample`."""
+_UNUSED: Final[_Row] = (0, 0, 0, 0, 0, 0)
 _Series = dict[int, tuple[int, _Row]]
 """A replica's (applied index, row) by Unix time in ms."""
 
@@ -44,6 +44,8 @@ class QueueSample(msgspec.Struct, frozen=True):
     """The number of messages that could be received."""
     leased: int
     """The number of messages that consumers were working on."""
+    delayed: int
+    """The number of messages that were waiting for their time or for a retry."""
     dead: int
     """The number of dead letters."""
     sent: int
@@ -122,7 +124,8 @@ class History(BackgroundService):
             queue = machine.queue(name)
             assert queue is not None
             held, totals = counts(queue), queue.counters
-            new[name] = held["ready"], held["leased"], held["dead"], totals.sent, totals.acked
+            depth = held["ready"], held["leased"], held["delayed"], held["dead"]
+            new[name] = *depth, totals.sent, totals.acked
         self._latest[partition] = new
         if step is not None:
             for name in old.keys() | new.keys():
