@@ -124,9 +124,14 @@ def test_slow_disk__the_node_leads_nothing_until_it_recovers(start):
     nodes.until(lambda: nodes.led(bad), "the node leads a partition")
     nodes.host(bad).set(sync_delay_ms=300)
     nodes.until(lambda: not nodes.led(bad), "the idle node hands over", 30)
+
+    def is_reported():
+        view = nodes.get("lock-1", "/v1/cluster").body["nodes"]
+        return any(one["id"] == bad and "disk_slow" in one.get("problems", ()) for one in view)
+
+    # The node can lose its leaderships before its disk monitor has reached a verdict.
+    nodes.until(is_reported, "the lock node learns of the slow disk", 10)
     assert f"{bad}: {MESSAGES['disk_slow']}" in nodes.problems("lock-1")
-    [seen] = [one for one in nodes.get("lock-1", "/v1/cluster").body["nodes"] if one["id"] == bad]
-    assert "disk_slow" in seen["problems"]
     won = [group["elections"]["won"] for group in nodes.groups(bad)]
     time.sleep(INTERVAL_S + 1)
     assert [group["elections"]["won"] for group in nodes.groups(bad)] == won
