@@ -85,12 +85,12 @@ def routes(service: CacheService) -> list[Route]:
         ),
         Route(
             method="POST", path="/v1/cache:get", handler=handlers.get_many,
-            request=schemas.GetMany, response=schemas.KeyResults, action=CACHE_READ,
+            request=schemas.GetMany, response=schemas.KeyResults, errors=(429,), action=CACHE_READ,
             summary="Read up to 1,000 keys",
         ),
         Route(
             method="POST", path="/v1/cache:set", handler=handlers.set_many,
-            request=schemas.SetMany, response=schemas.KeyResults, action=CACHE_WRITE,
+            request=schemas.SetMany, response=schemas.KeyResults, errors=(429,), action=CACHE_WRITE,
             summary="Write up to 1,000 keys; each write succeeds or fails independently",
         ),
         Route(
@@ -125,7 +125,7 @@ def routes(service: CacheService) -> list[Route]:
         ),
         Route(
             method="POST", path="/v1/cache:delete", handler=handlers.operation("delete_many"),
-            request=schemas.GetMany, response=schemas.KeyResults, action=CACHE_WRITE,
+            request=schemas.GetMany, response=schemas.KeyResults, errors=(429,), action=CACHE_WRITE,
             summary="Delete up to 1,000 keys",
         ),
         Route(

@@ -35,7 +35,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """Additional success responses, as a map from status to body type."""
     errors: tuple[int, ...] = ()
     """The error statuses to document. The generic ones are added automatically: 500, those for
-    invalid bodies and parameters (404, 413, 422), and those for access checks (401, 403).
+    invalid bodies and parameters (400, 404, 413, 422), and those for access checks (401, 403).
     """
     admin: bool = False
     """True if the route requires an admin token when authentication is enabled."""

@@ -205,7 +205,7 @@ def _error_statuses(route: Route, roles: list[str], tokens: bool) -> set[int]:
     if _PARAMETER.search(route.path):
         errors |= {404, 422}  # a name with unencoded slashes matches no route
     if route.query or route.headers:
-        errors.add(422)
+        errors |= {400, 422}
     if route.request is not None:
         errors |= {413, 422}
     if len(roles) == 1:

@@ -62,7 +62,7 @@ PATH_PARAMETERS: Final = {
 """
 
 ERRORS: Final = {
-    400: "The request is not a valid WebSocket handshake.",
+    400: "The URL or a header is too long or malformed, or the WebSocket handshake is invalid.",
     401: "`unauthenticated`: the bearer token is missing, unknown or expired.",
     403: "`forbidden`: the token's role or scope does not allow the operation or, in a cluster "
     "without tokens, a web page of another origin sent the request.",
