@@ -105,7 +105,7 @@ ROUTES = {
            "?prefix=NAME", "/{name}", "/{name}/stats", "/{name}/history", "/{name}/consumers"
        )},
     **{f"GET /v1/queues/{{name}}/{path}": ("queue.peek", None)
-       for path in ("messages", "dead", "dead/reasons")},
+       for path in ("messages", "keys", "dead", "dead/reasons")},
     "PUT /v1/queues/{name}": ("queue.manage", {}),
     "PATCH /v1/queues/{name}": ("queue.create", {}),
     "PATCH /v1/queues/{name}?settings": ("queue.manage", {"paused": False}),
@@ -163,7 +163,7 @@ STREAMS = {
         ("queue.change", "queue.manage", QUEUE | {"settings": {"paused": False}}),
         ("queue.list", "queue.describe", {"prefix": NAME}),
         *((f"queue.{op}", "queue.describe", QUEUE) for op in ("get", "stats", "consumers")),
-        *((op, "queue.peek", QUEUE) for op in ("peek", "dead.list", "dead.reasons")),
+        *((op, "queue.peek", QUEUE) for op in ("peek", "queue.keys", "dead.list", "dead.reasons")),
         ("send", "queue.send", QUEUE | {"body_json": "1"}),
         ("receive", "queue.receive", QUEUE | {"wait_ms": 0}),
         ("cancel", "queue.receive", {"request": 1}),

@@ -75,6 +75,8 @@ HOLDERS_LEVEL: Final = 5
 """The lowest feature level at which a force-release can name its holders, a keepalive reports
 force-released locks, a session records its client's process, and a wait can be a campaign.
 """
+FLOW_CONTROL_LEVEL: Final = 5
+"""The lowest feature level with queue limits, fair queues and unique messages."""
 PAIR_LEVEL: Final = 5
 """The lowest feature level at which the lock nodes record the roles of a Redis pair."""
 
@@ -88,7 +90,8 @@ LEVELS: Final[dict[int, str]] = {
     4: "queues: payloads on disk, a number of partitions per queue, max_bytes, receipts that "
     "cannot be guessed, and a message whose TTL expires after a failed attempt becomes a dead "
     "letter; cache: waiting for a key without polling, deduplication of retried writes",
-    5: "queues: delays count downtime, a task that never started uses no attempt, and messages "
+    5: "queues: concurrency and rate limits, fairness between keys, unique messages, "
+    "delays count downtime, a task that never started uses no attempt, and messages "
     "keep the reason and traceback of their last failure; locks: a leader change does not restart "
     "session TTLs, a force-release can name its holders, and keepalives report force-released "
     "locks; cache: the Redis pair",

@@ -814,6 +814,16 @@ DEAD_LETTER_HEADERS_ADDED: Final = 4
 """How many headers are added to a message when it moves to a `dead_letter_queue`."""
 HEADER_CHARS_MAX: Final = 1_024
 """Header names and values are metadata. They are stored and delivered with every message."""
+FLOW_LIMIT_MAX: Final = 1_000_000
+"""The highest concurrency limit, and the highest count and burst of a rate. One partition delivers
+far fewer messages per second.
+"""
+RATE_PERIOD_MS_MAX: Final = 31 * 24 * 3_600_000
+"""A rate can express a monthly quota. Snapshots store buckets in this unit, so it is fixed."""
+RATE_BURST_MS_DEFAULT: Final = 100
+"""A bucket holds the tokens of this long by default, so that none is lost during a log write."""
+BUSIEST_KEYS_MAX: Final = 100
+"""How many keys of a fair queue are listed. Each needs a payload read, because keys are hashed."""
 DUE_ITEMS_MAX: Final = 1_000
 """How many expired visibility timeouts, delays and TTLs one log entry processes. Below feature
 level 4, those that are due in the same millisecond are processed together, even above this limit.

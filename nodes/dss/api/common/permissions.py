@@ -138,7 +138,7 @@ QUEUES: Final[Mapping[str, Permission]] = {
     "queue.put": _put_queue,
     "queue.change": _change_queue,
     **dict.fromkeys(("queue.get", "queue.stats", "queue.consumers"), _on_queue(QUEUE_DESCRIBE)),
-    **dict.fromkeys(("peek", "dead.list", "dead.reasons"), _on_queue(QUEUE_PEEK)),
+    **dict.fromkeys(("peek", "queue.keys", "dead.list", "dead.reasons"), _on_queue(QUEUE_PEEK)),
     **dict.fromkeys(("queue.delete", "purge", "withdraw", "dead.drop"), _on_queue(QUEUE_MANAGE)),
     "dead.redrive": _redrive,
 }

@@ -13,6 +13,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
+    BUSIEST_KEYS_MAX,
     DEAD_REASONS_MAX,
     LIST_ITEMS_DEFAULT,
     LIST_ITEMS_MAX,
@@ -50,6 +51,10 @@ class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
     id: Id | None = None
     body_bytes_max: _BodyBytes | None = None
     search: _SearchText | None = None
+
+
+class KeysRequest(msgspec.Struct, forbid_unknown_fields=True):
+    limit: Annotated[int, msgspec.Meta(ge=1, le=BUSIEST_KEYS_MAX)] = 10
 
 
 class DeadMatch(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -181,6 +186,11 @@ class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
     """
     retry_reason: str | None = None
     """The reason that the consumer gave for that attempt. Absent if it gave none."""
+    throttled_by: str | None = None
+    """The limit that holds back a ready message: `max_in_flight`, `rate`, `key_max_in_flight` or
+    `key_rate`. `partition` means that the message came from another queue before the limits were
+    set, and waits until they are removed. Absent if no limit is reached.
+    """
 
 
 class PeekedMessages(msgspec.Struct):
@@ -261,6 +271,12 @@ async def list_messages(
     items = [_render_message(message, render_body) for message in messages]
     cursor = ".".join(message_id(*each) for each in sorted((positions or {}).items()))
     return 200, {"items": items, "next": cursor or None}
+
+
+async def list_keys(
+    service: QueueService, queue: str, args: KeysRequest, _: BodyRenderer
+) -> Result:
+    return 200, await service.busiest_keys.collect(await service.get(queue), args.limit)
 
 
 def _parse_optional_id(text: str | None) -> tuple[int, int] | tuple[None, None]:
@@ -349,6 +365,7 @@ def _render_message(message: peek.PeekedItem, render_body: BodyRenderer) -> dict
         "priority": message.priority or None,
         "task": message.task,
         "report": message.report,
+        "throttled_by": message.throttled_by,
     }
     if message.retried is not None:
         view["retry_cause"], view["retry_reason"] = (text or None for text in message.retried)

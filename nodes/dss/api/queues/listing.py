@@ -57,6 +57,8 @@ class QueueItem(msgspec.Struct):
     """How many of the messages failed in queues that use this one as their dead-letter queue."""
     leaderless_partitions: int
     """How many of the queue's partitions have no reachable leader."""
+    throttled: int
+    demand: int
 
 
 class QueuePage(msgspec.Struct):
@@ -101,7 +103,7 @@ async def list_queues(service: QueueService, args: ListRequest, caller: Caller) 
                 part["bytes"], part["sent"], part["acked"], part["dead_lettered"], settings.paused,
                 settings.dead_letter_queue, consumers[name], part.get("oldest_age_ms"),
                 part.get("oldest_ready_age_ms"), part["dead_from_others"],
-                part.get("leaderless_partitions", 0),
+                part.get("leaderless_partitions", 0), part["throttled"], part["demand"],
             )
         )  # fmt: skip
     return QueuePage(items, following, len(names))

@@ -133,6 +133,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "queue.delete": Operation(NoArgs, _delete, "queue_deleted"),
     "queue.stats": Operation(NoArgs, _stats),
     "queue.consumers": Operation(NoArgs, _consumers),
+    "queue.keys": Operation(browsing.KeysRequest, browsing.list_keys),
     "withdraw": Operation(WithdrawRequest, _withdraw, MESSAGES_WITHDRAWN),
     "purge": Operation(NoArgs, _purge, "queue_purged"),
     "peek": Operation(browsing.PeekRequest, browsing.list_messages),

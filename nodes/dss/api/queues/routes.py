@@ -66,6 +66,7 @@ from dss.config.scopes import (
     QUEUE_SEND,
 )
 from dss.core.queues.commands import QueueSettings
+from dss.services.queues.admin.busiest_keys import BusyKeys
 from dss.services.queues.receive.consumers import Client, ConsumerList
 from dss.services.queues.service import QueueService
 
@@ -98,6 +99,7 @@ _DEAD_QUERY: Final = {
     "group": "Only the group with this id, from the `match` of a reason",
     "source": "List the messages that this other queue has moved here, instead of dead letters",
 }
+_KEYS_QUERY: Final = {"limit": "The number of keys, 1 to 100; default 10"}
 _REASONS_QUERY: Final = {
     "limit": "The number of groups, 1 to 200; default 50",
     "source": "Count only the messages that this other queue has moved here",
@@ -217,7 +219,7 @@ def routes(service: QueueService) -> list[Route]:
             status=201, response=QueueDetail, also={200: QueueDetail}, errors=write_errors,
             action=QUEUE_MANAGE,
             summary="Create a queue (201) or replace its settings; omitted ones get their "
-            "defaults, except `ordered`, `partitions` and `paused`, which keep their values",
+            "defaults, except `ordered`, `fair`, `partitions` and `paused`, which are kept",
         ),
         Route(
             method="PATCH", path=queue, handler=handlers.change, request=QueueSettings,
@@ -286,6 +288,11 @@ def routes(service: QueueService) -> list[Route]:
         settlement("reject", "Dead-letter messages now, even if they have attempts left"),
         settlement("release", "Requeue unprocessed messages without counting an attempt"),
         settlement("extend", "Extend the visibility timeout of received messages"),
+        Route(
+            method="GET", path=f"{queue}/keys", handler=handlers.operation("queue.keys"),
+            query=_KEYS_QUERY, response=BusyKeys, errors=(*read_errors, 409), action=QUEUE_PEEK,
+            summary="List the busiest keys of a fair queue",
+        ),
         Route(
             method="GET", path=f"{queue}/dead", handler=handlers.operation("dead.list"),
             query=_DEAD_QUERY, response=DeadPage, errors=read_errors, action=QUEUE_PEEK,

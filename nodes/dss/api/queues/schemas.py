@@ -35,6 +35,7 @@ from dss.core.queues.commands import (
     MessageWithOptions,
     Priority,
     QueueSettings,
+    Rate,
     Reason,
     StoredHeaders,
     TtlMs,
@@ -60,7 +61,8 @@ class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """
     key: Key | None = None
     """The ordering key, or null for none. Messages with the same key go to the same partition. An
-    `ordered` queue delivers them one at a time, in FIFO order.
+    `ordered` queue delivers them one at a time, in FIFO order. A `fair` queue shares its consumers
+    between the keys.
     """
     delay_ms: LongDelayMs = 0
     """How long the message stays invisible to consumers after the send, in ms."""
@@ -77,6 +79,10 @@ class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     dedup_id: DedupId | None = None
     """A deduplication id. Another send with this id within the queue's `dedup_window_ms` adds no
     message, and returns the first message's id. If null, every send adds a message.
+    """
+    unique_id: DedupId | None = None
+    """While a message with this id waits for its first delivery, another send with the id adds no
+    message, and returns that message's id. If null, the send is not merged.
     """
 
 
@@ -174,8 +180,8 @@ class SentMessage(msgspec.Struct, omit_defaults=True):
     id: str
     """The message's id. Use it to withdraw the message, or to select it among the dead letters."""
     duplicate: bool = False
-    """True if an earlier send had the same `dedup_id`. No message was added, and `id` is the id of
-    the earlier message.
+    """True if an earlier send had the same `dedup_id` or `unique_id`. No message was added, and `id`
+    is the id of the earlier message.
     """
 
 
@@ -187,7 +193,7 @@ class ItemResult(msgspec.Struct, omit_defaults=True, gc=False):
     id: str | None = None
     """The id of the message that was sent. Absent for failures and for other operations."""
     duplicate: bool = False
-    """True if the `dedup_id` was already known, so no message was added. Absent otherwise."""
+    """True if the `dedup_id` or `unique_id` was known, so nothing was added. Else absent."""
     status: int = 200
     """The HTTP status of the failure. Absent if the item succeeded."""
     code: str | None = None
@@ -278,6 +284,11 @@ class QueueDetail(msgspec.Struct):
     expires_ms: int | None
     max_bytes: int | None
     partitions: int | None
+    max_in_flight: int | None
+    rate: Rate | None
+    fair: bool
+    key_max_in_flight: int | None
+    key_rate: Rate | None
     version: int
     """A number that increases with every change of the settings."""
 
@@ -288,7 +299,7 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     name: str
     """The name of the queue."""
     ready: int
-    """The number of messages that can be received now."""
+    """The number of messages that wait for a consumer, including the `throttled` ones."""
     leased: int
     """The number of messages that consumers have received and not yet acknowledged or returned."""
     delayed: int
@@ -330,7 +341,13 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     dropped: int
     """The total number of dead letters that were deleted."""
     duplicates: int
-    """The total number of sends that added no message because their `dedup_id` was known."""
+    """The total number of sends that added no message because of a `dedup_id` or `unique_id`."""
+    throttled: int
+    """How many of the ready messages a limit holds back. With `key_rate`, this is an estimate."""
+    demand: int
+    """The leased messages plus those that further consumers could receive now. It excludes paused,
+    delayed and throttled messages, so it is the figure by which to scale consumers.
+    """
     oldest_age_ms: int | None = None
     """The age of the oldest stored message, in ms. Absent if there is none."""
     oldest_ready_age_ms: int | None = None
@@ -429,7 +446,7 @@ def with_options(
     delay_ms = new.delay_ms
     if new.at_ms is not None:
         delay_ms = _delay_until(new.at_ms, unix_ms(), new, field_prefix)
-    if new.ttl_ms is None and new.dedup_id is None and not new.priority:
+    if new.ttl_ms is None and new.dedup_id is None and new.unique_id is None and not new.priority:
         if not delay_ms:
             return message
         # Use a plain Message for a short delay, because older releases understand it.
@@ -441,7 +458,9 @@ def with_options(
             f"field {field!r}: the message would expire before its delay of {delay_ms} ms ends",
             field=field,
         )
-    return MessageWithOptions(message, delay_ms, new.ttl_ms, new.priority, new.dedup_id)
+    return MessageWithOptions(
+        message, delay_ms, new.ttl_ms, new.priority, new.dedup_id, new.unique_id
+    )
 
 
 def _without_dead_letter_headers(

@@ -8,6 +8,7 @@ next event loop iteration. Each request gets the same response as it would witho
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
@@ -15,10 +16,13 @@ from dss.api.common.requests import check_name
 from dss.api.common.stream_dispatch import StreamDispatcher
 from dss.api.queues import compact as queue_compact
 from dss.api.queues import schemas as queue_schemas
-from dss.base.errors import Invalid, Overloaded, RemoteError
+from dss.base.errors import Conflict, Invalid, Overloaded, RemoteError
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.services.queues.service import QueueService
 from dss.services.queues.types import AnyMessage, Outcome
+
+_REFUSALS: Final = (Overloaded.status, Conflict.status, Invalid.status)
+"""The statuses of a batch that is too large, or has an option that needs a higher feature level."""
 
 
 class SendRequest(msgspec.Struct, frozen=True):
@@ -94,12 +98,13 @@ class SendBatches:
         for request in requests:
             own = outcomes[start : start + len(request.messages)]
             start += len(own)
-            if is_merged and own[0].status >= 400 and _all_overloaded(own):
+            if is_merged and own[0].status >= 400 and _all_refused(own):
                 refused.append(request)
             else:
                 request.finish(own)
         return refused
 
 
-def _all_overloaded(outcomes: Sequence[Outcome]) -> bool:
-    return all(outcome.status == Overloaded.status for outcome in outcomes)
+def _all_refused(outcomes: Sequence[Outcome]) -> bool:
+    """Return True if nothing was stored, for a reason that may lie in another request."""
+    return all(one.status in _REFUSALS for one in outcomes)

@@ -46,6 +46,7 @@ from dss.core.metadata.commands import (
 )
 from dss.core.metadata.layout import choose_layout
 from dss.core.queues.commands import QueueSettings
+from dss.core.queues.flow import settings_problem
 
 _state_encoder = msgspec.msgpack.Encoder()
 _state_decoder = msgspec.msgpack.Decoder(State)
@@ -319,19 +320,27 @@ class MetaMachine:
                 "create another queue",
             )
         settings = msgspec.structs.replace(command.settings, partitions=queue.settings.partitions)
-        if queue.settings.ordered != settings.ordered:
-            was = "ordered" if queue.settings.ordered else "not ordered"
-            return _error(
-                409,
-                "ordered_fixed",
-                f"queue {command.name!r} is {was}, which cannot be changed: create another queue",
-            )
+        for fixed, code in (("ordered", "ordered_fixed"), ("fair", "fair_fixed")):
+            if getattr(queue.settings, fixed) != getattr(settings, fixed):
+                was = fixed if getattr(queue.settings, fixed) else f"not {fixed}"
+                advice = "which cannot be changed: create another queue"
+                return _error(409, code, f"queue {command.name!r} is {was}, {advice}")
         if queue.settings != settings:
+            if refusal := self._check_flow_control(command.name, settings):
+                return refusal
             queue = msgspec.structs.replace(queue, version=self._bump_version(), settings=settings)
             self.queues[command.name] = queue
         return 200, {"version": self.version, "queue": queue, "created": False}
 
+    def _check_flow_control(self, name: str, settings: QueueSettings) -> Result | None:
+        others = {entry.name: entry.settings for entry in self.queues.values()}
+        problem = settings_problem(name, settings, others)
+        # A proposer would take status 422 to mean that this node runs an older release.
+        return None if problem is None else _error(409, *problem)
+
     def _create_queue(self, name: str, settings: QueueSettings) -> Result:
+        if refusal := self._check_flow_control(name, settings):
+            return refusal
         if len(self.queues) >= QUEUES_MAX:
             return _error(429, "too_many_queues", f"there are {QUEUES_MAX} queues, the limit")
         layout: tuple[int, ...] = ()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from dss.base.limits import MESSAGE_PRIORITY_MAX
-from dss.core.queues.records import READY, Record
+from dss.core.queues.records import LEASED, READY, Record
 
 if TYPE_CHECKING:
     Column: TypeAlias = array[int]
@@ -198,6 +198,17 @@ class Block:
     def set_states(self, start: int, end: int, code: int) -> None:
         self._edit()
         self.states[start:end] = bytes((code,)) * (end - start)
+
+    def lease(self, position: int, until_ms: int, secret: int, kind: int) -> None:
+        """Lease one row. See `MessageIndex.lease`."""
+        columns = self._edit()
+        (columns[TRIES] or self._allocated(TRIES))[position] += 1
+        (columns[DUE] or self._allocated(DUE))[position] = until_ms
+        receipt = secret or self.record(position).deliveries
+        (columns[RECEIPT] or self._allocated(RECEIPT))[position] = receipt
+        if kind:
+            (columns[LEASE_KIND] or self._allocated(LEASE_KIND))[position] = kind
+        self.states[position] = LEASED
 
     def _allocated(self, number: int) -> Column:
         columns = self._edit()

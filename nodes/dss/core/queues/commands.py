@@ -14,7 +14,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from dss.base.levels import PROVISIONAL_LEVEL, TIMERS_LEVEL
+from dss.base.levels import FLOW_CONTROL_LEVEL, PROVISIONAL_LEVEL, TIMERS_LEVEL
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
@@ -24,6 +24,7 @@ from dss.base.limits import (
     DEDUP_WINDOW_MS_MAX,
     DEDUP_WINDOW_MS_MIN,
     DELAY_MS_MAX,
+    FLOW_LIMIT_MAX,
     HEADER_CHARS_MAX,
     HEADERS_MAX,
     MESSAGE_PRIORITY_MAX,
@@ -33,6 +34,8 @@ from dss.base.limits import (
     QUEUE_DELIVERIES_MAX,
     QUEUE_EXPIRES_MS_MIN,
     QUEUE_LENGTH_MAX,
+    RATE_BURST_MS_DEFAULT,
+    RATE_PERIOD_MS_MAX,
     REASON_CHARS_MAX,
     RECEIVE_BYTES_MAX,
     VISIBILITY_MS_DEFAULT,
@@ -58,6 +61,26 @@ Reason = Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
 VisibilityMs = Annotated[int, msgspec.Meta(ge=1, le=VISIBILITY_MS_MAX)]
 BatchSize = Annotated[int, msgspec.Meta(ge=1, le=BATCH_ITEMS_MAX)]
 Counter = Annotated[int, msgspec.Meta(ge=0)]
+FlowLimit = Annotated[int, msgspec.Meta(ge=1, le=FLOW_LIMIT_MAX)]
+
+
+class Rate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A rate limit: at most `burst + count * T / per_ms` deliveries in any T milliseconds."""
+
+    count: FlowLimit
+    """The number of deliveries per period. Redeliveries count too."""
+    per_ms: Annotated[int, msgspec.Meta(ge=1, le=RATE_PERIOD_MS_MAX)] = 1_000
+    """The length of the period in ms."""
+    burst: FlowLimit | None = None
+    """How many deliveries can happen at once after an idle time. If null, that is the deliveries of
+    100 ms, and at least one.
+    """
+
+    @property
+    def capacity(self) -> int:
+        """The most tokens that a bucket holds."""
+        default = self.count * RATE_BURST_MS_DEFAULT // self.per_ms
+        return self.burst or max(1, min(default, FLOW_LIMIT_MAX))
 
 
 class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -72,6 +95,11 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "expires_ms": 3,
         "max_bytes": 4,
         "partitions": 4,
+        "max_in_flight": FLOW_CONTROL_LEVEL,
+        "rate": FLOW_CONTROL_LEVEL,
+        "fair": FLOW_CONTROL_LEVEL,
+        "key_max_in_flight": FLOW_CONTROL_LEVEL,
+        "key_rate": FLOW_CONTROL_LEVEL,
     }
     """The cluster feature level that each newer setting requires. A command that uses the setting
     is refused until all nodes support that level.
@@ -117,6 +145,27 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     created. A new queue has one by default, which makes it FIFO within a priority. A queue that was
     created below feature level 4 has null, and uses all partitions.
     """
+    max_in_flight: FlowLimit | None = None
+    """The most messages that all consumers together can have leased, or null for no limit."""
+    rate: Rate | None = None
+    """The limit on the deliveries to all consumers together, or null for no limit."""
+    fair: bool = False
+    """Among the messages of the highest priority, deliver one of the key that has the fewest
+    leases. This setting cannot change after the queue is created.
+    """
+    key_max_in_flight: FlowLimit | None = None
+    """In a fair queue, the most leased messages of each key, or null for no limit."""
+    key_rate: Rate | None = None
+    """In a fair queue, the limit on the deliveries of each key, or null for no limit."""
+
+    @property
+    def limits_concurrency(self) -> bool:
+        return self.max_in_flight is not None or self.key_max_in_flight is not None
+
+    @property
+    def has_flow_control(self) -> bool:
+        """True if the queue is fair or has any limit on its deliveries."""
+        return bool(self.fair or self.rate or self.key_rate or self.limits_concurrency)
 
 
 # --- commands -----------------------------------------------------------------------------
@@ -155,6 +204,8 @@ class MessageWithOptions(msgspec.Struct, frozen=True, omit_defaults=True, gc=Fal
     ttl_ms: TtlMs | None = None
     priority: Priority = 0
     dedup_id: DedupId | None = None
+    unique_id: DedupId | None = None
+    """Valid only in `SendUnique`, because an older release would ignore the field."""
 
 
 class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -169,6 +220,8 @@ class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
     incarnation: Counter
     version: Counter
     settings: QueueSettings
+    home: Counter | None = None
+    """The only partition that may deliver the messages of a queue with flow control."""
 
 
 class Drop(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -223,6 +276,12 @@ class SendWithOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     messages: Annotated[
         tuple[MessageWithOptions, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)
     ]
+
+
+class SendUnique(SendWithOptions, frozen=True, omit_defaults=True):
+    """Like `SendWithOptions`, but also skip a message if a waiting one has its `unique_id`."""
+
+    since_level: ClassVar[int] = FLOW_CONTROL_LEVEL
 
 
 Sequences = Annotated[tuple[Counter, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
@@ -476,6 +535,7 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "send": Send,
     "send_bodies": SendBodies,
     "send_planned": SendWithOptions,
+    "send_unique": SendUnique,
     "withdraw": Withdraw,
     "purge": Purge,
     "receive": Receive,
@@ -511,7 +571,7 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
 class SentWithOptions(msgspec.Struct, frozen=True, gc=False):
     """The result of `SendWithOptions`: each message's sequence number, in request order.
 
-    A message skipped for a repeated `dedup_id` gets the sequence number of the original message.
+    A message that is skipped as a duplicate gets the sequence number of the original message.
     """
 
     sequences: tuple[int, ...]

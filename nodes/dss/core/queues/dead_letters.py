@@ -21,6 +21,7 @@ from dss.base.limits import SWEEP_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queues.blocks import DUE, FAILURE
 from dss.core.queues.commands import BulkResult, DropDead, Redrive
+from dss.core.queues.flow import limited_target
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
 from dss.core.queues.queue import Queue
@@ -67,7 +68,7 @@ class DeadLetters(Partition):
             report = None
         target = self._queues.get(queue.settings.dead_letter_queue or "")
         # A message is moved at most once, so dead-letter queues cannot form a loop.
-        if target is not None and target is not queue and target.keys is None and not failure.moved:
+        if target and target is not queue and not (target.keys or target.flow or failure.moved):
             details = (queue.name, CAUSES[cause] or "", reason, str(record.tries))
             headers = tuple(zip(DEAD_HEADERS, details, strict=True))
             incarnation = _ordered_incarnation(queue)
@@ -115,6 +116,8 @@ class DeadLetters(Partition):
                 f"queue {target.name!r} is ordered and cannot take the dead letters of other "
                 "queues. Receive them and send them to it instead",
             )
+        if target is not None and target is not queue and target.flow is not None:
+            return problem(409, "limited_target", limited_target(target.name))
         letters, result = self._take_letters(queue, command)
         slots_left = max(0, SWEEP_ITEMS_MAX - len(letters))
         moved = list(islice(self._redrivable_records(queue, command, target), slots_left + 1))
@@ -141,7 +144,9 @@ class DeadLetters(Partition):
         """Return the queue to which a moved message may return, or None if it has been deleted."""
         name, incarnation = origin
         queue = self._queues.get(name)
-        return queue if queue and _ordered_incarnation(queue) in (0, incarnation) else None
+        if queue is None or (queue.flow is not None and not queue.flow.is_home):
+            return None
+        return queue if _ordered_incarnation(queue) in (0, incarnation) else None
 
     def _redrivable_records(
         self, queue: Queue, command: Redrive, target: Queue | None

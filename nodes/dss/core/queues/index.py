@@ -6,7 +6,7 @@ import re
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import compress, islice
+from itertools import compress, islice, repeat
 from operator import add, attrgetter
 from typing import Final
 
@@ -40,6 +40,7 @@ from dss.core.queues.blocks import (
     state_code,
 )
 from dss.core.queues.failures import Failures
+from dss.core.queues.fairness import ABSENT, FairKeys
 from dss.core.queues.records import COUNTED, LEASED, Failure, Record
 from dss.core.queues.sizes import Totals
 from dss.core.queues.timers import Timers
@@ -69,7 +70,7 @@ class Span(msgspec.Struct, frozen=True, gc=False):
         """Return False if `column` is known to be 0 in all rows."""
         return self.block.has(column)
 
-    def deliveries(self, tries: Column) -> Sequence[int]:
+    def deliveries(self, tries: Sequence[int]) -> Sequence[int]:
         """Return the delivery count of each row, given the values of the TRIES column."""
         if self.block.columns[UNCOUNTED]:
             return list(map(add, tries, self.values(UNCOUNTED)))
@@ -77,6 +78,19 @@ class Span(msgspec.Struct, frozen=True, gc=False):
 
     def head(self, count: int) -> Span:
         return Span(self.number, self.block, self.start, self.start + count)
+
+
+class Rows(list[tuple[list[Column], int]]):
+    """Scattered rows, each as (its block's columns, position), that can be read like a `Span`."""
+
+    def values(self, column: int) -> list[int]:
+        return [values[at] if (values := columns[column]) else 0 for columns, at in self]
+
+    def has(self, column: int) -> bool:
+        return any(self.values(column))
+
+    def deliveries(self, tries: Sequence[int]) -> Sequence[int]:
+        return list(map(add, tries, self.values(UNCOUNTED)))
 
 
 class MessageIndex:
@@ -91,6 +105,7 @@ class MessageIndex:
 
     Attributes:
         counts: the number of rows for each byte value of `Block.states`.
+        fair: the keys of a fair queue. The index reports each change to them, except for a lease.
     """
 
     def __init__(
@@ -99,6 +114,7 @@ class MessageIndex:
         self.blocks: list[Block] = []
         self.counts = [0] * CODES
         self.totals = Totals()
+        self.fair: FairKeys | None = None
         self.failures = Failures(dead=timers is None)
         self.arrival: dict[int, None] | None = {} if track_arrival else None
         self._queue = queue
@@ -143,6 +159,11 @@ class MessageIndex:
         span = self.find(sequence)
         assert span is not None, f"queue {self._queue!r} has no message {sequence}"
         return span
+
+    def locate(self, sequence: int) -> tuple[Block, int]:
+        """Like `row`, but return only the block and the position, which is faster."""
+        block = self.blocks[bisect_right(self.blocks, sequence, key=_first) - 1]
+        return block, block.position(sequence)
 
     def get(self, sequence: int) -> Record | None:
         span = self.find(sequence)
@@ -325,6 +346,8 @@ class MessageIndex:
     ) -> None:
         block.insert(position, states, values)
         sequences = values[SEQUENCE]
+        if self.fair is not None:
+            self.fair.move(zip(values.get(KEY) or repeat(0), sequences, repeat(ABSENT), states))
         if self.arrival is not None:
             self.arrival.update(dict.fromkeys(sequences))
         for heap in self._timers or ():
@@ -340,6 +363,10 @@ class MessageIndex:
         block = Block(packed)
         self.blocks.append(block)
         self._watch(block)
+        if self.fair is not None:
+            columns = packed.unpack()
+            keys = columns[KEY] or repeat(0)
+            self.fair.move(zip(keys, columns[SEQUENCE], repeat(ABSENT), packed.states))
         self._use_columns(packed.present & sum(1 << column for column in _OPTIONAL_COLUMNS))
         self._count_states(packed.states, 1, packed.first)
         self._count(len(packed.states), packed.size, packed.metadata_size)
@@ -366,7 +393,10 @@ class MessageIndex:
         if record.visible_at_ms and self._timers is not None:
             deadline = (record.visible_at_ms, record.sequence)
             self._timers.wall.watch(span.block, self._queue, deadline)
-        self._set_states(span, state_code(record.state, record.priority), record.due_ms)
+        code = state_code(record.state, record.priority)
+        if self.fair is not None:
+            self.fair.move([(record.key, record.sequence, span.block.states[span.start], code)])
+        self._set_states(span, code, record.due_ms)
 
     def set_failure(self, sequence: int, failure: Failure) -> None:
         """Replace the failure of a row."""
@@ -393,6 +423,14 @@ class MessageIndex:
             block.assign(RECEIPT, start, span.deliveries(span.values(TRIES)))
         self._set_states(span, LEASED, until_ms)
 
+    def lease_row(self, block: Block, position: int, until_ms: int, secret: int, kind: int) -> None:
+        """Like `lease`, for one row."""
+        assert self._timers is not None
+        self.counts[block.states[position]] -= 1
+        self.counts[LEASED] += 1
+        block.lease(position, until_ms, secret, kind)
+        self._timers.log.watch(block, self._queue, (until_ms, block.first))
+
     def _set_states(self, span: Span, code: int, due_ms: int) -> None:
         block, count = span.block, span.end - span.start
         sequence = block.columns[SEQUENCE][span.start]
@@ -410,7 +448,11 @@ class MessageIndex:
         if self.arrival is not None:
             for sequence in columns[SEQUENCE][start:end]:
                 del self.arrival[sequence]
-        self._count_states(block.states[start:end], -1, _NOWHERE)
+        states = block.states[start:end]
+        if self.fair is not None:
+            keys = columns[KEY][start:end] or repeat(0)
+            self.fair.move(zip(keys, columns[SEQUENCE][start:end], states, repeat(ABSENT)))
+        self._count_states(states, -1, _NOWHERE)
         size, metadata_size = sum(columns[SIZE][start:end]), sum(columns[METADATA_SIZE][start:end])
         block.delete(start, end)
         self._count(start - end, -size, -metadata_size)

@@ -54,6 +54,9 @@ def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
         earliest, timer = block.earliest(column), block.timers.get(column)
         assert not earliest or (timer and timer[0] <= earliest), f"{context}: a timer is missing"
     _check_keys(queue, context)
+    _check_fairness(queue.messages, context)
+    for sequence in queue.unique_ids.sequences.values():
+        assert not queue.messages[sequence].deliveries, (context, sequence)
     sent_ms = [entry[2] for entry in queue.dedup_ids.entries(-1)]
     assert sent_ms == sorted(sent_ms), context
     return buffered
@@ -106,6 +109,28 @@ def _check_payload(record: Record, payloads: PayloadBuffer, context: str) -> Non
     message = with_dead_headers(decode_payload(payload), record.failure.headers)
     found = (len(message.body), metadata_size(message), key_hash(message.key))
     assert found == (record.size, record.metadata_size, record.key), (context, record)
+
+
+def _check_fairness(index: MessageIndex, context: str) -> None:
+    """Assert that the keys of a fair queue agree with its index."""
+    fair = index.fair
+    if fair is None:
+        return
+    counts: Counter[tuple[int, int]] = Counter()
+    heads: dict[int, tuple[int, int]] = {}
+    for block in index.blocks:
+        for record in index.records(blocks=[block]):
+            counts[record.key, record.state] += 1
+            if record.state == READY:
+                order = -record.priority, record.sequence
+                heads[record.key] = min(order, heads.get(record.key, order))
+        block.shrink()
+    assert fair.keys.keys() == {key for key, _ in counts}, context
+    for key, state in fair.keys.items():
+        expected = counts[key, READY], counts[key, LEASED], heads.get(key, (0, 0))[1]
+        assert (state.ready, state.leased, state.next_sequence) == expected, (context, state)
+    assert set(fair.order()) == set(filter(fair.buckets.tokens, heads)), context
+    assert (fair.allowed > 0) == (fair.next_key() is not None), context
 
 
 def _check_keys(queue: Queue, context: str) -> None:

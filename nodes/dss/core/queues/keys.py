@@ -13,6 +13,7 @@ from dss.core.queues.sizes import BLOCKED_BYTES, BLOCKED_KEY_BYTES, KEY_BYTES, T
 
 CHUNK_ITEMS: Final = 4_096
 """A key's blocked messages are split into arrays of this size, so that a removal moves little."""
+_first: Final = itemgetter(0)
 
 
 class KeyOrder:
@@ -42,20 +43,12 @@ class KeyOrder:
             self._blocked[key] = [array("q", (sequence,))]
             self._count(BLOCKED_KEY_BYTES + BLOCKED_BYTES)
             return
-        number = _chunk_of(chunks, sequence)
-        chunk = chunks[number]
-        insort(chunk, sequence)
-        if len(chunk) > CHUNK_ITEMS:
-            chunks[number : number + 1] = chunk[: CHUNK_ITEMS // 2], chunk[CHUNK_ITEMS // 2 :]
+        insert_sorted(chunks, sequence)
         self._count(BLOCKED_BYTES)
 
     def remove_blocked(self, key: int, sequence: int) -> None:
         chunks = self._blocked[key]
-        number = _chunk_of(chunks, sequence)
-        chunk = chunks[number]
-        del chunk[bisect_left(chunk, sequence)]
-        if not chunk:
-            del chunks[number]
+        remove_sorted(chunks, sequence)
         if not chunks:
             del self._blocked[key]
         self._count(-BLOCKED_BYTES - (0 if chunks else BLOCKED_KEY_BYTES))
@@ -86,5 +79,19 @@ class KeyOrder:
         self._partition.memory += memory
 
 
-def _chunk_of(chunks: list[Column], sequence: int) -> int:
-    return max(0, bisect_right(chunks, sequence, key=itemgetter(0)) - 1)
+def insert_sorted(chunks: list[Column], item: int) -> None:
+    """Insert `item` into a sorted sequence that is stored as one or more arrays."""
+    number = bisect_right(chunks, item, 1, key=_first) - 1
+    chunk = chunks[number]
+    insort(chunk, item)
+    if len(chunk) > CHUNK_ITEMS:
+        chunks[number : number + 1] = chunk[: CHUNK_ITEMS // 2], chunk[CHUNK_ITEMS // 2 :]
+
+
+def remove_sorted(chunks: list[Column], item: int) -> None:
+    """Remove an item that `insert_sorted` has added, and its array if that is then empty."""
+    number = bisect_right(chunks, item, 1, key=_first) - 1
+    chunk = chunks[number]
+    del chunk[bisect_left(chunk, item)]
+    if not chunk:
+        del chunks[number]

@@ -2,7 +2,8 @@
 
 A message is READY, LEASED, DELAYED or, in an ordered queue, BEHIND an earlier message with the same
 key. Visible messages of equal priority are delivered in FIFO order. Messages with the same key
-share a partition, so they keep their order.
+share a partition, so they keep their order. A queue's limits can hold back READY messages
+(flow.py), and a fair queue interleaves its keys (fairness.py).
 
 Leases and TTLs are measured in log time (the leader's clock as recorded in the Raft log). Log time
 does not advance during a failover, so a lease may end late, but never early. Delays follow the wall
@@ -50,18 +51,21 @@ from dss.core.queues.commands import (
     Release,
     Send,
     SendBodies,
+    SendUnique,
     SendWithOptions,
     SetClock,
     Withdraw,
     queue_codec,
 )
 from dss.core.queues.invariants import check_queue
-from dss.core.queues.partition import DONE, NEVER_MS, problem
+from dss.core.queues.partition import DONE, problem
 from dss.core.queues.queue import Queue
 from dss.core.queues.receives import Receives
 from dss.core.queues.records import DELAYED, LEASED, Counters, Record
 from dss.core.queues.sends import DEDUP_SWEEP_IDS, Sends
 from dss.core.queues.settlements import Settlements
+from dss.core.queues.timers import NEVER_MS
+from dss.core.queues.unique import unique_hash
 
 SNAPSHOT_BUFFER_BYTES: Final = MIB
 """About the most buffered payloads that a snapshot holds, because a spill precedes it."""
@@ -69,7 +73,7 @@ _UNUSED: Final = Counters()
 _REPLACED: Final = (
     "level", "payloads", "_sequence", "_token", "_queues", "_in_use", "_totals", "_timers",
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
-    "_has_wall_clock",
+    "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
@@ -90,6 +94,7 @@ class QueueMachine(Sends, Receives, Settlements):
             Send: self._send,
             SendBodies: self._send,
             SendWithOptions: self._send_with_options,
+            SendUnique: self._send_with_options,
             Withdraw: self._withdraw,
             Purge: self._purge,
             Receive: self._receive,
@@ -114,6 +119,8 @@ class QueueMachine(Sends, Receives, Settlements):
         self._expire_proposed_ms = None
         self._expired_early = 0
         self._fire_timers()
+        if self._refill_ms <= log_ms:
+            self._refill()
         if self._dedup_sweep_ms <= log_ms:
             self._expire_ids(DEDUP_SWEEP_IDS)
         handlers = self._handlers
@@ -147,6 +154,8 @@ class QueueMachine(Sends, Receives, Settlements):
         due_ms, visible_at_ms = self._timers.log.next_ms(), self._timers.wall.next_ms()
         if visible_at_ms is not None:
             due_ms = min(due_ms or NEVER_MS, visible_at_ms - self._wall_offset_ms)
+        if self._refills_ms:
+            due_ms = self._refill_ms if due_ms is None else min(due_ms, self._refill_ms)
         if due_ms is not None:
             return min(due_ms, self._dedup_sweep_ms)
         return self._dedup_sweep_ms if self._totals.dedup_ids else None
@@ -169,16 +178,18 @@ class QueueMachine(Sends, Receives, Settlements):
         return b"".join(self.snapshot_pieces())
 
     def snapshot_rows(self) -> int:
-        """Estimate the cost of a snapshot: one unit per message, dedup id and KiB of payload."""
-        return self._totals.messages + self._totals.dedup_ids + self.payloads.size // KIB
+        """Estimate the cost of a snapshot: one unit per message, id, bucket and KiB of payload."""
+        fair = filter(None, [self._queues[name].messages.fair for name in self._refills_ms])
+        buckets = sum([len(keys.buckets) for keys in fair])
+        return self._totals.messages + self._totals.dedup_ids + buckets + self.payloads.size // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
         """Encode a snapshot incrementally. See core.machine.PiecewiseMachine."""
         queues = [self._queues[name] for name in sorted(self._queues)]
-        state = (self._sequence, queues, self.level, self._token, self.payloads)
+        state = (self._sequence, queues, self.level, self._token, self.payloads, self._log_ms)
         if self.can_spill:
             return snapshots.state_pieces(*state, (self._wall_offset_ms, self._has_wall_clock))
-        return legacy_snapshots.state_pieces(*state, self._log_ms)
+        return legacy_snapshots.state_pieces(*state)
 
     def restore(self, data: SnapshotData) -> None:
         self.prepare(data)()
@@ -204,6 +215,9 @@ class QueueMachine(Sends, Receives, Settlements):
             queue.counters = saved.counters
             if isinstance(saved, snapshots.QueueState):
                 snapshots.load_queue(queue, saved)
+                if saved.flow is not None:
+                    self._log_ms = saved.flow.log_ms
+                    self._schedule_refill(queue.name)
             else:
                 legacy_snapshots.load_queue(queue, saved, payloads)
             queue.restore_keys()
@@ -282,12 +296,24 @@ class QueueMachine(Sends, Receives, Settlements):
     def ready(self, queue: str) -> int:
         """Return the number of messages of `queue` that can be received from this partition."""
         found = self._queues.get(queue)
-        return views.ready(found) if found is not None else 0
+        return views.ready(found, self._log_ms) if found is not None else 0
+
+    def throttled(self, queue: str) -> int:
+        """Return the number of ready messages of `queue` that its limits hold back."""
+        found = self._queues.get(queue)
+        return views.throttled(found, self._log_ms) if found is not None else 0
+
+    def throttled_by(self, queue: str, key: int) -> str | None:
+        """Return what holds back the ready messages with a key's hash, or None."""
+        found = self._queues.get(queue)
+        return found.flow.throttled_by(key, self._log_ms) if found and found.flow else None
 
     def next_visible(self, queue: str) -> tuple[int, int] | None:
         """Return (priority, time of sending) of the next message to deliver, or None."""
         found = self._queues.get(queue)
         if found is None or not found.messages.blocks or found.settings.paused:
+            return None
+        if found.flow is not None and not found.flow.deliverable(self._log_ms):
             return None
         span = found.messages.next_ready(1)
         return None if span is None else (found.messages.top_priority, span.values(SENT)[0])
@@ -382,10 +408,13 @@ class QueueMachine(Sends, Receives, Settlements):
         found = self._queues.get(queue)
         return len(found.messages) if found else 0
 
-    def remembers(self, queue: str, dedup_id: str) -> bool:
-        """Return True if a message with this `dedup_id` would be a duplicate."""
+    def remembers(self, queue: str, dedup_id: str | None, unique_id: str | None = None) -> bool:
+        """Return True if a message with these ids would be a duplicate."""
         found = self._queues.get(queue)
-        return found is not None and self._find_duplicate(found, dedup_id) is not None
+        return found is not None and bool(
+            (dedup_id and self._find_duplicate(found, dedup_id))
+            or (unique_id and self._find_waiting(found, unique_hash(unique_id)))
+        )
 
     def dead(self, queue: str) -> int:
         """Return the number of dead letters of `queue` in this partition."""
@@ -410,10 +439,10 @@ class QueueMachine(Sends, Receives, Settlements):
 
     def ready_queues(self) -> list[str]:
         """Return the names of the queues that have messages ready to be received."""
-        return [queue.name for queue in self._queues.values() if views.ready(queue)]
+        return list(filter(self.ready, self._queues))
 
     def take_ready(self) -> list[str]:
-        """Return the names of the queues in which a message became visible since the last call."""
+        """Return the names of the queues that may have more to deliver since the last call."""
         if not self._became_ready:
             return []
         names = list(self._became_ready)
@@ -478,22 +507,28 @@ class QueueMachine(Sends, Receives, Settlements):
             return DONE
         else:
             self._delete_queue(queue)
-        self._add_queue(command.queue, command.incarnation, command.version, command.settings)
+        new = self._add_queue(command.queue, command.incarnation, command.version, command.settings)
+        self._configure_flow(new, command)
         return DONE
 
     def _update_settings(self, queue: Queue, command: Configure) -> None:
         old = queue.settings
-        # `ordered` cannot change: the per-key indexes depend on it, both here and on replicas
-        # restored from a snapshot.
-        new = msgspec.structs.replace(command.settings, ordered=old.ordered)
+        # `ordered` and `fair` cannot change: the per-key indexes depend on them, both here and on
+        # replicas restored from a snapshot.
+        new = msgspec.structs.replace(command.settings, ordered=old.ordered, fair=old.fair)
         queue.version, queue.settings = command.version, new
         if old.dedup_window_ms != new.dedup_window_ms:
             # Expired dedup ids must not become valid again when the window grows.
             ids = queue.dedup_ids
             ids.expired_ms = max(ids.expired_ms, self._log_ms - old.dedup_window_ms)
             self._schedule_ids(queue)
-        if old.paused and views.ready(queue):
+        self._configure_flow(queue, command)
+        if (old.paused or old.has_flow_control) and self.ready(queue.name):
             self._became_ready[queue.name] = None
+
+    def _configure_flow(self, queue: Queue, command: Configure) -> None:
+        queue.configure_flow(command.home in (None, self.partition), self._log_ms)
+        self._schedule_refill(queue.name)
 
     def _drop(self, command: Drop) -> Result:
         queue = self._queues.get(command.queue)
@@ -507,5 +542,6 @@ class QueueMachine(Sends, Receives, Settlements):
                 self.payloads.drop(block.columns[SEQUENCE])
         queue.clear()
         del self._queues[queue.name]
+        self._schedule_refill(queue.name)
         self._in_use.pop(queue.name, None)
         self._became_ready.pop(queue.name, None)

@@ -17,10 +17,9 @@ from dss.core.queues.index import Span
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
 from dss.core.queues.sizes import Totals
-from dss.core.queues.timers import Timers
+from dss.core.queues.timers import NEVER_MS, Timers
 
 DONE: Final[Result] = (200, Settled())
-NEVER_MS: Final = 2**63
 ROW_EFFORT: Final = 10
 """The `Partition.effort` of changing one message on its own, instead of as part of a span."""
 
@@ -58,6 +57,10 @@ class Partition:
         """When expired deduplication ids are next removed, on the leader's clock as recorded in the
         Raft log. It may differ between replicas.
         """
+        self._refills_ms: dict[str, int] = {}
+        """`Flow.due_ms` of the queues that have a bucket that is not full."""
+        self._refill_ms = NEVER_MS
+        """The earliest of those times."""
         self._became_ready: dict[str, None] = {}
         self._abandoned: dict[int, None] = {}
         """The ids (`Receive.mark`) of receive commands whose result this node no longer waits for,
@@ -87,6 +90,30 @@ class Partition:
         queue = Queue(name, incarnation, version, settings, self._totals, self._timers, self.level)
         self._queues[name] = queue
         return queue
+
+    # --- token buckets -------------------------------------------------------------------
+
+    def _schedule_refill(self, name: str) -> None:
+        """Update the timer of a queue whose buckets have changed, or that was deleted."""
+        queue = self._queues.get(name)
+        due_ms = queue.flow.due_ms(self._log_ms) if queue and queue.flow else NEVER_MS
+        previous_ms = self._refills_ms.pop(name, NEVER_MS)
+        if due_ms < NEVER_MS:
+            self._refills_ms[name] = due_ms
+        if due_ms <= self._refill_ms:
+            self._refill_ms = due_ms
+        elif previous_ms == self._refill_ms:
+            self._refill_ms = min(self._refills_ms.values(), default=NEVER_MS)
+
+    def _refill(self) -> None:
+        """Wake the consumers of the queues whose buckets have tokens again."""
+        self._refill_ms = -1  # The earliest time is computed only once, below.
+        for name in [name for name, due_ms in self._refills_ms.items() if due_ms <= self._log_ms]:
+            if (fair := self._queues[name].messages.fair) is not None:
+                self.effort += fair.refill(self._log_ms)
+            self._became_ready[name] = None
+            self._schedule_refill(name)
+        self._refill_ms = min(self._refills_ms.values(), default=NEVER_MS)
 
     # --- message states ------------------------------------------------------------------
     #
@@ -160,6 +187,10 @@ class Partition:
 
         In an ordered queue, this unblocks the next message with the same key.
         """
+        if queue.flow is not None:
+            self._became_ready[queue.name] = None  # A slot may be free now.
+        if queue.unique_ids.sequences:
+            queue.unique_ids.free(span.values(SEQUENCE))
         keys = queue.keys
         if keys is None:
             queue.messages.remove(span)

@@ -6,12 +6,15 @@ from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.core.queues.blocks import KEY, SEQUENCE
 from dss.core.queues.commands import QueueSettings
 from dss.core.queues.dedup import DedupIds
+from dss.core.queues.fairness import FairKeys
+from dss.core.queues.flow import Flow
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.keys import KeyOrder
 from dss.core.queues.ready_clock import ReadyClock
 from dss.core.queues.records import BEHIND, Counters
 from dss.core.queues.sizes import Totals
 from dss.core.queues.timers import Timers
+from dss.core.queues.unique import UniqueIds
 
 
 class Queue:
@@ -19,18 +22,21 @@ class Queue:
 
     Attributes:
         keys: the per-key order, or None if the queue is not ordered.
+        flow: the limits, or None if the queue is neither fair nor limited.
     """
 
     __slots__ = (
         "counters",
         "dead",
         "dedup_ids",
+        "flow",
         "incarnation",
         "keys",
         "messages",
         "name",
         "ready_clock",
         "settings",
+        "unique_ids",
         "version",
     )  # fmt: skip
 
@@ -56,11 +62,25 @@ class Queue:
         self.keys = KeyOrder(partition) if settings.ordered else None
         self.dedup_ids = DedupIds(partition)
         self.ready_clock = ReadyClock(self.messages)
+        self.unique_ids = UniqueIds(partition)
+        self.flow: Flow | None = None
+        if settings.fair:
+            self.messages.fair = FairKeys(partition)
+
+    def configure_flow(self, is_home: bool, now_ms: int) -> Flow | None:
+        """Apply the limits in `settings`, and return `flow`."""
+        if self.settings.has_flow_control:
+            self.flow = self.flow or Flow(self.messages)
+            self.flow.configure(self.settings, is_home, now_ms)
+        else:
+            self.flow = None
+        return self.flow
 
     @property
     def is_empty(self) -> bool:
-        """True if the queue has no message, dead letter or dedup id."""
-        return not (self.held or self.dedup_ids)
+        """True if the queue has no message, dead letter, dedup id or bucket of a key."""
+        fair = self.messages.fair
+        return not (self.held or self.dedup_ids or (fair and fair.buckets))
 
     @property
     def held(self) -> int:
@@ -81,7 +101,11 @@ class Queue:
     def memory(self) -> int:
         """The estimated memory of everything but the payloads."""
         indexes = self.messages.totals.memory + self.dead.totals.memory
-        return indexes + self.dedup_ids.memory + (self.keys.memory if self.keys else 0)
+        return indexes + sum([part.memory for part in self._tables()])
+
+    def _tables(self) -> list[DedupIds | UniqueIds | KeyOrder | FairKeys]:
+        parts = (self.dedup_ids, self.unique_ids, self.keys, self.messages.fair)
+        return [part for part in parts if part is not None]
 
     def restore_keys(self) -> None:
         """Rebuild the per-key order of an ordered queue, after its messages have been loaded."""
@@ -98,12 +122,10 @@ class Queue:
 
     def clear(self) -> None:
         """Remove everything, and subtract it from the partition's totals."""
-        for part in (self.messages, self.dead, self.dedup_ids, self.keys):
-            if part is not None:
-                part.clear()
+        for part in (self.messages, self.dead, *self._tables()):
+            part.clear()
 
     def shrink(self) -> None:
         """Free memory that is not needed at the moment. Replicated state is unchanged."""
-        for part in (self.messages, self.dead, self.dedup_ids, self.keys):
-            if part is not None:
-                part.shrink()
+        for part in (self.messages, self.dead, *self._tables()):
+            part.shrink()

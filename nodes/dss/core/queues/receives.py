@@ -1,4 +1,4 @@
-"""The receive command, which leases messages by priority and then in FIFO order."""
+"""The receive command, which leases messages by priority and then in FIFO or fair order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from dss.core.queues.commands import (
     decode_payload,
 )
 from dss.core.queues.dead_letters import DeadLetters
-from dss.core.queues.index import Span
+from dss.core.queues.fairness import FairKeys
+from dss.core.queues.index import Rows, Span
 from dss.core.queues.partition import ROW_EFFORT, unknown_queue
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import COUNTED, PROVISIONAL, with_dead_headers
@@ -34,6 +35,8 @@ release their messages if they are applied later. An outage adds one such comman
 in progress, and most of them are never applied.
 """
 
+_Lease = tuple[int, int, int]
+"""The end, the secret and the kind of a receive's leases."""
 _UNREAD: Final = Message(b"")
 _ON_DISK: Final = OnDisk()
 
@@ -56,15 +59,33 @@ class Receives(DeadLetters):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        delivered: list[Delivered] = []
         if queue.settings.paused:
-            return 200, delivered
+            return 200, []
         until_ms = self._log_ms + (command.visibility_ms or queue.settings.visibility_ms)
         secret = command.secret if self.level >= PAYLOAD_FILES_LEVEL else 0
         kind = PROVISIONAL if command.provisional and self.level >= PROVISIONAL_LEVEL else COUNTED
-        bytes_left = command.bytes_max
-        while len(delivered) < command.max:
-            span = self._next_unexpired(queue, command.max - len(delivered))
+        flow, fair, lease = queue.flow, queue.messages.fair, (until_ms, secret, kind)
+        wanted = command.max if flow is None else min(command.max, flow.allowance(self._log_ms))
+        if fair is None:
+            delivered = self._lease_in_order(queue, wanted, command.bytes_max, lease)
+        else:
+            delivered = self._lease_fairly(queue, fair, wanted, command.bytes_max, lease)
+        if delivered and flow is not None:
+            flow.take(len(delivered), self._log_ms)
+            self._schedule_refill(queue.name)
+        self.effort += len(delivered)
+        if delivered and command.mark in self._abandoned:
+            del self._abandoned[command.mark]
+            self._orphaned.append((queue.name, delivered))
+        return 200, delivered
+
+    def _lease_in_order(
+        self, queue: Queue, wanted: int, bytes_left: int, lease: _Lease
+    ) -> list[Delivered]:
+        until_ms, secret, kind = lease
+        delivered: list[Delivered] = []
+        while len(delivered) < wanted:
+            span = self._next_unexpired(queue, wanted - len(delivered))
             if span is None:
                 break
             sizes = self._sizes(span)
@@ -75,11 +96,36 @@ class Receives(DeadLetters):
             queue.messages.lease(span.head(fit), until_ms, secret, kind)
             delivered += self._deliver(queue, span.head(fit), secret, kind)
             bytes_left -= sizes[fit - 1]
-        self.effort += len(delivered)
-        if delivered and command.mark in self._abandoned:
-            del self._abandoned[command.mark]
-            self._orphaned.append((queue.name, delivered))
-        return 200, delivered
+        return delivered
+
+    def _lease_fairly(
+        self, queue: Queue, fair: FairKeys, wanted: int, bytes_left: int, lease: _Lease
+    ) -> list[Delivered]:
+        until_ms, secret, kind = lease
+        index, now_ms = queue.messages, self._log_ms
+        delivered: list[Delivered] = []
+        rows = Rows()
+        while wanted and (key := fair.next_key()) is not None:
+            block, at = index.locate(key.next_sequence)
+            columns = block.columns
+            if columns[blocks.EXPIRES] and 0 < columns[blocks.EXPIRES][at] <= now_ms:
+                delivered += self._deliver(queue, rows, secret, kind)
+                rows.clear()  # Removing a message changes the positions of others.
+                if not self._expire_early(queue, key.next_sequence):
+                    break
+                continue
+            body, metadata = columns[blocks.SIZE], columns[blocks.METADATA_SIZE]
+            bytes_left -= (body[at] if body else 0) + (metadata[at] if metadata else 0)
+            if bytes_left < 0 and (rows or delivered):
+                break
+            fair.lease(key, now_ms)
+            index.lease_row(block, at, until_ms, secret, kind)
+            rows.append((columns, at))
+            wanted -= 1
+        fair.count_memory()
+        delivered += self._deliver(queue, rows, secret, kind)
+        self.effort += ROW_EFFORT * len(delivered)
+        return delivered
 
     def _next_unexpired(self, queue: Queue, limit: int) -> Span | None:
         """Return up to `limit` adjacent messages that are next in delivery order, or None.
@@ -93,13 +139,19 @@ class Receives(DeadLetters):
             expired = [0 < due_ms <= self._log_ms for due_ms in span.values(blocks.DUE)]
             if not expired[0]:
                 return span.head(expired.index(True)) if True in expired else span
-            if self._expired_early >= DUE_ITEMS_MAX and self.level >= PAYLOAD_FILES_LEVEL:
-                self._became_ready[queue.name] = None  # A waiting consumer must try again.
-                return None
-            self._expired_early += 1
-            self.effort += ROW_EFFORT
-            self._expire_message(queue, queue.messages[span.values(blocks.SEQUENCE)[0]])
+            if not self._expire_early(queue, span.values(blocks.SEQUENCE)[0]):
+                break
         return None
+
+    def _expire_early(self, queue: Queue, sequence: int) -> bool:
+        """Expire a message ahead of its timer. Return False if the entry has reached its limit."""
+        if self._expired_early >= DUE_ITEMS_MAX and self.level >= PAYLOAD_FILES_LEVEL:
+            self._became_ready[queue.name] = None  # A waiting consumer must try again.
+            return False
+        self._expired_early += 1
+        self.effort += ROW_EFFORT
+        self._expire_message(queue, queue.messages[sequence])
+        return True
 
     def _sizes(self, span: Span) -> list[int]:
         """Return the running total of the bytes that the messages count towards `bytes_max`.
@@ -111,10 +163,12 @@ class Receives(DeadLetters):
             sizes = map(add, sizes, span.values(blocks.METADATA_SIZE))
         return list(accumulate(sizes))
 
-    def _deliver(self, queue: Queue, span: Span, secret: int, kind: int) -> list[Delivered]:
+    def _deliver(self, queue: Queue, span: Span | Rows, secret: int, kind: int) -> list[Delivered]:
         """Count newly leased messages, give them fencing tokens, and describe them."""
         sequences, attempts = span.values(blocks.SEQUENCE), span.values(blocks.TRIES)
         deliveries = span.deliveries(attempts)
+        if queue.unique_ids.sequences:
+            queue.unique_ids.free(sequences)
         queue.counters.received += len(sequences)
         queue.counters.redelivered += len(deliveries) - deliveries.count(1)
         tokens: Iterable[int] = repeat(0)

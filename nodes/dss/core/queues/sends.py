@@ -24,6 +24,7 @@ from dss.core.queues.commands import (
     Purge,
     Send,
     SendBodies,
+    SendUnique,
     SendWithOptions,
     Sent,
     SentWithOptions,
@@ -31,10 +32,12 @@ from dss.core.queues.commands import (
     Withdrawn,
     encode_payloads,
 )
-from dss.core.queues.partition import NEVER_MS, ROW_EFFORT, Partition, problem, unknown_queue
+from dss.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import DEAD_HEADERS, LEASED, Failure, Record, dead_headers_of, key_hash
 from dss.core.queues.sizes import metadata_size
+from dss.core.queues.timers import NEVER_MS
+from dss.core.queues.unique import unique_hash
 
 DEDUP_SWEEP_IDS: Final = 5_000
 """About how many expired deduplication ids one log entry removes."""
@@ -77,17 +80,24 @@ class Sends(Partition):
         duplicates: list[int] = []
         new_ids: dict[str, int] = {}
         """The dedup ids that this command adds, with their sequence numbers."""
+        unique: dict[bytes, int] = {}
+        """The same for the hashes of unique ids."""
         new: list[MessageWithOptions] = []
         for position, item in enumerate(command.messages):
             dedup_id = item.dedup_id
-            sequence = None
+            sequence, following = None, self._sequence + len(new) + 1
             if dedup_id is not None:
                 sequence = new_ids.get(dedup_id) or self._find_duplicate(queue, dedup_id)
             if sequence is None:
-                new.append(item)
-                sequence = self._sequence + len(new)
+                sequence = following
+                if item.unique_id is not None and isinstance(command, SendUnique):
+                    digest = unique_hash(item.unique_id)
+                    waiting = self._find_waiting(queue, digest)
+                    sequence = waiting or unique.setdefault(digest, following)
                 if dedup_id is not None:
                     new_ids[dedup_id] = sequence
+            if sequence == following:
+                new.append(item)
             else:
                 duplicates.append(position)
             sequences.append(sequence)
@@ -98,6 +108,8 @@ class Sends(Partition):
             if new_ids and not self._has_dedup_capacity(len(new_ids)):
                 return self._too_many_ids(queue)
             self._append(queue, messages, _option_columns(new))
+        for digest, sequence in unique.items():
+            queue.unique_ids.add(sequence, digest)
         if new_ids:
             queue.dedup_ids.add(zip(new_ids, new_ids.values(), repeat(self._log_ms)))
             self._schedule_ids(queue)
@@ -141,6 +153,8 @@ class Sends(Partition):
         self.payloads.add(sequences, encode_payloads(messages))
         self._sequence += count
         queue.counters.sent += count
+        if queue.messages.fair is not None:
+            self.effort += count
         self._in_use[queue.name] = queue
 
     def _initial_states(self, queue: Queue, columns: _Columns) -> bytes:
@@ -238,6 +252,14 @@ class Sends(Partition):
         Only messages sent within the queue's deduplication window count.
         """
         return queue.dedup_ids.find(dedup_id, self._log_ms - queue.settings.dedup_window_ms)
+
+    def _find_waiting(self, queue: Queue, digest: bytes) -> int | None:
+        """Return the sequence number of the waiting message that has a unique id, or None."""
+        sequence = queue.unique_ids.sequences.get(digest)
+        # Timers can lag. A send that is merged into an expired message would never be delivered.
+        if sequence is None or 0 < queue.messages[sequence].expires_ms <= self._log_ms:
+            return None
+        return sequence
 
     def _schedule_ids(self, queue: Queue) -> None:
         """Schedule the removal of the queue's expired deduplication ids.

@@ -259,6 +259,8 @@ class Settlements(DeadLetters):
     def _redeliver(self, queue: Queue, record: Record, delay_ms: int) -> None:
         if delay_ms:
             self._delay(record, delay_ms)
+            if queue.flow is not None:
+                self._became_ready[queue.name] = None  # A delayed message holds no slot.
         else:
             self._make_ready(queue, record)
         queue.messages.update(record)

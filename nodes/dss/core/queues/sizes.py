@@ -44,6 +44,12 @@ BLOCKED_KEY_BYTES: Final = 240
 """The extra memory of a key that has more than one message."""
 BLOCKED_BYTES: Final = 9
 """The extra memory of a message that is blocked behind another with the same key."""
+FAIR_KEY_BYTES: Final = 400
+"""The memory of each distinct key in a fair queue."""
+BUCKET_BYTES: Final = 208
+"""The memory of a key's token bucket."""
+UNIQUE_ID_BYTES: Final = 240
+"""The memory of a waiting message's `unique_id`."""
 DEDUP_ID_BYTES: Final = 12
 """The memory of a remembered `dedup_id` in the hash table. Its log entry is counted separately."""
 DEDUP_BUCKET_BYTES: Final = 160

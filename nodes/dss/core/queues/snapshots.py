@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import Final
 
 import msgspec
@@ -17,6 +18,7 @@ from dss.core.machine import SnapshotData, array_header
 from dss.core.payloads import PayloadBuffer, Payloads
 from dss.core.queues import legacy_snapshots
 from dss.core.queues.blocks import METADATA_SIZE, ROW_OVERHEAD_BYTES, SEQUENCE, SIZE, PackedBlock
+from dss.core.queues.buckets import MeterState, pack
 from dss.core.queues.commands import QueueSettings
 from dss.core.queues.dedup import decode_chunk
 from dss.core.queues.index import MessageIndex
@@ -27,6 +29,7 @@ from dss.core.queues.reports import FailureReport
 
 FORMAT: Final = 4
 """The newest snapshot format. All formats from 1 up to this one can be read."""
+_CHUNK_ITEMS: Final = 2_000
 
 
 class _SavedFailure(msgspec.Struct, frozen=True, array_like=True):
@@ -44,6 +47,20 @@ class IndexState(msgspec.Struct, frozen=True, array_like=True):
     blocks: list[PackedBlock]
 
 
+class FlowState(msgspec.Struct, frozen=True, array_like=True):
+    """The part of a queue's flow control that cannot be derived from its messages."""
+
+    log_ms: int
+    is_home: bool
+    meter: MeterState
+    bucket: bytes
+    key_meter: MeterState | None
+    key_buckets: list[msgspec.Raw]
+    """Encoded lists of the items of `KeyBuckets.save`."""
+    key_order: list[msgspec.Raw]
+    """Encoded lists of the items of `FairKeys.order`."""
+
+
 class QueueState(msgspec.Struct, frozen=True, array_like=True):
     name: str
     incarnation: int
@@ -56,6 +73,9 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     dead: IndexState
     ids: list[msgspec.Raw]
     """The deduplication ids, as encoded lists of `DedupEntry`."""
+    unique_ids: list[msgspec.Raw] = []
+    """Encoded lists of (sequence number, hash). This field and the next are omitted if unused."""
+    flow: FlowState | None = None
 
 
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
@@ -76,6 +96,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
 
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
 _decode_failure = msgspec.msgpack.Decoder(_SavedFailure).decode
+_decode_pairs = msgspec.msgpack.Decoder(list[tuple[int, bytes]]).decode
+_decode_keys = msgspec.msgpack.Decoder(list[int]).decode
 _decode_payload = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 
 
@@ -85,6 +107,7 @@ def state_pieces(
     level: int,
     token: int,
     payloads: PayloadBuffer,
+    log_ms: int,
     wall_clock: tuple[int, bool],
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
@@ -97,14 +120,39 @@ def state_pieces(
         yield array_header(len(queues))
         for queue in queues:
             head = (queue.name, queue.incarnation, queue.version, queue.settings, queue.counters)
-            yield begin_array((*head, queue.dedup_ids.expired_ms), 3)
+            optional = 2 if queue.flow else 1 if queue.unique_ids.sequences else 0
+            yield begin_array((*head, queue.dedup_ids.expired_ms), 3 + optional)
             yield from _index_pieces(queue.messages)
             yield from _index_pieces(queue.dead)
             yield from array_pieces(queue.dedup_ids.chunk_count, queue.dedup_ids.chunks(), bytes)
+            if optional:
+                yield from _chunked(len(queue.unique_ids.sequences), queue.unique_ids.save())
+                yield from _flow_pieces(queue, log_ms)
         yield from buffered
         yield from tail
 
     return pieces()
+
+
+def _chunked(count: int, items: Iterator[object]) -> Iterator[bytes]:
+    """Yield `count` items as an array of lists, so that each list can be decoded on its own."""
+    starts = range(0, count, _CHUNK_ITEMS)
+    yield array_header(len(starts))
+    for _ in starts:
+        yield msgspec.msgpack.encode(list(islice(items, _CHUNK_ITEMS)))
+
+
+def _flow_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
+    flow, fair = queue.flow, queue.messages.fair
+    if flow is None:
+        return
+    head = (log_ms, flow.is_home, flow.meter.save(), pack(flow.bucket))
+    if fair is None:
+        yield msgspec.msgpack.encode(FlowState(*head, None, [], []))
+        return
+    yield begin_array((*head, fair.buckets.meter.save()), 2)
+    yield from _chunked(len(fair.buckets), fair.buckets.save())
+    yield from _chunked(fair.candidate_count, fair.order())
 
 
 def _index_pieces(index: MessageIndex) -> Iterator[bytes]:
@@ -144,6 +192,8 @@ def _format_of(data: SnapshotData) -> int:
 
 def load_queue(queue: Queue, saved: QueueState) -> None:
     """Fill an empty queue from a snapshot."""
+    if saved.flow is not None:
+        _load_buckets(queue, saved.flow)
     for index, state in ((queue.messages, saved.messages), (queue.dead, saved.dead)):
         reports: list[FailureReport] = []
         for one in map(_decode_failure, state.failures):
@@ -156,6 +206,22 @@ def load_queue(queue: Queue, saved: QueueState) -> None:
     queue.dedup_ids.expired_ms = saved.ids_expired_ms
     for chunk in saved.ids:
         queue.dedup_ids.add(decode_chunk(chunk))
+    for sequence, digest in chain.from_iterable(map(_decode_pairs, saved.unique_ids)):
+        queue.unique_ids.add(sequence, digest)
+    if saved.flow is not None and (fair := queue.messages.fair) is not None:
+        fair.restore_order(chain.from_iterable(map(_decode_keys, saved.flow.key_order)))
+
+
+def _load_buckets(queue: Queue, saved: FlowState) -> None:
+    flow, fair = queue.configure_flow(saved.is_home, saved.log_ms), queue.messages.fair
+    assert flow is not None
+    flow.meter.load(saved.meter)
+    flow.bucket = int.from_bytes(saved.bucket)
+    if fair is not None and saved.key_meter is not None:
+        fair.buckets.meter.load(saved.key_meter)
+        for key, bucket in chain.from_iterable(map(_decode_pairs, saved.key_buckets)):
+            fair.buckets.load(key, bucket)
+        fair.count_memory()
 
 
 def load_payloads(state: PartitionState) -> Payloads:

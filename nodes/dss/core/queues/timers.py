@@ -18,6 +18,7 @@ _Entry = tuple[tuple[Deadline, int], Block, str]
 replaced state in memory until the next garbage collection.
 """
 
+NEVER_MS: Final = 2**63
 _SLACK: Final = 64
 
 

@@ -16,9 +16,18 @@ HELD: Final = ("ready", "leased", "delayed", "behind")
 STATES: Final = (*HELD, "dead")
 
 
-def ready(queue: Queue) -> int:
+def ready(queue: Queue, now_ms: int) -> int:
     """Return the number of messages that can be received, which is 0 while the queue is paused."""
-    return 0 if queue.settings.paused else queue.messages.ready
+    if queue.settings.paused:
+        return 0
+    return queue.messages.ready if queue.flow is None else queue.flow.deliverable(now_ms)
+
+
+def throttled(queue: Queue, now_ms: int) -> int:
+    """Return the number of ready messages that limits hold back, or 0 if the queue is paused."""
+    if queue.flow is None or queue.settings.paused:
+        return 0
+    return queue.messages.ready - queue.flow.deliverable(now_ms)
 
 
 def counts(queue: Queue) -> dict[str, int]:

@@ -40,6 +40,19 @@ def register(registry: Registry, service: QueueService) -> None:
         ("queue", "state"),
     )
     registry.gauge(
+        "dss_queue_throttled",
+        "Ready messages that a limit holds back, in the partitions that this node leads.",
+        lambda: _by_queue(service, _throttled),
+        ("queue",),
+    )
+    registry.gauge(
+        "dss_queue_demand",
+        "Leased messages plus those that further consumers could receive now, in the partitions "
+        "that this node leads. Scale consumers by its sum.",
+        lambda: _by_queue(service, _demand),
+        ("queue",),
+    )
+    registry.gauge(
         "dss_queue_bytes",
         "Bodies, headers and keys in the partitions that this node leads: what max_bytes limits.",
         lambda: _by_queue(service, _bytes),
@@ -119,6 +132,15 @@ def _by_queue(service: QueueService, read: Callable[[_Led, str], Samples]) -> It
 def _messages(led: _Led, queue: str) -> Samples:
     parts = [counts for machine in led if (counts := machine.counts(queue))]
     return {(queue, state): sum([part[state] for part in parts]) for state in STATES}
+
+
+def _throttled(led: _Led, queue: str) -> Samples:
+    return {(queue,): sum([machine.throttled(queue) for machine in led])}
+
+
+def _demand(led: _Led, queue: str) -> Samples:
+    parts = [(machine, counts) for machine in led if (counts := machine.counts(queue))]
+    return {(queue,): sum([machine.ready(queue) + counts["leased"] for machine, counts in parts])}
 
 
 def _bytes(led: _Led, queue: str) -> Samples:

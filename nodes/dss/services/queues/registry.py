@@ -37,8 +37,8 @@ from dss.transport.rpc import Method
 
 CATCH_UP: Final = Method[int, None]("queue.catch_up", round(CATCH_UP_S * 1_000))
 """The RPC that returns once a queue node's copy of the metadata has reached the given version."""
-PRESERVED_SETTINGS: Final = ("ordered", "partitions", "paused")
-"""The settings that `put` preserves unless the caller sets them explicitly. `ordered` and
+PRESERVED_SETTINGS: Final = ("ordered", "fair", "partitions", "paused")
+"""The settings that `put` preserves unless the caller sets them explicitly. `ordered`, `fair` and
 `partitions` cannot change, and an application that declares its queue at startup must not resume a
 paused queue.
 """
@@ -118,12 +118,33 @@ class Registry:
         if target is not None:
             await self._check_dead_letter_queue(command.name, target)
         previous = self._view.queues.get(command.name)
-        body = _checked(*await self._propose(command))
+        if previous is not None and command.settings.has_flow_control:
+            self._check_no_moved_messages(previous)
+        status, body = await self._propose(command)
+        if status == Conflict.status and body["code"] == Invalid.code:
+            raise Invalid(body["message"])
+        _checked(status, body)
         entry = as_kind(QueueEntry, body["queue"])
         await self._configure(entry)
         if not body["created"] and entry != previous:
             await self._wait_for_peers(entry.version)
         return entry, bool(body["created"])
+
+    def _check_no_moved_messages(self, entry: QueueEntry) -> None:
+        """Refuse new limits while messages of the queue are outside its partition.
+
+        Those messages would wait until the limits are removed. Only local replicas are checked.
+        """
+        if len(entry.layout) != 1 or entry.settings.has_flow_control:
+            return
+        machines = self._partitions.machines
+        others = [machines[partition] for partition in machines if partition not in entry.layout]
+        if count := sum(each.length(entry.name) + each.dead(entry.name) for each in others):
+            raise Conflict(
+                "limited_target",
+                f"queue {entry.name!r} cannot be limited while it holds {count} messages that "
+                "failed in other queues. Consume or delete them first",
+            )
 
     async def _wait_for_peers(self, version: int) -> None:
         """Wait until the other queue nodes have the metadata of `version`.

@@ -26,6 +26,7 @@ from typing import Final
 
 from dss.base.errors import Indeterminate
 from dss.core.queues.commands import QueueSettings, Receive, Send, SendWithOptions
+from dss.core.queues.settlements import AnyAck
 from dss.services.queues.polls import Polls
 from dss.services.queues.replicas.partitions import Partitions, ResultFuture
 
@@ -53,6 +54,8 @@ class _Send:
 
 class InFlightSends:
     """Tracks the send commands for one queue and partition that are proposed but not yet applied.
+
+    An ack that frees slots of a concurrency limit counts as a send of that many messages.
 
     The commands complete roughly in order, so they are kept in a FIFO queue. A completed command is
     still counted until all older commands have completed or timed out.
@@ -143,8 +146,26 @@ class Scheduler:
         event-loop iteration, before the messages are written to the Raft log. If the messages are
         refused or are duplicates, the polls find nothing and keep waiting.
         """
-        is_predictable = not (settings.ordered or settings.paused)
+        is_predictable = not (
+            settings.ordered or settings.paused or self._throttled(partition, command.queue)
+        )
         count = _undelayed(command) if is_predictable and partition in self._partitions.led else 0
+        return self._propose(partition, command, count)
+
+    def propose_ack(self, partition: int, command: AnyAck, slots: int) -> ResultFuture:
+        """Propose an ack that frees `slots` of a concurrency limit, and let long polls take them.
+
+        If the polls waited for the ack's result, each slot would be idle for a second log write.
+        """
+        count = slots and min(slots, self._throttled(partition, command.queue))
+        return self._propose(partition, command, count)
+
+    def _throttled(self, partition: int, queue: str) -> int:
+        partitions = self._partitions
+        return partitions.machines[partition].throttled(queue) if partition in partitions.led else 0
+
+    def _propose(self, partition: int, command: AnySend | AnyAck, count: int) -> ResultFuture:
+        """Propose a command that is expected to make `count` more messages deliverable."""
         if not count:
             return self._partitions.submit(partition, command)
         key, clock = (partition, command.queue), asyncio.get_running_loop().time

@@ -15,6 +15,7 @@ from dss.core.queues.commands import Delivered, QueueSettings
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.resources import Resources
 from dss.services.metadata.view import MetadataView
+from dss.services.queues.admin.busiest_keys import BusiestKeys
 from dss.services.queues.admin.dead_letters import Group, Letters
 from dss.services.queues.admin.history import History, QueueSample
 from dss.services.queues.admin.maintenance import Maintenance
@@ -109,6 +110,7 @@ class QueueService:
         self._limits = QueueLimits(transport, partitions)
         self._sender = Sender(partitions, self._registry, self._scheduler, window, self._limits)
         self._peeker = Peeker(transport, self.partitions, self.payloads)
+        self.busiest_keys = BusiestKeys(transport, partitions, self.payloads)
         self.moves = Moves(
             consensus, transport, view, partitions, config.node_id, admission.check_move
         )
@@ -120,6 +122,7 @@ class QueueService:
         self._receiver.start()
         self._peeker.start()
         self._letters.start()
+        self.busiest_keys.start()
         self.placement.start()
         self._limits.start()
         self._maintenance.start()
@@ -304,7 +307,12 @@ class QueueService:
 
         See `Statistics.collect`.
         """
-        return await self._statistics.collect(names)
+        found = await self._statistics.collect(names)
+        for name, stats in found.items():
+            entry = self._view.queues.get(name)
+            ready = 0 if entry and entry.settings.paused else stats["ready"] - stats["throttled"]
+            stats["demand"] = stats["leased"] + ready
+        return found
 
     async def figures(self, figure: str, names: Sequence[str]) -> dict[str, int]:
         """Return one statistic of many queues, to sort them by. See `Statistics.figures`."""

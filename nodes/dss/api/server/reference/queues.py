@@ -9,7 +9,15 @@ from dss.api.server.reference.model import STREAM, OperationDoc, Reply
 _BODY: Final = {"to": "ada@example.com", "template": "welcome"}
 _RECEIPT: Final = "7-1042-6871093254410928317"
 _STORED: Final = {"id": "7-1042", "body": _BODY, "key": "user-42", "age_ms": 61_000}
-_COUNTS: Final = {"name": "emails", "ready": 12, "leased": 3, "delayed": 0, "dead": 1}
+_COUNTS: Final = {
+    "name": "emails",
+    "ready": 12,
+    "leased": 3,
+    "delayed": 0,
+    "dead": 1,
+    "throttled": 0,
+    "demand": 15,
+}
 _ITEM: Final = {
     **_COUNTS,
     "behind": 0,
@@ -38,6 +46,11 @@ _QUEUE: Final[dict[str, Any]] = {
     "expires_ms": None,
     "max_bytes": None,
     "partitions": 1,
+    "max_in_flight": None,
+    "rate": None,
+    "fair": False,
+    "key_max_in_flight": None,
+    "key_rate": None,
     "version": 5,
 }
 _SETTINGS: Final = {"visibility_ms": 60_000, "max_deliveries": 5}
@@ -281,6 +294,25 @@ OPERATIONS: Final = {
                         }
                     ],
                     "next": None,
+                },
+            )
+        },
+    ),
+    "GET /v1/queues/{name}/keys": OperationDoc(
+        "Only a queue that was created with `fair` counts its messages by key.",
+        {
+            200: Reply(
+                "The keys with the most ready and leased messages.",
+                {
+                    "items": [
+                        {
+                            "key": "acme",
+                            "ready": 1_995,
+                            "leased": 5,
+                            "throttled_by": "key_max_in_flight",
+                        }
+                    ],
+                    "total": 1,
                 },
             )
         },

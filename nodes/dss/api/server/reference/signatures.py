@@ -108,6 +108,7 @@ SIGNATURES: Final = {
     "POST /v1/queues/{name}/reject": Signature("reject_messages"),
     "POST /v1/queues/{name}/release": Signature("release_messages"),
     "POST /v1/queues/{name}/extend": Signature("extend_leases"),
+    "GET /v1/queues/{name}/keys": Signature("list_busiest_keys", browsing.KeysRequest),
     "GET /v1/queues/{name}/dead": Signature("list_dead_letters", browsing.DeadPageRequest),
     "GET /v1/queues/{name}/dead/reasons": Signature(
         "list_dead_letter_reasons", browsing.ReasonsRequest

@@ -32,6 +32,7 @@ from dss.core.queues.receipts import message_id
 from dss.core.queues.records import (
     CAUSES,
     DEAD,
+    READY,
     STATES,
     Record,
     with_dead_headers,
@@ -124,6 +125,7 @@ class PeekedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     report: FailureReport | None = None
     retried: tuple[str, str] | None = None
     """The cause and reason of the last failed attempt of a message that is being retried."""
+    throttled_by: str | None = None
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True):
@@ -334,7 +336,7 @@ class Peeker:
         await asyncio.sleep(0)
         index = index_of(queue, request.dead, request.wanted) if queue is not None else None
         items = [
-            _item(machine, one, payloads.get(one.sequence), log_ms)
+            _item(machine, request.queue, one, payloads.get(one.sequence), log_ms)
             for one in records
             if one.sequence in payloads or (index is not None and index.find(one.sequence))
         ]
@@ -424,7 +426,9 @@ def _shortened(item: PeekedItem, bytes_max: int | None) -> PeekedItem:
     return replace(item, body=item.body[:bytes_max], body_size=len(item.body))
 
 
-def _item(machine: QueueMachine, record: Record, payload: bytes | None, log_ms: int) -> PeekedItem:
+def _item(
+    machine: QueueMachine, queue: str, record: Record, payload: bytes | None, log_ms: int
+) -> PeekedItem:
     message, failure = _UNREADABLE, record.failure
     if payload is not None:
         message = with_dead_headers(decode_payload(payload), failure.headers)
@@ -452,4 +456,5 @@ def _item(machine: QueueMachine, record: Record, payload: bytes | None, log_ms: 
         source=moved.source if moved else None,
         report=failure.report,
         retried=retried,
+        throttled_by=machine.throttled_by(queue, record.key) if record.state == READY else None,
     )

@@ -21,7 +21,7 @@ _ByPartition = dict[int, dict[str, Stats]]
 _Figures = dict[int, dict[str, int]]
 """One statistic, by partition and queue. A queue without messages is omitted."""
 
-_SUMMED: Final = (*STATES, "bytes", "dead_from_others", *Counters.__struct_fields__)
+_SUMMED: Final = (*STATES, "bytes", "throttled", "dead_from_others", *Counters.__struct_fields__)
 _AGES: Final = ("oldest_age_ms", "oldest_ready_age_ms")
 STATS: Final = Method[Sequence[str], _ByPartition]("queue.stats")
 FIGURES: Final = Method[str, _Figures]("queue.figures")
@@ -93,6 +93,7 @@ class Statistics:
                 stats = part[name] = machine.stats(name) or {}
                 if (queue := machine.queue(name)) is not None:
                     stats["dead_from_others"] = queue.messages.failures.origins.total()
+                    stats["throttled"] = machine.throttled(name)
                 times_ms = stats.pop("oldest_ms", None), machine.ready_since_ms(name)
                 for age, since_ms in zip(_AGES, times_ms, strict=True):
                     if since_ms is not None:

@@ -86,16 +86,17 @@ class Settlements:
 
         Args:
             immediate: False if the consumer does not wait for the response. The ack may then be
-                delayed briefly, to share the next log write. An ordered queue never delays an ack,
-                because the next message with the same key cannot be delivered before it.
+                delayed briefly, to share the next log write. A queue that is ordered or has a
+                concurrency limit never delays an ack, because other messages wait for it.
         """
-        submit = self._partitions.submit
-        piggyback = not immediate and not (await self._registry.get(queue)).settings.ordered
+        submit, settings = self._scheduler.propose_ack, (await self._registry.get(queue)).settings
+        slots = len(receipts) if settings.limits_concurrency else 0
+        piggyback = not (immediate or settings.ordered or slots)
         ranged = self._range_ack(queue, receipts)
         outcomes = await self._settle(
             queue,
             receipts,
-            lambda p, deliveries: submit(p, ranged[1] if ranged else Ack(queue, deliveries)),
+            lambda p, deliveries: submit(p, ranged[1] if ranged else Ack(queue, deliveries), slots),
             piggyback,
             (ranged[0], ()) if ranged else None,
         )

@@ -92,4 +92,5 @@ def reconcile_commands(
 
 def configure(entry: QueueEntry) -> Configure:
     """Return the command that creates or updates a queue in a partition, from its definition."""
-    return Configure(entry.name, entry.incarnation, entry.version, entry.settings)
+    home = entry.layout[0] if entry.settings.has_flow_control else None
+    return Configure(entry.name, entry.incarnation, entry.version, entry.settings, home)

@@ -1,7 +1,7 @@
 """Admission control: a partition's leader refuses a send if a replica lacks the capacity for it.
 
 The check runs before a command is proposed and never in `apply`, because replicas differ in their
-memory and disk. Only sends are checked, so consumers can always drain a full node.
+memory and disk. Receives and settlements are never checked, so consumers can drain a full node.
 
 A queue may grow while its size is below QUEUE_HEADROOM_RATIO times the node's free capacity. A
 large queue therefore stops accepting messages before the node is full, which leaves space for
@@ -25,7 +25,7 @@ from dss.base.limits import (
 )
 from dss.core.machine import Result
 from dss.core.queues import views
-from dss.core.queues.commands import Send, SendBodies, SendWithOptions
+from dss.core.queues.commands import Redrive, Send, SendBodies, SendWithOptions
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.sizes import send_memory
 from dss.services.queues.capacity import Capacity, Report, Usage
@@ -63,14 +63,13 @@ class Admission:
         Implements engine.ports.Admission.
         """
         if not isinstance(command, (Send, SendBodies, SendWithOptions)):
-            return None
+            return self._check_redrive(group, command) if type(command) is Redrive else None
         added = send_memory(command)
         tight = [report for report in self._capacity.reports() if _is_tight(report, added)]
         if not tight:
             return None
         partition = group_partition(GroupId(group))
-        members = self._partitions.members(partition)
-        replicas = [member.node_id for member in members.voters + members.learners]
+        replicas = self._replicas(partition)
         for report in tight:
             resource = self._lacking(report, command.queue, added)
             if resource is not None and report.node_id in replicas:
@@ -78,6 +77,25 @@ class Admission:
                     return None
                 return self._refusal(report, resource, command.queue)
         return None
+
+    def _check_redrive(self, group: int, command: Redrive) -> Result | None:
+        """Refuse a redrive into a fair queue on a full node, because its keys need new memory."""
+        partition = group_partition(GroupId(group))
+        machine = self._partitions.machines.get(partition)
+        if machine is None or (queue := machine.queue(command.queue)) is None:
+            return None
+        origins = [name for name, _ in queue.messages.failures.origins]
+        targets = map(machine.queue, [command.to] if command.to else [queue.name, *origins])
+        if fair := [target.name for target in targets if target and target.settings.fair]:
+            for report in self._capacity.reports():
+                is_full = not _has_capacity(report.memory, 0, 0)
+                if is_full and report.node_id in self._replicas(partition):
+                    return self._refusal(report, "memory", fair[0])
+        return None
+
+    def _replicas(self, partition: int) -> list[str]:
+        members = self._partitions.members(partition)
+        return [member.node_id for member in members.voters + members.learners]
 
     def limit_reason(self, reason: str) -> str:
         """Return a nack's or reject's `reason`, or a short substitute if a node is out of memory.
@@ -187,7 +205,10 @@ def _is_duplicate(
         machine is not None
         and isinstance(command, SendWithOptions)
         and all(
-            item.dedup_id is not None and machine.remembers(command.queue, item.dedup_id)
+            # A merged send would still store a new `dedup_id`.
+            machine.remembers(
+                command.queue, item.dedup_id, None if item.dedup_id else item.unique_id
+            )
             for item in command.messages
         )
     )

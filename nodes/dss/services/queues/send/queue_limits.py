@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -24,8 +24,10 @@ from dss.services.queues.types import AnyMessage, partition_key
 from dss.transport.ports import Transport
 from dss.transport.rpc import Method
 
-_DedupIds = dict[int, list[tuple[int, str]]]
-"""For each partition, the (position in the batch, `dedup_id`) of the messages that go to it."""
+_DedupIds = dict[int, list[tuple[Any, ...]]]
+"""For each partition, the (position in the batch, `dedup_id`) of the messages that go to it. A
+message's `unique_id` is a third item, if it has one.
+"""
 
 
 class _Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -36,7 +38,7 @@ class _Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     counts: dict[str, int]
     """The number of messages in each state. Empty if the partition holds none."""
     duplicates: list[int]
-    """The positions in the batch of the messages whose `dedup_id` the partition remembers."""
+    """The positions in the batch of the messages that would be duplicates."""
 
 
 USAGE: Final = Method[tuple[str, _DedupIds], dict[int, _Usage]]("queue.usage", 1_000)
@@ -79,9 +81,10 @@ class QueueLimits:
     def _dedup_ids(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> _DedupIds:
         ids: _DedupIds = {}
         for position, message in enumerate(messages):
-            if isinstance(message, MessageWithOptions) and message.dedup_id is not None:
+            if isinstance(message, MessageWithOptions) and (message.dedup_id or message.unique_id):
                 partition = self._partitions.partition_for(entry, partition_key(message) or "")
-                ids.setdefault(partition, []).append((position, message.dedup_id))
+                item = (position, message.dedup_id, message.unique_id)
+                ids.setdefault(partition, []).append(item if message.unique_id else item[:2])
         return ids
 
     async def _usages(self, entry: QueueEntry, ids: _DedupIds) -> dict[int, _Usage]:
@@ -102,7 +105,7 @@ class QueueLimits:
                 machine.length(queue),
                 machine.size(queue),
                 machine.counts(queue),
-                [at for at, each in ids.get(partition, ()) if machine.remembers(queue, each)],
+                [at for at, *each in ids.get(partition, ()) if machine.remembers(queue, *each)],
             )
             for partition, machine in self._partitions.machines.items()
         }

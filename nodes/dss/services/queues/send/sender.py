@@ -26,10 +26,12 @@ from dss.core.queues.commands import (
     Message,
     MessageWithOptions,
     Send,
+    SendUnique,
     SendWithOptions,
     Sent,
     SentWithOptions,
 )
+from dss.core.queues.flow import needs_one_partition
 from dss.core.queues.sizes import messages_memory
 from dss.services.queues.registry import Registry
 from dss.services.queues.replicas.partitions import Partitions, gather_results
@@ -123,6 +125,8 @@ class Sender:
         message on disk.
         """
         _check_order(entry, messages)
+        if len(entry.layout) != 1 and _has_unique_id(messages):
+            raise Invalid(needs_one_partition(entry.name, "unique messages"), field="unique_id")
         size = messages_memory(messages)
         await self._window.acquire(entry.name, size)
         try:
@@ -244,6 +248,10 @@ def _with_options(message: AnyMessage) -> MessageWithOptions:
     return MessageWithOptions(msgspec.structs.replace(message, delay_ms=0), delay_ms=delay_ms)
 
 
+def _has_unique_id(messages: Sequence[AnyMessage]) -> bool:
+    return any(one.unique_id for one in messages if type(one) is MessageWithOptions)
+
+
 def _first_new(body: Any) -> int:
     """Return the first sequence number if a local result shows that all messages are new, or 0."""
     if type(body) is SentWithOptions:
@@ -259,7 +267,8 @@ def _command(
     plain = tuple([message for message in messages if type(message) is Message])
     if len(plain) == len(messages):
         return Send(entry.name, entry.incarnation, plain)
-    return SendWithOptions(entry.name, entry.incarnation, tuple(map(_with_options, messages)))
+    kind = SendUnique if _has_unique_id(messages) else SendWithOptions
+    return kind(entry.name, entry.incarnation, tuple(map(_with_options, messages)))
 
 
 def _sent(command: AnySend, count: int, body: Any) -> tuple[Sequence[int], Sequence[int]]:

@@ -1,0 +1,120 @@
+"""Flow control: how many messages a fair or limited queue may deliver now.
+
+A limit is replicated state of one partition, so such a queue must have exactly one. A lease takes
+its slots and tokens together. A message that waits holds nothing, so limits cannot deadlock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from dss.core.queues.buckets import SWEEP_MS, UNLIMITED, Meter
+from dss.core.queues.commands import QueueSettings
+from dss.core.queues.index import MessageIndex
+from dss.core.queues.records import LEASED
+from dss.core.queues.timers import NEVER_MS
+
+
+class Flow:
+    """The limits of a whole queue. Those of its keys are in `MessageIndex.fair`.
+
+    Attributes:
+        is_home: False in all partitions but the queue's own. They deliver none of its messages.
+    """
+
+    __slots__ = ("_index", "_max_in_flight", "bucket", "is_home", "meter")
+
+    def __init__(self, index: MessageIndex) -> None:
+        self.is_home = True
+        self.meter = Meter()
+        self.bucket = 0
+        self._index = index
+        self._max_in_flight = UNLIMITED
+
+    def configure(self, settings: QueueSettings, is_home: bool, now_ms: int) -> None:
+        self.is_home = is_home
+        self._max_in_flight = settings.max_in_flight or UNLIMITED
+        self.meter.set_rate(settings.rate, now_ms)
+        if self._index.fair is not None:
+            self._index.fair.configure(settings, now_ms)
+
+    def allowance(self, now_ms: int) -> int:
+        """Return how many further leases the limits of the whole queue allow."""
+        slots = self._max_in_flight - self._index.counts[LEASED] if self.is_home else 0
+        return max(0, min(slots, self.meter.tokens(self.bucket, now_ms)))
+
+    def deliverable(self, now_ms: int) -> int:
+        """Return how many of the ready messages all limits allow."""
+        fair = self._index.fair
+        return min(self.allowance(now_ms), self._index.ready if fair is None else fair.allowed)
+
+    def take(self, count: int, now_ms: int) -> None:
+        if self.meter.rate is not None:
+            self.bucket = self.meter.take(self.bucket, count, now_ms)
+
+    def throttled_by(self, key: int, now_ms: int) -> str | None:
+        """Return what holds back the ready messages of `key`, or None."""
+        if not self.is_home:
+            return "partition"
+        if self._index.fair is not None and (limit := self._index.fair.throttled_by(key)):
+            return limit
+        if self._index.counts[LEASED] >= self._max_in_flight:
+            return "max_in_flight"
+        return None if self.allowance(now_ms) else "rate"
+
+    def due_ms(self, now_ms: int) -> int:
+        """Return when the next empty bucket gets a token, or the next other bucket is full.
+
+        The latter timer makes the leader log checkpoints, so that a failover loses little refill.
+        """
+        meter, fair = self.meter, self._index.fair
+        due_ms = NEVER_MS if fair is None else fair.buckets.due_ms()
+        tokens = meter.tokens(self.bucket, now_ms)
+        if not tokens:
+            return min(due_ms, meter.due_ms(self.bucket, 1))
+        if tokens < meter.burst:
+            return min(due_ms, meter.due_ms(self.bucket, meter.burst, SWEEP_MS))
+        return due_ms
+
+
+def settings_problem(
+    name: str, settings: QueueSettings, others: Mapping[str, QueueSettings]
+) -> tuple[str, str] | None:
+    """Return the error code and message if flow control cannot work with these settings."""
+    target = settings.dead_letter_queue or ""
+    if target in others and others[target].has_flow_control:
+        return "limited_target", limited_target(target)
+    if not settings.has_flow_control:
+        return None
+    if settings.partitions != 1:
+        return "invalid", needs_one_partition(name, "limits and fairness")
+    if not settings.fair and (settings.key_max_in_flight or settings.key_rate):
+        return "invalid", (
+            f"key_max_in_flight and key_rate need a fair queue, which {name!r} is not. Set `fair` "
+            "when you create the queue"
+        )
+    if settings.ordered and settings.key_max_in_flight:
+        return "invalid", (
+            f"queue {name!r} is ordered, so each key has one message in flight: omit "
+            "key_max_in_flight"
+        )
+    if sources := [source for source, each in others.items() if each.dead_letter_queue == name]:
+        return "limited_target", (
+            f"queue {name!r} cannot be fair or limited, because it is the dead-letter queue of "
+            f"{min(sources)!r}. Change that queue's dead_letter_queue first"
+        )
+    return None
+
+
+def needs_one_partition(name: str, features: str) -> str:
+    return (
+        f"{features} need a queue with one partition, but {name!r} has several, or was created "
+        "below feature level 4. Create a queue without the `partitions` setting"
+    )
+
+
+def limited_target(name: str) -> str:
+    return (
+        f"queue {name!r} is fair or limited, and cannot take the dead letters of other queues, "
+        "because they would stay outside its partition. Choose another queue"
+    )
