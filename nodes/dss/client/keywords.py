@@ -8,6 +8,7 @@ from os import PathLike
 from typing import TypedDict, TypeVar
 
 from dss.client.checks import Duration
+from dss.client.rate import Rate
 
 Scalar = TypeVar("Scalar", bound=str | int | float | None)
 """A type whose values JSON leaves unchanged, so that a task's result has it without `convert`."""
@@ -43,6 +44,7 @@ class TaskSendKeywords(WireSendKeywords, total=False):
     ttl: Duration | None
     priority: int
     dedup_id: str | None
+    unique_id: str | None
     headers: dict[str, str] | None
 
 
@@ -60,6 +62,11 @@ class QueueKeywords(TypedDict, total=False):
     paused: bool
     dedup_window: Duration
     expires: Duration | None
+    max_in_flight: int | None
+    rate: Rate | Mapping[str, int | None] | None
+    fair: bool
+    key_max_in_flight: int | None
+    key_rate: Rate | Mapping[str, int | None] | None
     visibility_ms: int
     dedup_window_ms: int
     expires_ms: int | None

@@ -26,7 +26,7 @@ _START_ATTEMPTS: Final = 3
 """Another process can take a free port before a node has bound it, so a failed start is retried."""
 _LOG_TAIL_CHARS: Final = 2_000
 _LOCK, _QUEUE, _CACHE = range(3)
-_IMMUTABLE_SETTINGS: Final = ("ordered", "partitions")
+_IMMUTABLE_SETTINGS: Final = ("ordered", "partitions", "fair")
 
 
 class Cluster:

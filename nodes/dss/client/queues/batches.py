@@ -45,7 +45,7 @@ class Result(msgspec.Struct, frozen=True):
     id: str | None = None
     """The message's id, after a successful send."""
     duplicate: bool = False
-    """True if the queue had already seen this `dedup_id`. `id` is then the original message's."""
+    """True if the `dedup_id` or `unique_id` matched an earlier message, whose id is in `id`."""
 
     @property
     def ok(self) -> bool:

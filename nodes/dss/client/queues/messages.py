@@ -79,6 +79,11 @@ class PeekedMessage(_Content, frozen=True, kw_only=True):
     """Seconds until the message's lease or delay ends."""
     priority: int = 0
     """The priority that the producer gave, from 0 to 9."""
+    throttled_by: str | None = None
+    """The limit that holds a ready message back now: `max_in_flight`, `rate`, `key_max_in_flight`
+    or `key_rate`. `partition` marks a message that was moved in from another queue before the
+    limits were set, and that waits until they are removed.
+    """
 
 
 class DeadLetter(_Content, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ from dss.client.checks import Duration, check_seconds
 from dss.client.json_text import json_text
 
 _BYTES: Final = (bytes, bytearray, memoryview)
-_TEXTS: Final = ("key", "dedup_id", "headers")
+_TEXTS: Final = ("key", "dedup_id", "unique_id", "headers")
 _FRAME_BYTES: Final = 128
 """An upper bound on the bytes that encoding adds to each message, and once to the whole request."""
 
@@ -46,12 +46,14 @@ class NewMessage(_Body, frozen=True, kw_only=True):
     """Further messages with this id are ignored within the queue's `dedup_window`."""
     headers: dict[str, str] | None = None
     """Up to 32 string headers, which are delivered with the message."""
+    unique_id: str | None = None
+    """Further messages with this id are merged into this one until its first delivery."""
 
     def arguments(self) -> dict[str, Any]:
         """Return the message as request arguments. Raise what `Queue.send` raises for bad input."""
         return message_arguments(
             self.body, self.key, self.delay, self.at, self.ttl, self.priority, self.dedup_id,
-            self.headers,
+            self.headers, self.unique_id,
         )  # fmt: skip
 
 
@@ -67,6 +69,7 @@ def message_arguments(
     priority: int = 0,
     dedup_id: str | None = None,
     headers: dict[str, str] | None = None,
+    unique_id: str | None = None,
 ) -> dict[str, Any]:
     """Return the request arguments for one message. The parameters are `NewMessage`'s fields."""
     args: dict[str, Any]
@@ -88,6 +91,8 @@ def message_arguments(
         args["key"] = key
     if dedup_id is not None:
         args["dedup_id"] = dedup_id
+    if unique_id is not None:
+        args["unique_id"] = unique_id
     if headers is not None:
         # The request is encoded later, and the caller may change its dict in the meantime.
         args["headers"] = headers.copy() if type(headers) is dict else headers

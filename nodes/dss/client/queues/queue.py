@@ -34,6 +34,7 @@ from dss.client.queues.new_messages import (
     listed,
     message_arguments,
 )
+from dss.client.queues.settings import wire_settings
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler
 from dss.client.transport.channel import Channel
@@ -42,9 +43,6 @@ from dss.client.transport.retries import BACKOFF
 
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
 _WAIT_S_MAX: Final = WAIT_MS_MAX / 1_000
-_IN_SECONDS: Final = ("visibility", "dedup_window", "expires")
-"""The settings that the SDK takes in seconds, and the nodes in milliseconds with the suffix `_ms`.
-"""
 
 
 class Queue:
@@ -76,6 +74,7 @@ class Queue:
         ttl: Duration | None = None,
         priority: int = 0,
         dedup_id: str | None = None,
+        unique_id: str | None = None,
         headers: dict[str, str] | None = None,
         **more: Unpack[WireSendKeywords],
     ) -> str:
@@ -85,20 +84,23 @@ class Queue:
 
         Args:
             body: bytes, or any JSON value. Dates, UUIDs and Decimals arrive as strings.
-            key: messages with the same key are delivered in FIFO order.
+            key: messages with the same key are delivered in FIFO order. A fair queue shares its
+                consumers between the keys.
             delay: seconds before the message can be received, up to a year.
             at: the earliest delivery time, as a datetime or Unix seconds, instead of `delay`.
             ttl: seconds after which the message expires if it has not been delivered.
             priority: 0 to 9. Messages with a higher priority are delivered first.
             dedup_id: further sends with this id are ignored within the queue's `dedup_window`. The
                 SDK then also retries a send whose outcome is unknown.
+            unique_id: while a message with this id waits for its first delivery, the send stores
+                nothing, and returns that message's id.
             headers: up to 32 string headers.
 
         Raises:
             ValueError: the body contains NaN or Infinity.
             TypeError: the body contains nested bytes, or an object that has no JSON form.
         """
-        args = message_arguments(body, key, delay, at, ttl, priority, dedup_id, headers)
+        args = message_arguments(body, key, delay, at, ttl, priority, dedup_id, headers, unique_id)
         args["queue"] = self.name
         if more:
             args.update(more)
@@ -300,12 +302,14 @@ class Queue:
           messages with the same key are in FIFO order. It cannot be changed later.
         * `dedup_window`: seconds for which a `dedup_id` is remembered (default 300).
         * `expires`: delete the queue after this many seconds without use.
+        * `max_in_flight`: the most messages that are leased at once, across all consumers.
+        * `rate`: a `Rate` that limits the deliveries, across all consumers.
+        * `fair`: serve the key with the fewest leases first. It cannot be changed later.
+        * `key_max_in_flight`, `key_rate`: the same limits for each key of a fair queue.
+
+        None removes a limit.
         """
-        fields: dict[str, Any] = dict(settings)
-        for name in _IN_SECONDS:
-            if name in fields:
-                seconds = fields.pop(name)
-                fields[f"{name}_ms"] = None if seconds is None else check_seconds(name, seconds)
+        fields = wire_settings(settings)
         try:
             await self._call("queue.change", {"settings": fields})
         except OlderNode:
@@ -349,6 +353,16 @@ class Queue:
             if found or page.get("next") is None:
                 return found
             args["cursor"] = page["next"]
+
+    async def busiest_keys(self, limit: int = 10) -> list[dict[str, Any]]:
+        """Return up to 100 keys of a fair queue, starting with the one that has the most messages.
+
+        Each item has the `key`, its `ready` and `leased` counts, and `throttled_by`.
+
+        Raises:
+            Conflict: the queue is not fair (`not_fair`).
+        """
+        return list((await self._call("queue.keys", {"limit": limit}))["items"])
 
     async def purge(self) -> int:
         """Delete all messages except leased ones and dead letters. Return how many were deleted."""

@@ -45,6 +45,7 @@ from dss.client.locks.held import LockLost
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
+from dss.client.rate import Rate
 from dss.client.sync.cache import Cache
 from dss.client.sync.locks import Election, Held, LockHandle, RwLock, Session
 from dss.client.sync.loop_thread import LoopThread
@@ -57,8 +58,8 @@ __all__ = [
     "Cache", "Client", "Closed", "Conflict", "Consumer", "CorruptData", "DeadLetter",
     "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Held", "Indeterminate",
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
-    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Reject", "Result", "Retry",
-    "RwLock", "Session", "Task", "TaskCall", "TaskFailed", "TooLarge", "Unauthenticated",
+    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Rate", "Reject", "Result",
+    "Retry", "RwLock", "Session", "Task", "TaskCall", "TaskFailed", "TooLarge", "Unauthenticated",
     "Unavailable", "Worker", "WrongRole", "connect",
 ]  # fmt: skip
 

@@ -40,6 +40,7 @@ class Queue(Wrapper[queues.Queue]):
         ttl: Duration | None = None,
         priority: int = 0,
         dedup_id: str | None = None,
+        unique_id: str | None = None,
         headers: dict[str, str] | None = None,
         **more: Unpack[WireSendKeywords],
     ) -> str:
@@ -47,7 +48,7 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run_direct(
             self._inner.send(
                 body, key=key, delay=delay, at=at, ttl=ttl, priority=priority, dedup_id=dedup_id,
-                headers=headers, **more,
+                unique_id=unique_id, headers=headers, **more,
             )
         )  # fmt: skip
 
@@ -142,6 +143,10 @@ class Queue(Wrapper[queues.Queue]):
     ) -> list[PeekedMessage]:
         """Return the oldest messages, or the newest, without receiving them."""
         return self._loop.run(self._inner.peek(limit, newest=newest, state=state))
+
+    def busiest_keys(self, limit: int = 10) -> list[dict[str, Any]]:
+        """Return the keys of a fair queue that have the most messages, with their counts."""
+        return self._loop.run(self._inner.busiest_keys(limit))
 
     def purge(self) -> int:
         """Delete all messages except leased ones and dead letters. Return how many were deleted."""

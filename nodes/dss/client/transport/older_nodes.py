@@ -14,7 +14,8 @@ _FIELDS: Final = {
         ("at_ms", "dedup_id", "dedup_window_ms", "dead_letter_queue", "expires_ms",
          "max_dead_letters", "ordered", "paused", "priority", "reason", "ttl_ms", "bodies_json",
          "bodies_bytes", "max_bytes", "partitions", "state", "cause", "contains", "source", "match",
-         "provisional", "started", "final_delivery", "delay_ms", "interrupted", "report")
+         "provisional", "started", "final_delivery", "delay_ms", "interrupted", "report",
+         "max_in_flight", "rate", "fair", "key_max_in_flight", "key_rate", "unique_id")
     ),
     "cache": frozenset(("claim", "keep_control_state", "request_id", "tags", "ttl_from")),
 }  # fmt: skip

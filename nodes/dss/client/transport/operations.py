@@ -137,6 +137,7 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "purge": Operation("POST", _QUEUE + "/purge", wait_ms=SWEEP_WAIT_MS),
     "peek": Operation("GET", _QUEUE + "/messages", idempotent=True, codec=http_codecs.QUERY),
     "queue.stats": Operation("GET", _QUEUE + "/stats", idempotent=True),
+    "queue.keys": Operation("GET", _QUEUE + "/keys", idempotent=True, codec=http_codecs.QUERY),
     "queue.consumers": Operation("GET", _QUEUE + "/consumers", idempotent=True),
     "queue.delete": Operation("DELETE", _QUEUE, idempotent=True, deletes=True),
     "dead.list": Operation("GET", _QUEUE + "/dead", idempotent=True, codec=http_codecs.QUERY),
