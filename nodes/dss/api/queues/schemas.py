@@ -180,8 +180,8 @@ class SentMessage(msgspec.Struct, omit_defaults=True):
     id: str
     """The message's id. Use it to withdraw the message, or to select it among the dead letters."""
     duplicate: bool = False
-    """True if an earlier send had the same `dedup_id` or `unique_id`. No message was added, and `id`
-    is the id of the earlier message.
+    """True if an earlier send had the same `dedup_id` or `unique_id`. No message was added, and
+    `id` is the id of the earlier message.
     """
 
 

@@ -173,7 +173,7 @@ class Block:
     # --- changes -------------------------------------------------------------------------
 
     def _edit(self) -> list[Column]:
-        columns = self.columns
+        columns = self._columns or self.columns
         self._packed = None
         return columns
 
@@ -229,10 +229,10 @@ class Block:
         self.first = columns[SEQUENCE][0]
 
     def delete(self, start: int, end: int) -> None:
-        columns = self._edit()
-        for column in columns:
-            del column[start:end]
-        del self.states[start:end]
+        columns, rows = self._edit(), slice(start, end)
+        for column in filter(None, columns):
+            del column[rows]
+        del self.states[rows]
         if self.states:
             self.first = columns[SEQUENCE][0]
             if not len(self.states) % _TRIM_ROWS:

@@ -18,8 +18,10 @@ from dss.core.queues.timers import NEVER_MS
 
 TOKEN: Final = RATE_PERIOD_MS_MAX
 """One token in the meter's units. They are fine enough that rounding never adds a token."""
-UNLIMITED: Final = 2**32 - 1
-"""Stands for the tokens or slots of a limit that is not set."""
+UNLIMITED: Final = 2**30 - 1
+"""Stands for the tokens or slots of a limit that is not set. CPython computes fastest with numbers
+of up to 30 bits.
+"""
 SWEEP_MS: Final = 1_000
 """Full buckets are forgotten at multiples of this time, so that many share one log entry."""
 

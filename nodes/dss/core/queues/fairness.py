@@ -35,7 +35,6 @@ ABSENT: Final = -1
 
 _SEQUENCE_BITS: Final = 59
 _SEQUENCE_MASK: Final = 2**_SEQUENCE_BITS - 1
-_PRIORITY_MASK: Final = ~_SEQUENCE_MASK
 _COUNT_BITS: Final = UNLIMITED.bit_length()
 
 
@@ -74,11 +73,16 @@ class KeyState(msgspec.Struct, gc=False):
     def remove_ready(self, item: int) -> None:
         self.ready -= 1
         rest = self.rest
+        if rest is None:
+            self.head = 0
+            return
         if item == self.head:
-            item = self.head = rest[0][0] if rest else 0
-        if rest:
+            self.head = rest[0].pop(0)
+            if not rest[0]:
+                del rest[0]
+        else:
             remove_sorted(rest, item)
-            self.rest = rest or None
+        self.rest = rest or None
 
 
 class FairKeys:
@@ -122,7 +126,7 @@ class FairKeys:
         """Return the key to serve next, or None if no key may have a further lease."""
         for rank in self._ranks:
             candidates = self._candidates[rank]
-            if rank & _SEQUENCE_MASK < self._max_in_flight:
+            if rank & UNLIMITED < self._max_in_flight:
                 return candidates[next(iter(candidates))]
             if NO_KEY in candidates:
                 return candidates[NO_KEY]
@@ -198,20 +202,20 @@ class FairKeys:
         """Update the rank and the load of a key that has changed."""
         rank, load = ABSENT, 0
         if usable := state.ready if state.ready < state.tokens else state.tokens:
-            rank = state.head & _PRIORITY_MASK | state.leased
+            rank = state.head >> _SEQUENCE_BITS << _COUNT_BITS | state.leased
             load = state.leased << _COUNT_BITS | usable
         if rank != state.rank:
             self._set_rank(state, rank)
         if load != state.load and state.key != NO_KEY:
-            loads = self._loads
-            if old := state.load:
-                self._allowed -= self._allowed_of(old)
-                if others := loads.pop(old) - 1:
-                    loads[old] = others
+            loads, old, state.load = self._loads, state.load, load
+            if old and (others := loads.pop(old) - 1):
+                loads[old] = others
             if load:
-                self._allowed += self._allowed_of(load)
                 loads[load] = loads.get(load, 0) + 1
-            state.load = load
+            if self._max_in_flight == self._burst == UNLIMITED:
+                self._allowed += usable - (old & UNLIMITED)
+            else:
+                self._allowed += self._allowed_of(load) - self._allowed_of(old)
 
     def _set_rank(self, state: KeyState, rank: int) -> None:
         candidates, old = self._candidates, state.rank
@@ -250,4 +254,5 @@ class FairKeys:
 
     def shrink(self) -> None:
         self.keys = sizes.shrunk(self.keys)
+        self._candidates = {rank: sizes.shrunk(keys) for rank, keys in self._candidates.items()}
         self.buckets.shrink()

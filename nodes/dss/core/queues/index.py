@@ -458,6 +458,37 @@ class MessageIndex:
         self._count(start - end, -size, -metadata_size)
         self._merge(span.number)
 
+    def remove_leased(self, deliveries: Iterable[tuple[int, int]]) -> tuple[list[int], list[int]]:
+        """Remove scattered rows of a fair queue, given as (sequence number, receipt number).
+
+        Return the removed sequence numbers, and the positions of the pairs that match no lease.
+        """
+        assert self.fair is not None
+        blocks, keys, removed, stale = self.blocks, [], [], []
+        size = metadata_size = 0
+        for position, (sequence, receipt) in enumerate(deliveries):
+            number = bisect_right(blocks, sequence, key=_first) - 1
+            block = blocks[number] if blocks else Block()
+            columns = block.columns
+            at = bisect_right(columns[SEQUENCE], sequence) - 1
+            is_leased = at >= 0 and columns[SEQUENCE][at] == sequence and block.states[at] == LEASED
+            if not is_leased or columns[RECEIPT][at] != receipt:
+                stale.append(position)
+                continue
+            removed.append(sequence)
+            keys.append(columns[KEY][at] if columns[KEY] else 0)
+            size += columns[SIZE][at] if columns[SIZE] else 0
+            metadata_size += columns[METADATA_SIZE][at] if columns[METADATA_SIZE] else 0
+            if columns[FAILURE] and columns[FAILURE][at]:
+                self.failures.remove(columns[FAILURE][at])
+            block.delete(at, at + 1)
+            if len(block.states) <= BLOCK_ROWS // 2:
+                self._merge(number)
+        self.fair.move(zip(keys, removed, repeat(LEASED), repeat(ABSENT)))
+        self.counts[LEASED] -= len(removed)
+        self._count(-len(removed), -size, -metadata_size)
+        return removed, stale
+
     def _merge(self, number: int) -> None:
         """Drop block `number` if it is empty, or merge it with a neighbour if both are small."""
         blocks = self.blocks
@@ -466,7 +497,7 @@ class MessageIndex:
             return
         for left in (number - 1, number):
             if 0 <= left < len(blocks) - 1 and (
-                len(blocks[left]) + len(blocks[left + 1]) <= BLOCK_ROWS // 2
+                len(blocks[left].states) + len(blocks[left + 1].states) <= BLOCK_ROWS // 2
             ):
                 self._move_rows(blocks[left + 1], 0, blocks[left])
                 blocks.pop(left + 1).clear()

@@ -81,6 +81,9 @@ class KeyOrder:
 
 def insert_sorted(chunks: list[Column], item: int) -> None:
     """Insert `item` into a sorted sequence that is stored as one or more arrays."""
+    if item > chunks[-1][-1] and len(chunks[-1]) < CHUNK_ITEMS:
+        chunks[-1].append(item)
+        return
     number = bisect_right(chunks, item, 1, key=_first) - 1
     chunk = chunks[number]
     insort(chunk, item)

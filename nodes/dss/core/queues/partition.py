@@ -195,6 +195,11 @@ class Partition:
         if keys is None:
             queue.messages.remove(span)
             return
+        if queue.settings.fair and span.end - span.start > 1:
+            # The order in which keys are served must not depend on how rows form spans.
+            for sequence in span.values(SEQUENCE):
+                self._dequeue(queue, queue.messages.row(sequence))
+            return
         blocked = span.block.states[span.start] == BEHIND
         removed = zip(span.values(KEY), span.values(SEQUENCE), strict=True)
         queue.messages.remove(span)

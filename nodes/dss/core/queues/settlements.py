@@ -71,6 +71,8 @@ class Settlements(DeadLetters):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
+        if queue.settings.fair and not queue.settings.ordered and isinstance(command, Ack):
+            return self._ack_scattered(queue, command.deliveries)
         stale = []
         position = 0
         for first, numbers in _ranges(command):
@@ -87,6 +89,15 @@ class Settlements(DeadLetters):
                 self.effort += ROW_EFFORT + done
         queue.counters.acked += position - len(stale)
         return (200, Settled(tuple(stale))) if stale else DONE
+
+    def _ack_scattered(self, queue: Queue, deliveries: tuple[Delivery, ...]) -> Result:
+        """Acknowledge deliveries of a fair queue, which seldom form ranges."""
+        removed, stale = queue.messages.remove_leased(deliveries)
+        self.payloads.drop(removed)
+        self._became_ready[queue.name] = None
+        self.effort += ROW_EFFORT * len(deliveries)
+        queue.counters.acked += len(removed)
+        return 200, Settled(tuple(stale))
 
     def _leased_records(
         self, queue: Queue, deliveries: tuple[Delivery, ...]

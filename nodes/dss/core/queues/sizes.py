@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import chain
 from sys import getsizeof
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -67,8 +67,7 @@ _HEADER_BYTES: Final = 160
 _SPARSE_BYTES: Final = 512
 """A dict that uses more bytes per entry than this is at least three quarters empty."""
 
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
+_Table = TypeVar("_Table", bound=dict[Any, Any])
 
 
 class Totals(msgspec.Struct, gc=False):
@@ -84,9 +83,9 @@ class Totals(msgspec.Struct, gc=False):
     dedup_ids: int = 0
 
 
-def shrunk(table: dict[_Key, _Value]) -> dict[_Key, _Value]:
+def shrunk(table: _Table) -> _Table:
     """Return a copy of `table` if it is mostly empty, as deletions never shrink a dict."""
-    return dict(table) if getsizeof(table) > _SPARSE_BYTES * (len(table) + 8) else table
+    return type(table)(table) if getsizeof(table) > _SPARSE_BYTES * (len(table) + 8) else table
 
 
 def text_bytes(text: str) -> int:

@@ -239,3 +239,27 @@ def test_partition_limits__apply_only_below_level_4(monkeypatch, limit, level, a
     assert bench.send_with_options(b"1", dedup_id="0").duplicates == (0,), (
         "a retry needs no capacity"
     )
+
+
+@pytest.mark.parametrize("per_key", [1, 2, 100])
+@pytest.mark.parametrize("unique", [False, True])
+def test_estimate_of_a_fair_queue__covers_keys_ids_and_later_buckets(allocated, per_key, unique):
+    def message(at):
+        keyed = c.Message(BODY, key=str(at // per_key))
+        return c.MessageWithOptions(keyed, unique_id=str(at) if unique else None)
+
+    machine = machine_with(fair=True, key_rate=c.Rate(1, 60_000))
+    allocated()
+    for first in range(0, COUNT, 500):
+        apply(machine, c.SendUnique("q", 1, tuple(map(message, range(first, first + 500)))))
+    reserved = machine.memory_bytes
+    assert allocated() <= reserved < 2 * allocated()
+    for deliveries in leases(machine):
+        apply(machine, c.Release("q", deliveries))
+    del deliveries
+    assert allocated() <= reserved
+    for _ in range(0, COUNT, 500):
+        apply(machine, c.Purge("q"))
+    machine.shrink()
+    machine.shrink()
+    assert allocated() <= machine.memory_bytes + 4 * EMPTY_BYTES

@@ -202,7 +202,9 @@ class Receiver:
             order.sort(key=lambda partition: self._balancer.rank(partition, queue), reverse=True)
         shares: list[tuple[int, int]] = []
         for partition in order[:RECEIVE_PARTITIONS_MAX]:
-            if share := min(wanted, available[partition]):
+            # Tokens may have accrued since the last log entry.
+            throttled = self._partitions.machines[partition].throttled(queue)
+            if share := min(wanted, available[partition] + throttled):
                 shares.append((partition, share))
                 wanted -= share
         if not shares:

@@ -375,3 +375,22 @@ def test_metrics__show_usage_capacity_and_refusals():
         assert values['dss_queue_refused_total{resource="disk"}'] == 0
 
     run_with_limit(scenario, queues=1, replication_factor=1)
+
+
+def test_redrive_into_a_fair_queue__is_refused_while_the_memory_is_full(monkeypatch):
+    monkeypatch.setattr(sizes, "FAIR_KEY_BYTES", 200 * MIB)
+
+    async def scenario(world, services):
+        service = services[0]
+        await service.put("fair", QueueSettings(fair=True))
+        await service.send("fair", [Message(b"1", key="a"), Message(b"1", key="b")])
+        failed, running = receipts(await service.receive("fair", 2, 0, None))
+        await service.settlements.reject("fair", [failed], "")
+        assert (await send(service, "fair", Message(b"1", key="c"))).status == 429
+        with pytest.raises(DssError, match="too little memory"):
+            await service.management.redrive("fair", None, None)
+        await service.settlements.ack("fair", [running])
+        assert (await send(service, "other", Message(b"1"))).status == 200
+        assert await service.management.redrive("fair", None, None) == 1
+
+    run_with_limit(scenario)

@@ -1,0 +1,70 @@
+"""Slots, tokens and unique ids survive on real nodes, wherever their partition goes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from cluster_process import dss
+from fault_growing_cluster import GrowingCluster
+from node_processes import NodeProcesses
+
+from dss.backup.locations import Folder
+from dss.backup.restore import write_seed
+from dss.client import NewMessage, Rate
+from dss.client.sync import connect
+from dss.config.config import load_node_config
+
+pytestmark = pytest.mark.slow
+
+DAY_S = 86_400
+
+
+def use_up_limits(endpoints):
+    """Use both tokens of key `a`, the slot of key `b`, and three of the queue's five tokens."""
+    with connect(endpoints) as client:
+        queue = client.queue("jobs")
+        rates = {"rate": Rate(1, DAY_S, 5), "key_rate": Rate(1, DAY_S, 2)}
+        queue.create(fair=True, key_max_in_flight=1, visibility=3_600, **rates)
+        queue.send_many([NewMessage(0, key="a")] * 3)
+        for _ in range(2):
+            queue.ack(*queue.receive(wait=30))
+        queue.send_many([NewMessage(0, key=key) for key in "bbcde"])
+        assert [one.key for one in queue.receive(wait=30)] == ["b"]
+        return queue.send(0, key="a", unique_id="u")
+
+
+def check_limits(endpoints, waiting, reason_of_b):
+    with connect(endpoints) as client:
+        queue = client.queue("jobs")
+        assert queue.send(0, key="a", unique_id="u", dedup_id="retry") == waiting
+        assert [one.key for one in queue.receive(10, wait=30)] == ["c", "d"]
+        reasons = {one.key: one.throttled_by for one in queue.peek(state="ready")}
+        assert reasons == {"a": "key_rate", "b": reason_of_b, "e": "rate"}
+        assert queue.busiest_keys()[-1]["key"] in "cde"
+
+
+def test_limits__survive_a_restore_and_a_move_of_all_replicas(tmp_path):
+    cluster = GrowingCluster(tmp_path / "old", {})
+    restored = NodeProcesses(tmp_path / "new", (1, 1, 0), {"CLUSTER_ID": "restored"})
+    try:
+        cluster.start()
+        waiting = use_up_limits(cluster.endpoints())
+        made = dss("backup", "--to", str(tmp_path), "--json", "--endpoints", cluster.endpoints())
+        assert made.returncode == 0, made.stderr
+        cluster.grow(5)
+        for added, removed in ((4, 1), (5, 2), (1, 3)):
+            cluster.members("add", f"queue-{added}")
+            cluster.members("remove", f"queue-{removed}")
+        assert set(cluster.replica_counts()) == {"queue-4", "queue-5", "queue-1"}
+        check_limits(cluster.url("queue-4"), waiting, "key_max_in_flight")
+        cluster.stop()
+        backup = Folder(Path(json.loads(made.stdout)["location"]))
+        for name in restored.all_names():
+            write_seed(backup, load_node_config(restored.env_of(name)))
+        restored.start()
+        check_limits(restored.url("queue-1"), waiting, "rate")  # A restore ends all leases.
+    finally:
+        cluster.stop()
+        restored.stop()

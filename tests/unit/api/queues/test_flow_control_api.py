@@ -1,0 +1,160 @@
+"""Flow control through the queue nodes: refusals, long polls and statistics."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from queue_servers import run_with_queue_servers
+from waiting import until
+
+from dss.client import DssError, NewMessage, Rate, connect
+from dss.services.queues import metrics, polls
+
+
+def run_with_client(scenario, **options):
+    async def connected(setting):
+        async with connect(",".join(setting.urls)) as client:
+            await scenario(setting, client)
+
+    run_with_queue_servers(connected, **options)
+
+
+async def refusal(call):
+    with pytest.raises(DssError) as raised:
+        await call
+    return f"{raised.value.status} {raised.value.code}: {raised.value.message}"
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "error"),
+    [
+        ("new", {"key_rate": Rate(1)}, "422 invalid: key_max_in_flight and key_rate need a fair"),
+        ("new", {"fair": True, "partitions": 2}, "422 invalid: limits and fairness need"),
+        ("new", {"fair": True, "ordered": True, "key_max_in_flight": 2}, "is ordered"),
+        ("new", {"dead_letter_queue": "fair"}, "409 limited_target"),
+        ("wide", {"max_in_flight": 1}, "one partition"),
+        ("failed", {"max_in_flight": 1}, "dead-letter queue of 'wide'"),
+        ("failed", {"fair": True}, "409 fair_fixed"),
+        ("fair", {"fair": False}, "409 fair_fixed"),
+        ("fair", {"max_in_flight": 0}, "422 invalid"),
+    ],
+)
+def test_invalid_combination__is_refused_with_its_reason(name, settings, error):
+    async def scenario(setting, client):
+        await client.queue("fair").create(fair=True)
+        await client.queue("failed").create()
+        await client.queue("wide").create(partitions=2, dead_letter_queue="failed")
+        before = await setting.get(name)
+        assert error in await refusal(client.queue(name).create(**settings))
+        assert await setting.get(name) == before
+
+    run_with_client(scenario)
+
+
+def test_messages_from_another_partition__cannot_bypass_a_limit():
+    async def scenario(setting, client):
+        source, target = client.queue("source"), client.queue("target")
+        await source.create()
+        await target.create(max_in_flight=1)
+        await source.send(1)
+        await source.reject(*await source.receive())
+        assert "limited_target" in await refusal(source.redrive(to="target"))
+        await target.create(max_in_flight=None)
+        assert await source.redrive(to="target") == 1
+        assert "failed in other queues" in await refusal(target.create(max_in_flight=1))
+
+    run_with_client(scenario)
+
+
+@pytest.mark.parametrize(
+    ("level", "partitions", "error"), [(4, 1, "feature_level"), (5, 2, "one partition")]
+)
+def test_refused_unique_id__does_not_fail_concurrent_sends(level, partitions, error):
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create(partitions=partitions)
+        assert error in await refusal(queue.create(rate=Rate(1)))
+        others = map(queue.send, range(20))
+        refused, *_ = await asyncio.gather(refusal(queue.send(1, unique_id="u")), *others)
+        assert error in refused
+        assert (await queue.stats())["ready"] == 20
+
+    run_with_client(scenario, level=level)
+
+
+def test_full_queue__still_merges_a_unique_message():
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create(max_length=1)
+        first = await queue.send(1, unique_id="u")
+        response = await setting.post("jobs/messages", {"body": 2, "unique_id": "u"})
+        assert response == (201, {"id": first, "duplicate": True})
+
+    run_with_client(scenario)
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+@pytest.mark.parametrize("event", ["ack", "higher limit", "token"])
+def test_throttled_long_poll__writes_nothing_and_is_woken(monkeypatch, node, event):
+    monkeypatch.setattr(polls, "RECHECK_INTERVAL_S", 600)
+
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        limit = {"rate": Rate(1, per=600)} if event == "token" else {"max_in_flight": 1}
+        await queue.create(**limit)
+        await queue.send_many([1, 2])
+        [first], entries = await queue.receive(2), setting.entries()
+        poll = asyncio.create_task(setting.post("jobs/receive", {"wait_ms": 20_000}, node))
+        await until(lambda: setting.services[node - 1].polls.waiting)
+        assert await queue.receive(wait=0.1) == []
+        assert setting.entries() == entries
+        if event == "ack":
+            await queue.ack(first)
+        else:
+            await queue.create(**({"rate": Rate(10)} if event == "token" else {"max_in_flight": 2}))
+        assert [one["body"] for one in (await poll)[1]["messages"]] == [2]
+
+    run_with_client(scenario)
+
+
+def test_batch_receive__gets_the_tokens_that_accrued_while_the_log_was_idle():
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create(fair=True, key_rate=Rate(100, burst=500))
+        await queue.send_many([NewMessage(0, key="a")] * 600)
+        assert len(await queue.receive(600)) == 500
+        await asyncio.sleep(0.3)
+        assert len(await queue.receive(20, wait=20)) == 20
+
+    run_with_client(scenario)
+
+
+def test_every_node__reports_demand_reasons_and_busiest_keys():
+    async def scenario(setting, client):
+        setting.world.spills = True
+        queue = client.queue("jobs")
+        await queue.create(fair=True, key_max_in_flight=2)
+        await queue.send_many([NewMessage(0, key=key) for key in "aaaaaab"])
+        assert len(await queue.receive(9)) == 3
+        await queue.send_many([0, 0, NewMessage(0, key="later", delay=600)])
+        for node in (1, 2, 3):
+            stats = (await setting.get("jobs/stats", node))[1]
+            assert (stats["ready"], stats["throttled"], stats["demand"]) == (6, 4, 5)
+            keys = (await setting.get("jobs/keys", node))[1]
+            rows = [tuple(item.values()) for item in keys["items"]]
+            assert rows == [("a", 4, 2, "key_max_in_flight"), (None, 2, 0, None), ("b", 0, 1, None)]
+        reasons = [one.throttled_by for one in await queue.peek(state="ready")]
+        assert reasons == ["key_max_in_flight"] * 4 + [None] * 2
+        for registry, service in zip(setting.registries, setting.services, strict=True):
+            metrics.register(registry, service)
+
+        def total(name):
+            lines = b"".join(each.render() for each in setting.registries).decode().splitlines()
+            return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
+
+        assert (total("dss_queue_throttled"), total("dss_queue_demand")) == (4, 5)
+        await queue.pause()
+        assert (await queue.stats())["demand"] == total("dss_queue_demand") == 3
+
+    run_with_client(scenario)
