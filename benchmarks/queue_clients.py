@@ -15,6 +15,7 @@ import asyncio
 import importlib
 import json
 import os
+import random
 import struct
 import sys
 import time
@@ -32,6 +33,7 @@ import msgspec
 import uvloop
 
 from benchmarks.measure import Round, summary
+from dss.client import NewMessage
 
 _TIMESTAMP = struct.Struct("<Q")
 _ORDER: Final = {
@@ -45,6 +47,7 @@ _ORDER: Final = {
 """The JSON body. With its timestamp, it encodes to about 400 bytes."""
 _HEADERS: Final = {"trace-id": "4bf92f3577b34da6a3ce929d0e0e4736", "tenant": "tenant-17"}
 KEYS = 1_000
+TENANTS = 10_000
 WARM_UP_S = 0.5
 DRAIN_TIMEOUT_S = 60.0
 """How long in-flight messages may take to arrive after the producer stops sending."""
@@ -66,11 +69,14 @@ class Load:
     size: int | None = 100
     """The length of a binary body, or None for a JSON body."""
     option: str | None = None
-    """The option that each message has: `headers`, `dedup_id` or `key`."""
+    """The option that each message has: `headers`, `dedup_id`, `key` or `tenant`. The last is a
+    random one of TENANTS keys.
+    """
     ordered: bool = False
     """If True, the queue delivers each key's messages in order. Only DSS is measured this way."""
     connections: int = 1
     """The number of clients that the producer sends through."""
+    fair: bool = False
 
 
 class Client(Protocol):
@@ -140,8 +146,17 @@ def _option_factory(option: str | None) -> Callable[[], dict[str, Any]]:
         "headers": lambda: {"headers": dict(_HEADERS)},
         "dedup_id": lambda: {"dedup_id": f"{prefix}{next(numbers):012x}"},
         "key": lambda: {"key": next(keys)},
+        "tenant": lambda: {"key": f"tenant-{int(random.random() * TENANTS)}"},
     }
     return factories[option]
+
+
+def _batch(body: bytes, size: int, option: str | None) -> list[Any]:
+    """Return the messages of a batch. Only DSS is measured with options in batches."""
+    if option is None:
+        return [body] * size
+    next_options = _option_factory(option)
+    return [NewMessage(body, **next_options()) for _ in range(size)]
 
 
 class Consumer:
@@ -208,14 +223,14 @@ class Producer:
         os.set_blocking(pipe, False)
         asyncio.get_running_loop().add_reader(pipe, self._read)
 
-    async def fill(self, queue: str, count: int, size: int) -> None:
+    async def fill(self, queue: str, count: int, size: int, option: str | None) -> None:
         """Top up the queue's backlog to `count` messages. Called before each timed run."""
         self._queue = queue
 
         async def send() -> None:
             while self._unacked[queue] < count:
                 self._unacked[queue] += FILL_BATCH
-                await self._client.send_batch(queue, [binary_body(size)] * FILL_BATCH)
+                await self._client.send_batch(queue, _batch(binary_body(size), FILL_BATCH, option))
 
         await asyncio.gather(*(send() for _ in range(FILL_CONCURRENCY)))
 
@@ -267,7 +282,7 @@ class Producer:
                     await client.send(load.queue, _new_body(load.size), **next_options())
                 else:
                     body = encode_body(_new_body(load.size))
-                    await client.send_batch(load.queue, [body] * load.batch)
+                    await client.send_batch(load.queue, _batch(body, load.batch, load.option))
 
         async with asyncio.TaskGroup() as group:
             sending = [group.create_task(send(clients[n % len(clients)])) for n in range(slots)]

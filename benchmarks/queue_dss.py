@@ -32,7 +32,8 @@ class Servers:
 
     async def create(self, load: Load) -> None:
         async with connect(self.address) as client:
-            await client.queue(load.queue).create(ordered=load.ordered)
+            queue = client.queue(load.queue)
+            await (queue.create(fair=True) if load.fair else queue.create(ordered=load.ordered))
 
     def stop(self) -> None:
         self._cluster.stop()

@@ -87,7 +87,7 @@ async def run(
     try:
         async with contextlib.AsyncExitStack() as stack:
             for peer in ("dss", *peers):
-                system = await _start(peer, folder, stack, arguments.sync_delay_ms)
+                system = await start_system(peer, folder, stack, arguments.sync_delay_ms)
                 if system is not None:
                     systems.append(system)
             for system in systems:
@@ -187,7 +187,9 @@ class System:
                 full_key, f"{self.title}: {key}", "", load.in_flight, _measured_elsewhere
             )
         load_args = asdict(load)
-        await self.producer.request("fill", queue=load.queue, count=backlog, size=load.size)
+        await self.producer.request(
+            "fill", queue=load.queue, count=backlog, size=load.size, option=load.option
+        )
         await self.consumer.request("consume", **load_args)
         before_s = self._cpu_s()
         result = await self.producer.request("produce", seconds=seconds, **load_args)
@@ -237,7 +239,7 @@ async def start_servers(
     return title, servers
 
 
-async def _start(
+async def start_system(
     peer: str, folder: Path, stack: contextlib.AsyncExitStack, sync_delay_ms: float
 ) -> System | None:
     options = {"sync_delay_ms": sync_delay_ms} if peer == "dss" else {}
