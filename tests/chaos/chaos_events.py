@@ -5,11 +5,21 @@ from __future__ import annotations
 import os
 import time
 from functools import cache
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
-Kind = Literal["ok", "error", "accepted", "ran", "wrong"]
+Kind = Literal["ok", "error", "accepted", "ran", "wrong", "leased"]
+
+
+class Lease(msgspec.Struct, frozen=True, gc=False):
+    """A delivery from the limited queue, as its consumer observed it."""
+
+    key: str
+    requested_s: float
+    received_s: float
+    finished_s: float
+    """The consumer did not release the message before this time."""
 
 
 class Event(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -28,6 +38,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The id of the work's message, or the text of the error."""
     due_s: float = 0.0
     """The earliest time at which accepted work may run."""
+    lease: Lease | None = None
 
 
 @cache
@@ -35,7 +46,7 @@ def _journal() -> int:
     return os.open(os.environ["CHAOS_JOURNAL"], os.O_WRONLY | os.O_APPEND)
 
 
-def record(actor: str, kind: Kind, subject: str = "", detail: str = "", due_s: float = 0) -> None:
+def record(actor: str, kind: Kind, subject: str = "", detail: str = "", **fields: Any) -> None:
     """Append an event with a single write, so that threads and processes can share the journal."""
-    event = Event(time.monotonic(), actor, kind, subject, detail, due_s)
+    event = Event(time.monotonic(), actor, kind, subject, detail, **fields)
     os.write(_journal(), msgspec.json.encode(event) + b"\n")

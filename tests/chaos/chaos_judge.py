@@ -8,8 +8,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
 
+import chaos_flow
 from chaos_events import Event
-from chaos_workloads import Workload
+from chaos_workloads import WORKLOADS, Workload
 
 NODE = re.compile(r"\b(lock|queue|cache)-\d+")
 EARLY_S = 0.25
@@ -119,7 +120,17 @@ def judge(seen: Observation, expected: Expectation, actors: Mapping[str, Workloa
         actor.check_errors()
         actor.check_work()
         actor.check_repeats()
+    if WORKLOADS["limited"] in actors.values():
+        _judge_limited_queue(seen, expected, verdict)
     return verdict
+
+
+def _judge_limited_queue(seen: Observation, expected: Expectation, verdict: Verdict) -> None:
+    """Judge the consumers of the limited queue together, because they share its limits."""
+    limits = expected.affected if expected.service == "queue" else expected.others
+    wait_s = limits.late_s + (seen.healed_s - seen.began_s if limits.outage else 0)
+    found = chaos_flow.violations(seen.events, seen.accepted_s[0], seen.ended_s, wait_s)
+    verdict.failures += [f"{chaos_flow.QUEUE}: {failure}" for failure in found]
 
 
 def _judge_cluster(seen: Observation, expected: Expectation, verdict: Verdict) -> None:

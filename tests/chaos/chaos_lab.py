@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import chaos_flow
 import msgspec
 import psutil
 from chaos_events import Event
@@ -99,10 +100,12 @@ class Lab(NodeProcesses):
         with sync.connect(self.endpoints(), token=self.token) as client:
             for name in queue_names():
                 for each in (name, f"unused-1/{name}", f"unused-2/{name}"):
-                    client.queue(each).create()
+                    settings = chaos_flow.SETTINGS if each == chaos_flow.QUEUE else {}
+                    client.queue(each).create(**settings)
                 partition, _ = parse_id(client.queue(name).send("probe", dedup_id="probe"))
                 client.queue(name).purge()
                 self._groups["queue"].append(partition_group(partition))
+            client.queue(chaos_flow.QUEUE).send_many(chaos_flow.backlog())
 
     def _start_application(self, stack: contextlib.ExitStack) -> None:
         self._journal.touch()

@@ -16,7 +16,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from chaos_events import record
+import chaos_flow
+from chaos_events import Lease, record
 
 from dss.client import LockLost
 from dss.guards import SqlGuard
@@ -68,7 +69,7 @@ class Actor:
 
 def queue_names() -> list[str]:
     own = itertools.product(("messages", "tasks"), CLIENTS, ROUTES)
-    return [*map("/".join, own), *(f"{route}/celery" for route in ROUTES)]
+    return [*map("/".join, own), *(f"{route}/celery" for route in ROUTES), chaos_flow.QUEUE]
 
 
 async def resolve(result: Any) -> Any:
@@ -126,6 +127,18 @@ async def receive_messages(actor: Actor) -> None:
         for message in messages:
             record(producer, "ran", message.body, message.id)
         await resolve(queue.ack(*messages))
+
+
+async def lease_limited_messages(actor: Actor) -> None:
+    queue, requested_s = actor.client.queue(chaos_flow.QUEUE), time.monotonic()
+    if messages := await resolve(queue.receive(4, wait=1)):
+        received_s = time.monotonic()
+        work_s = chaos_flow.work_s(received_s)
+        for message in messages:
+            lease = Lease(message.key, requested_s, received_s, received_s + work_s)
+            record(actor.name, "leased", lease=lease)
+        await resolve((time.sleep if actor.site.kind == "blocking" else asyncio.sleep)(work_s))
+        await resolve(queue.release(*messages, check=False))  # a fault may outlast the lease
 
 
 async def _send_task(actor: Actor, **options: Any) -> tuple[str, str]:
@@ -225,6 +238,7 @@ WORKLOADS = {
     "holders": Workload(hold_lock, 1, LOCK, own_clients=5),
     "messages": Workload(send_message, 0.2, QUEUE, idempotent=False, in_throughput=True),
     "consumer": Workload(receive_messages, 0.3, QUEUE, waits_for_work=True),
+    "limited": Workload(lease_limited_messages, 0.2, QUEUE, waits_for_work=True),
     "tasks": Workload(send_task, 1, QUEUE + CACHE),
     "results": Workload(read_results, 0.3, QUEUE + CACHE, waits_for_work=True),
     "delays": Workload(send_delayed_task, 1, QUEUE + CACHE),

@@ -4,7 +4,8 @@ import math
 from dataclasses import replace
 
 import pytest
-from chaos_events import Event
+from chaos_events import Event, Lease
+from chaos_flow import PRIORITIES
 from chaos_history import History
 from chaos_judge import Observation, judge
 from chaos_matrix import CELLS, SMOKE
@@ -118,6 +119,34 @@ def test_history__finds_a_loss_that_the_reads_through_the_cache_missed(standby, 
     }
     found = history.violations({"primary": {"kept": "new"}.get, "standby": standby.get})
     assert [line.split()[0] for line in found] == harmed
+
+
+def leases(keys, times, latency_s=0.01, work_s=0.0):
+    found = [Lease(key, at_s - latency_s, at_s, at_s + work_s) for key in keys for at_s in times]
+    return [Event(lease.received_s, "app", "leased", lease=lease) for lease in found]
+
+
+STEADY = leases(PRIORITIES, range(0, 40, 4))
+
+
+@pytest.mark.parametrize(
+    ("events", "failure"),
+    [
+        (STEADY + leases(PRIORITIES, [13, 14], work_s=2), "exceeded max_in_flight with 8"),
+        (STEADY + leases(["last"], [13, 13.5, 14], work_s=2), "exceeded key_max_in_flight with 3"),
+        (leases(PRIORITIES, [n * 0.7 for n in range(57)]), "the queue exceeded rate"),
+        (STEADY + leases(["last"], [14] * 4), "key last exceeded key_rate"),
+        ([e for e in STEADY if e.lease.key != "last" or e.at_s < 10], "no delivery for 32.0 s"),
+    ],
+)
+def test_limited_queue_exceeds_a_limit_or_starves_a_key__fails(events, failure):
+    (found,) = verdict_of(events, workload="limited").failures
+    assert failure in found
+
+
+def test_late_responses_from_the_limited_queue__are_not_mistaken_for_a_burst():
+    events = STEADY + leases(PRIORITIES, [19] * 3, latency_s=6, work_s=2)
+    assert verdict_of(events, workload="limited").failures == []
 
 
 def test_smoke_cells__exist():
