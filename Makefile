@@ -15,10 +15,10 @@ OPERATOR_IMAGE ?= dss-operator:$(VERSION)
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 WITH_BIN := PATH="$(abspath $(BIN)):$$PATH"
 PARALLEL := -n $(JOBS) --dist loadgroup
-OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or lowest or celery_suites or apps
+OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or lowest or celery_suites or limits_suite or apps
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-celery test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -29,6 +29,7 @@ help:
 	@echo "make test-slow     the tests marked slow: more seeds, restarts, backups, split votes"
 	@echo "make test-lowest   a cluster, the SDK and the CLI with the oldest dependencies allowed"
 	@echo "make test-celery   the integration tests of Celery and kombu, on DSS; needs redis-server"
+	@echo "make test-limits   the tests of the limits library, on DSS"
 	@echo "make test-apps     Airflow and pretix with the manual's settings; needs PostgreSQL"
 	@echo "make test-all      test, test-slow, test-lowest, sim, faults and fuzz"
 	@echo "make lint          ruff, mypy, import contracts, and a check for stale generated files"
@@ -82,6 +83,10 @@ test-lowest: $(VENV)/.installed-dev
 # Downloads the source packages of Celery and kombu, so it needs the package index.
 test-celery: $(VENV)/.installed-dev
 	$(PYTEST) -m celery_suites -s tests/processes/test_celery_suites.py $(ARGS)
+
+# Downloads the source package of limits, so it needs the package index.
+test-limits: $(VENV)/.installed-dev
+	$(PYTEST) -m limits_suite -s tests/processes/test_limits_suite.py $(ARGS)
 
 # Installs each application into an environment of its own, so it needs the package index.
 test-apps: $(VENV)/.installed-dev

@@ -45,10 +45,11 @@ def run_tests(venv: Path, requirements: list[str], *tests: str) -> None:
 def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: Path) -> None:
     run_tests(
         tmp_path,
-        [*lowest("celery", "django", "dramatiq", "s3"), LOWEST_KOMBU],
+        [*lowest("celery", "django", "dramatiq", "limits", "s3"), LOWEST_KOMBU],
         "tests/processes/test_cache.py",
         "tests/processes/test_celery.py",
         "tests/processes/test_celery_transport.py",
+        "tests/processes/test_limits_storage.py",
         "tests/processes/test_queues.py",
         "tests/processes/test_sdk_locks.py",
         "tests/unit/api/common/test_problem.py",

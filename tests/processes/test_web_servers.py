@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import sysconfig
+import urllib.error
 import urllib.request
 import uuid
 from collections.abc import Callable, Iterator
@@ -109,3 +110,32 @@ def test_gunicorn_with_gevent__orm_works_and_waits_do_not_block_other_requests(
         assert receiver.result() == {"bodies": ["hello"]}
         assert get("/compute") == {"is_safe": True}
         assert get("/lose") == {"query": 1}
+
+
+@pytest.mark.parametrize("strategy", ["fixed-window", "moving-window", "sliding-window-counter"])
+@pytest.mark.parametrize("framework", ["flask", "slowapi"])
+def test_rate_limiter_in_three_workers__admits_exactly_its_limit(
+    framework: str, strategy: str, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def status(path: str) -> int:
+        try:
+            get(path)
+        except urllib.error.HTTPError as error:
+            error.close()
+            return error.code
+        return 200
+
+    def all_workers_serve() -> bool:
+        pids.update(page["pid"] for page in pool.map(get, ["/pid"] * 12))
+        return len(pids) == 3
+
+    name, *arguments = {
+        "flask": "gunicorn --preload -w 3 --threads 2 -b 127.0.0.1:{port} limited_site:flask_app()",
+        "slowapi": "uvicorn --workers 3 --port {port} --factory limited_site:slowapi_app",
+    }[framework].split()
+    monkeypatch.setenv("SITE_STRATEGY", strategy)
+    command, pids = [program(name), *arguments], set()
+    with serving(command, cluster, tmp_path) as get, ThreadPoolExecutor(12) as pool:
+        wait_until("all workers serve", all_workers_serve, 120)
+        assert sorted(pool.map(status, ["/?user=ann"] * 120)) == [200] * 40 + [429] * 80
+        assert status("/?user=bob") == 200

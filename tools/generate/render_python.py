@@ -36,6 +36,7 @@ CLIENT_SECTIONS: Final = {
     ),
     "Queues": (
         "Queue", "Consumer", "Message", "NewMessage", "PeekedMessage", "DeadLetter", "Result",
+        "Rate",
     ),
     "Workers": ("Worker", "Task", "TaskCall", "Retry", "Reject", "TaskFailed"),
     "Caching": ("Cache", "Entry", "cached"),
@@ -47,6 +48,7 @@ _OTHER_MODULES: Final = {
     "dramatiq": "[Dramatiq](../guides/dramatiq.md)",
     "django": "[Django](../guides/django.md)",
     "django_tasks": "[Django tasks](../guides/django.md#django-tasks)",
+    "limits": "[limiting HTTP requests](../guides/flow-control.md#limiting-http-requests)",
     "otel": "[tracing](../guides/tracing.md)",
     "testing": "[testing your application](../guides/testing.md)",
 }
@@ -56,14 +58,17 @@ Message.
 """
 _CONSTRUCTED: Final = (
     "Worker", "Retry", "DssBroker", "MemoryFences", "AsgiGuard", "RedisGuard", "SqlGuard",
+    "DssStorage",
 )  # fmt: skip
 """The classes that users instantiate themselves, so the reference shows their `__init__`. Instances
 of the other classes come from the client.
 """
 _SUBCLASSED: Final = (
+    "AsyncDssStorage",
     "DssBackend",
     "DssBroker",
     "DssCache",
+    "DssStorage",
     "SessionStore",
     "Backend",
     "Scheduler",
@@ -77,7 +82,7 @@ _HEAD: Final = """\
 # Python API
 
 This page lists what `dss.client`, `dss.client.sync`, `dss.guards`, `dss.celery`, `dss.dramatiq`,
-`dss.django`, `dss.django_tasks`, `dss.otel` and `dss.testing` export.
+`dss.django`, `dss.django_tasks`, `dss.limits`, `dss.otel` and `dss.testing` export.
 Durations are seconds or a `timedelta`.
 The guides have examples; start with the [Python client](../guides/client.md).
 """
