@@ -14,6 +14,7 @@ from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import Output, duration, escape_controls
 from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, dead_match, summary_of
+from dss.cli.queues.rates import format_setting
 
 _LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
 _SOURCE_QUEUE_HEADER: Final = "dss-dead-queue"
@@ -53,11 +54,13 @@ def show(args: argparse.Namespace) -> int:
         ("dead letters", stats["dead"]),
         *(
             (name.removesuffix("_ms").replace("_", " "),
-             duration(value) if name.endswith("_ms") else value)
+             duration(value) if name.endswith("_ms") else format_setting(name, value))
             for name, value in settings.items() if name not in ("name", "version")
         ),
         *(("consumer", _consumer(one)) for one in consumers),
     ]  # fmt: skip
+    if stats.get("throttled"):
+        rows.insert(1, ("throttled", stats["throttled"]))
     if stats.get("leaderless_partitions"):
         rows.insert(0, ("problem", _NO_QUORUM))
     found = {"name": args.queue, "settings": settings, "stats": stats, "consumers": consumers}

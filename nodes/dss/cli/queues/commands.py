@@ -8,14 +8,17 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from dss.base.errors import EXIT_FAILED
+from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.common.http import CliError, Problem
-from dss.cli.common.output import Output
+from dss.cli.common.json_bodies import dumps
+from dss.cli.common.output import Output, escape_controls
 from dss.cli.common.suggestions import command
-from dss.cli.queues.input import BodyParser, check_dedup_id
+from dss.cli.queues.input import BodyParser, check_message_ids
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, announce_created, body_of, sent_line
+from dss.cli.queues.rates import format_setting
 
+_LIMITS: Final = ("max_in_flight", "rate", "fair", "key_max_in_flight", "key_rate")
 _REJECTED_STATUSES: Final = (413, 422, 429)
 """The HTTP statuses that prove a send had no effect: too large, invalid, and over a limit."""
 
@@ -32,11 +35,22 @@ def create(args: argparse.Namespace) -> int:
         partitions=args.partitions,
         dedup_window_ms=_ms(args.dedup_window),
         expires_ms="" if args.expires == "" else _ms(args.expires),
+        max_in_flight=args.max_in_flight,
+        rate=_with_burst(args.rate, args.burst, "--"),
+        fair=args.fair,
+        key_max_in_flight=args.key_max_in_flight,
+        key_rate=_with_burst(args.key_rate, args.key_burst, "--key-"),
     )
     settings = {name: None if value == "" else value for name, value in given.items()}
     result = _create(QueueClient(args), args.queue, settings)
     Output(args.json).show(result, f'queue "{args.queue}" is ready')
     return 0
+
+
+def _with_burst(rate: Any, burst: int | None, prefix: str) -> Any:
+    if burst and not rate:
+        raise CliError(f"{prefix}burst needs a rate, such as {prefix}rate 10/s", EXIT_USAGE)
+    return rate | {"burst": burst} if burst else rate
 
 
 def pause(args: argparse.Namespace) -> int:
@@ -61,13 +75,14 @@ def send(args: argparse.Namespace) -> int:
         from dss.cli.queues.stdin import send_lines
 
         return send_lines(args)
-    check_dedup_id(args, len(args.body))
+    check_message_ids(args, len(args.body))
     options = _without_none(
         key=args.key,
         delay_ms=_ms(args.delay),
         ttl_ms=_ms(args.ttl),
         priority=args.priority,
         dedup_id=args.dedup_id,
+        unique_id=args.unique_id,
     )
     bodies = BodyParser(args)
     messages = [
@@ -185,6 +200,9 @@ def stats(args: argparse.Namespace) -> int:
     if args.queue:
         result = client.request("GET", args.queue, "/stats").json()
         rows = [(name, value) for name, value in result.items() if name != "name"]
+        result |= _flow_control(client, args.queue)
+        rows += [(name, format_setting(name, result[name])) for name in _LIMITS if name in result]
+        rows += [("busiest_key", _key_line(one)) for one in result.get("busiest_keys", ())]
         Output(args.json).table(result, ("", args.queue), rows, "no statistics")
         return 0
     listed = client.request("GET", "").json()
@@ -194,6 +212,26 @@ def stats(args: argparse.Namespace) -> int:
     empty = f"no queues yet. Create one: {command(args, 'queue', 'create', 'NAME')}"
     Output(args.json).table(listed, names, rows, empty)
     return 0
+
+
+def _flow_control(client: QueueClient, queue: str) -> dict[str, Any]:
+    """Return the limits that a queue has, and the busiest keys of a fair queue."""
+    found: dict[str, Any] = {}
+    try:
+        settings = client.request("GET", queue).json()
+        found = {name: settings[name] for name in _LIMITS if settings.get(name)}
+        if "fair" in found:
+            found["busiest_keys"] = client.request("GET", queue, "/keys").json()["items"]
+    except CliError as error:  # the counts need neither a quorum nor the permission to peek
+        missing = "busiest keys" if found else "limits"
+        print(escape_controls(f"warning: the {missing} are not shown: {error}"), file=sys.stderr)
+    return found
+
+
+def _key_line(one: dict[str, Any]) -> str:
+    key = "(no key)" if one["key"] is None else dumps(one["key"])
+    limit = f", throttled by {one['throttled_by']}" if one["throttled_by"] else ""
+    return f"{key}: {one['ready']} ready, {one['leased']} leased{limit}"
 
 
 def _create(client: QueueClient, queue: str, given: dict[str, Any]) -> Any:

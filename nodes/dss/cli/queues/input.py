@@ -94,14 +94,15 @@ class BodyParser:
         print(line, file=sys.stderr)
 
 
-def check_dedup_id(args: argparse.Namespace, count: int) -> None:
-    """Raise Invalid if --dedup-id is given with more than one message.
+def check_message_ids(args: argparse.Namespace, count: int) -> None:
+    """Raise Invalid if --dedup-id or --unique-id is given with more than one message.
 
     The messages would share one id, so the queue would drop all but the first as duplicates.
     """
-    if args.dedup_id is not None and count > 1:
+    if count > 1 and (args.dedup_id is not None or args.unique_id is not None):
+        option = "--unique-id" if args.dedup_id is None else "--dedup-id"
         raise Invalid(
-            "--dedup-id applies to a single message, but several were given: nothing was sent. "
+            f"{option} applies to a single message, but several were given: nothing was sent. "
             "Send each message separately, with its own id"
         )
 

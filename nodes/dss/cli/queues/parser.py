@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     DEDUP_WINDOW_MS_DEFAULT,
+    FLOW_LIMIT_MAX,
     LIST_ITEMS_MAX,
     QUEUE_LENGTH_MAX,
     VISIBILITY_MS_DEFAULT,
@@ -23,6 +24,7 @@ from dss.cli.common.options import (
     seconds,
     size,
 )
+from dss.cli.queues.rates import rate_or_empty
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
@@ -30,7 +32,8 @@ if TYPE_CHECKING:
 _COMMANDS = {
     "list": ("admin:list_", "list the queues and their message counts", ""),
     "show": ("admin:show", "show a queue's message counts and settings", ""),
-    "stats": ("commands:stats", "show the statistics of one queue or of all queues", ""),
+    "stats": ("commands:stats", "show the statistics of one queue or of all queues",
+              "For one queue, this includes its limits and, if it is fair, its busiest keys."),
     "create": ("commands:create", "create a queue, or update its settings",
                "The options' defaults apply only to a new queue. An existing queue keeps every "
                "setting that is not specified."),
@@ -91,6 +94,7 @@ def add_queue(commands: Commands) -> None:
         else:
             parser.add_argument("queue", metavar="QUEUE", help="queue name")
     _add_create_arguments(parsers["create"])
+    _add_limit_arguments(parsers["create"])
     _add_send_arguments(parsers["send"])
     _add_consumer_arguments(parsers)
     _add_admin_arguments(parsers)
@@ -148,6 +152,30 @@ def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
 
 
+def _add_limit_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--fair", action="store_true", default=None,
+        help="share the consumers between the message keys; can be set only when the queue is "
+        "created",
+    )  # fmt: skip
+    for prefix, scope in (("--", "the whole queue"), ("--key-", "each key of a fair queue")):
+        parser.add_argument(
+            f"{prefix}max-in-flight", type=_limit_or_empty, metavar="N",
+            help=f"maximum number of leased messages for {scope}; '' removes the limit "
+            "(default: no limit)",
+        )  # fmt: skip
+        parser.add_argument(
+            f"{prefix}rate", type=rate_or_empty, metavar="RATE",
+            help=f"maximum rate of deliveries for {scope}, such as 10/s, 600/min, 1/2h or 5000/d; "
+            "'' removes the limit (default: no limit)",
+        )  # fmt: skip
+        parser.add_argument(
+            f"{prefix}burst", type=_limit_or_empty, metavar="N",
+            help=f"how many deliveries {prefix}rate allows at once; give it with each {prefix}rate "
+            "(default: those of 0.1 seconds, and at least 1)",
+        )  # fmt: skip
+
+
 def _add_send_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "body", metavar="BODY", nargs="+",
@@ -165,13 +193,22 @@ def _add_send_arguments(parser: argparse.ArgumentParser) -> None:
         help="auto: send a body as JSON if it is valid, or else as text; json: reject invalid "
         "JSON; text: never parse a body (default: auto)",
     )  # fmt: skip
-    parser.add_argument("--key", help="ordering key: messages with the same key keep their order")
+    parser.add_argument(
+        "--key",
+        help="ordering key: messages with the same key keep their order; in a fair queue, the "
+        "tenant",
+    )
     parser.add_argument("--priority", type=int, metavar="0…9",
                         help="higher priorities are delivered first (default: 0)")  # fmt: skip
     parser.add_argument(
         "--dedup-id", metavar="ID",
         help="deduplication id for a single message: another send with this id within the queue's "
         "--dedup-window is ignored",
+    )  # fmt: skip
+    parser.add_argument(
+        "--unique-id", metavar="ID",
+        help="unique id for a single message: another send with this id is ignored until the "
+        "message is first delivered",
     )  # fmt: skip
 
 
@@ -253,6 +290,10 @@ def _add_admin_arguments(parsers: Parsers) -> None:
 
 def _seconds_or_empty(text: str) -> float | str:
     return text and seconds(text)
+
+
+def _limit_or_empty(text: str) -> int | str:
+    return text and bounded_int(text, 1, FLOW_LIMIT_MAX)
 
 
 def _size_or_empty(text: str) -> int | str:

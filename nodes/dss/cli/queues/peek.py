@@ -37,7 +37,7 @@ def peek(args: argparse.Namespace) -> int:
         output.show(found, *[line for one in items for line in _details(one)][:-1])
     else:
         rows = [_dead_row(one) if is_dead else _row(one) for one in items]
-        # A column that only tasks or retries have is left out if it would be empty.
+        # A column that only some messages have is left out if it would be empty.
         header = [name for name in _HEADER if any(name in row for row in rows)]
         cells = [[row.get(name) for name in header] for row in rows]
         empty = _empty(args, is_dead, is_stopped)
@@ -87,7 +87,7 @@ def _empty(args: argparse.Namespace, is_dead: bool, is_stopped: bool) -> str:
 
 _HEADER: Final = (
     "id", "state", "cause", "reason", "attempts", "age", "dead for", "key", "task id", "body",
-    "last failure",
+    "last failure", "throttled by",
 )  # fmt: skip
 
 
@@ -95,6 +95,8 @@ def _row(message: Item) -> dict[str, object]:
     row = _shared_cells(message) | {"state": _state(message), "age": duration(message["age_ms"])}
     if reason := _retry_reason(message):
         row["last failure"] = truncate(reason, _BODY_CHARS)
+    if limit := message.get("throttled_by"):
+        row["throttled by"] = limit
     return row
 
 
@@ -136,6 +138,7 @@ def _details(message: Item) -> Iterator[str]:
     facts = {
         "id": message["id"],
         "state": _state(message) if "state" in message else "dead",
+        "throttled by": message.get("throttled_by"),
         "attempts": message["tries"],
         "age": duration(message["age_ms"]),
         "key": message.get("key"),

@@ -13,7 +13,7 @@ from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.common.connect import sdk_client
 from dss.cli.common.output import Output
-from dss.cli.queues.input import BodyParser, check_decoded, check_dedup_id, stdin_lines
+from dss.cli.queues.input import BodyParser, check_decoded, check_message_ids, stdin_lines
 from dss.cli.queues.nodes import announce_created, in_commands, sent_line
 from dss.client import NewMessage, Result, sync
 
@@ -62,7 +62,7 @@ class _Progress:
     def messages(self, batch: Batch) -> list[NewMessage]:
         """Convert input lines to messages. Raise Invalid or TooLarge if any line is bad."""
         args, found = self._args, []
-        check_dedup_id(args, self.read + len(batch))
+        check_message_ids(args, self.read + len(batch))
         for number, text in batch:
             location = f"line {number:,}"
             try:
@@ -76,7 +76,7 @@ class _Progress:
             found.append(
                 NewMessage(
                     body, key=args.key, delay=args.delay or 0.0, ttl=args.ttl,
-                    priority=args.priority or 0, dedup_id=args.dedup_id,
+                    priority=args.priority or 0, dedup_id=args.dedup_id, unique_id=args.unique_id,
                 )
             )  # fmt: skip
         return found
