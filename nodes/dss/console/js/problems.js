@@ -7,6 +7,7 @@ import { link } from "./router.js";
 const FULL = 0.8;
 const LAG_ENTRIES = 10000;
 const OLD_MS = 60000;
+const STALLED_MS = 300000;
 const LONG_WAIT_MS = 30000;
 const LOCKS_MAX = 5;
 const QUEUES_MAX = 5;
@@ -124,9 +125,7 @@ function* ofRole(role, nodes) {
 
 /** Returns the problems of the queues with the most dead letters and with the oldest messages. */
 export function* queueProblems(mostDead, oldest) {
-  const backlogs = oldest.filter(
-    (queue) => queue.oldest_ready_age_ms >= OLD_MS && !isFailures(queue),
-  );
+  const backlogs = oldest.filter((queue) => isBacklog(queue) && !isAtLimit(queue));
   for (const queue of backlogs.slice(0, QUEUES_MAX)) {
     const { name, oldest_ready_age_ms: age, ready, paused } = queue;
     const title = `${name}: ${plural(ready, "message")} waiting, the oldest for ${duration(age)}`;
@@ -153,9 +152,36 @@ function moreQueues(what, sort) {
 const isFailures = (queue) =>
   !queue.consumers && queue.ready > 0 && queue.dead_from_others >= queue.ready;
 
-function backlogAdvice({ leaderless_partitions: leaderless, paused, consumers }) {
+export const isBacklog = (queue) => queue.oldest_ready_age_ms >= OLD_MS && !isFailures(queue);
+
+/**
+ * True if a limit causes the backlog. Messages are also throttled while the consumers are dead or
+ * slow, but slots or tokens then go unused.
+ */
+const isAtLimit = (queue) =>
+  queue.throttled > 0 &&
+  queue.consumers > 0 &&
+  !queue.leaderless_partitions &&
+  (queue.hasFreeConsumer || queue.demand <= recentlyLeased(queue)) &&
+  !isStalled(queue);
+
+/** Returns the recent peak, because a slot is free between each ack and the next receive. */
+const recentlyLeased = ({ leased, samples = [] }) =>
+  Math.max(leased, ...samples.filter((one) => one.ago_ms < OLD_MS).map((one) => one.leased));
+
+/** True if the consumers have held messages for STALLED_MS without acknowledging any. */
+function isStalled({ samples = [], acked }) {
+  const start = samples.findLastIndex((one) => one.ago_ms >= STALLED_MS);
+  return start >= 0 && samples.slice(start).every((one) => one.leased && one.acked >= acked);
+}
+
+function backlogAdvice(queue) {
+  const { leaderless_partitions: leaderless, paused, consumers } = queue;
   if (leaderless) return "The queue has no quorum. Restart the queue nodes that are down.";
   if (paused) return "The queue is paused. Resume it to deliver them.";
+  if (isStalled(queue)) {
+    return `Its consumers have acknowledged nothing for ${duration(STALLED_MS)}. Check whether they hang.`;
+  }
   return consumers
     ? "Its consumers are not keeping up. Add more."
     : "The queue has no consumer. Start one.";

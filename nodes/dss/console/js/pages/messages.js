@@ -4,6 +4,7 @@ import { firstFilledPage, POLL_MS, queues, usePoll } from "../api.js";
 import { badge, Card, Choice, Empty, Facts, Loaded, Pager, Search, Table } from "../components.js";
 import { ago, bytes, duration, shorten } from "../format.js";
 import { html, useState } from "../preact.js";
+import { waitReason } from "./limits.js";
 import { Cancel, taskFacts, taskLines } from "./tasks.js";
 
 const PAGE = { limit: 25, body_bytes_max: 16384 };
@@ -108,12 +109,15 @@ export function MessageTable({ items, before = [], after, empty }) {
     detail=${(message) => isOpen(message) && details(message)} />`;
 }
 
-function stateOf({ gone, state, due_ms, retry_cause }) {
+function stateOf(message, queue) {
+  const { gone, state, retry_cause, throttled_by } = message;
   if (gone) return badge("Gone");
   const isRetry = state === "delayed" && retry_cause;
-  return html`<div class="lines nowrap">
-    ${isRetry ? badge("Retrying", "warn") : badge(STATES[state], "info")}
-    ${state === "delayed" && html`<small class="wide">in ${duration(due_ms)}</small>`}
+  const label = throttled_by && !queue.settings.paused ? "Throttled" : STATES[state];
+  const reason = waitReason(message, queue);
+  return html`<div class="lines">
+    ${isRetry ? badge("Retrying", "warn") : badge(label, "info")}
+    ${reason && html`<small>${reason}</small>`}
   </div>`;
 }
 
@@ -122,7 +126,7 @@ export function Messages({ queue, parameters: { state, search, cursor } }) {
   const cancel = (one) =>
     !one.gone && one.state !== "leased" && html`<${Cancel} queue=${queue} message=${one} />`;
   const columns = [
-    ["State", stateOf],
+    ["State", (one) => stateOf(one, queue)],
     ["Attempts", ({ tries }) => tries, "number wide"],
     ["Sent", ({ age_ms }) => ago(age_ms), "number wide"],
     ["Action", cancel, "number"],

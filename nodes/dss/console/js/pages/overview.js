@@ -1,15 +1,24 @@
 // The overview: problems, recent traffic and the nodes.
 
-import { locks, queues, usePoll } from "../api.js";
+import { locks, path, queues, usePoll } from "../api.js";
 import { Chart } from "../chart.js";
 import { ClusterContext, ROLES, useScope, withRole } from "../cluster.js";
 import { badge, Card, code, Empty, Header, meter, muted, Table } from "../components.js";
 import { bytes, compact, duration, number, plural, rate, sum } from "../format.js";
 import { html, useContext } from "../preact.js";
-import { bySeverity, lockProblems, nodeProblems, queueProblems } from "../problems.js";
+import { bySeverity, isBacklog, lockProblems, nodeProblems, queueProblems } from "../problems.js";
 
 const WORKLOAD_POLL_MS = 10000;
 const SEVERITY = { bad: "Critical", warn: "Warning", info: "Note" };
+
+/** Adds what shows whether a limited queue's backlog is due to the limit or to its consumers. */
+async function withActivity(queue) {
+  if (!queue.throttled || !queue.consumers || !isBacklog(queue)) return queue;
+  const get = (part) => queues.get(path`queues/${queue.name}/${part}`).catch(() => ({}));
+  const { items } = queue.demand > queue.leased ? await get("consumers") : {};
+  const { samples } = queue.demand ? await get("history") : {};
+  return { ...queue, samples, hasFreeConsumer: items?.some((one) => one.waiting) };
+}
 
 async function loadWorkloadProblems(allows) {
   // An unavailable service is reported among the nodes' problems.
@@ -18,9 +27,10 @@ async function loadWorkloadProblems(allows) {
     allows(action) ? api.get(route, query).catch(() => nothing) : nothing;
   const worst = (sort, limit) => read("queue.describe", queues, "queues", { sort, limit });
   const waits = read("lock.read", locks, "locks:waits");
-  // Dead-letter queues have the oldest messages, and must not hide the other backlogs.
-  const [dead, old, { edges }] = await Promise.all([worst("dead", 20), worst("age", 20), waits]);
-  return [...queueProblems(dead.items, old.items), ...lockProblems(edges)];
+  // Dead-letter and limited queues have the oldest messages, and must not hide other backlogs.
+  const [dead, old, { edges }] = await Promise.all([worst("dead", 20), worst("age", 50), waits]);
+  const oldest = await Promise.all(old.items.map(withActivity));
+  return [...queueProblems(dead.items, oldest), ...lockProblems(edges)];
 }
 
 export function Overview() {

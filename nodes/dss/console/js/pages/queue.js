@@ -23,6 +23,7 @@ import { ago, bytes, compact, duration, list, number, plural, rate, sum } from "
 import { html } from "../preact.js";
 import { link } from "../router.js";
 import { DeadLetters } from "./dead_letters.js";
+import { BusiestKeys, Limits, limitBadges } from "./limits.js";
 import { Messages } from "./messages.js";
 import { withRates } from "./queues.js";
 
@@ -92,6 +93,7 @@ export function Queue({ name, parameters }) {
     leaderless && badge("No quorum", "bad"),
     settings?.paused && badge("Paused", "warn"),
     settings?.ordered && badge("Ordered"),
+    settings && limitBadges(settings),
   ];
   const page = (queue) => {
     const Tab = TABS.get(parameters.tab) ?? Summary;
@@ -118,8 +120,12 @@ function figures({ stats, consumers, settings: { dead_letter_queue: target }, de
     target && !stats.dead
       ? `in ${target}`
       : stats.dead_from_others > 0 && `${number(stats.dead_from_others)} from other queues`;
+  const held = [
+    stats.throttled > 0 && `${number(stats.throttled)} throttled`,
+    stats.behind > 0 && `${number(stats.behind)} more behind a key`,
+  ];
   return [
-    ["Ready", number(stats.ready), stats.behind > 0 && `${number(stats.behind)} more behind a key`],
+    ["Ready", number(stats.ready), held.filter(Boolean).join(", ")],
     ["In flight", number(stats.leased), plural(consumers.total, "consumer")],
     ["Delayed", number(stats.delayed)],
     ["Dead letters", number(dead), whereDead, dead ? "bad" : ""],
@@ -174,7 +180,8 @@ function Actions({ name, route, settings: { paused }, stats }) {
     <${Action} label="Delete queue" scope=${manage} tone="danger" confirm=${deleteDialog} run=${remove} />`;
 }
 
-function Summary({ queue: { settings, stats, consumers, history } }) {
+function Summary({ queue: { name, route, settings, stats, consumers, history } }) {
+  const allows = useScope();
   // A node does not notice that a lease has ended before its timeout, as after a deletion.
   const rows = consumers.items.map((one) => (stats.leased ? one : { ...one, working: false }));
   const chart = (title, format, fields) => {
@@ -206,6 +213,8 @@ function Summary({ queue: { settings, stats, consumers, history } }) {
       ${chart("Depth", compact, { ready: "ready", "in flight": "leased", dead: "dead", delayed: "delayed" })}
       ${chart("Rates", rate, { sent: "sentRate", acked: "ackRate" })}
     </div>
+    <${Limits} settings=${settings} stats=${stats} />
+    ${settings.fair && allows("queue.peek", name) && html`<${BusiestKeys} route=${route} />`}
     <${Card} title="Consumers" note=${missing.length > 0 && `Without those of ${list(missing)}`}>
       <${Table} columns=${CONSUMERS} rows=${rows} empty=${noConsumer} />
     <//>

@@ -32,9 +32,10 @@ const SORTS = [
 const count = (value) => (value ? number(value) : muted(0));
 const deadLink = ({ name, dead }) =>
   html`<a href=${link("queues", name, { tab: "dead" })}>${badge(number(dead), "bad")}</a>`;
-const stateBadge = ({ leaderless_partitions: leaderless, paused, dead_from_others: moved }) =>
-  (leaderless > 0 && badge("No quorum", "bad")) ||
+const stateBadge = ({ leaderless_partitions, paused, throttled, dead_from_others: moved }) =>
+  (leaderless_partitions > 0 && badge("No quorum", "bad")) ||
   (paused && badge("Paused", "warn")) ||
+  (throttled > 0 && badge("Limited")) ||
   (moved > 0 && badge("Dead-letter queue"));
 const COLUMNS = [
   ["Queue", (queue) => [nameLink("queues", queue.name), " ", stateBadge(queue)]],
