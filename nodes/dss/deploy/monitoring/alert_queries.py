@@ -86,3 +86,21 @@ LEADERLESS: Final = (
 
 LOCKS_HAVE_LEADER: Final = 'dss_raft_has_leader{job="dss-lock",group="1"} == 1'
 """Proves that the lock nodes have a quorum, whatever the number of pods or scrape targets."""
+
+
+def _throttled_with_demand(at_most: str) -> str:
+    """Return a query for the queues that had throttled messages and so little demand recently."""
+    throttled, demand = (f"sum by (queue) (dss_queue_{name})" for name in ("throttled", "demand"))
+    return f"count_over_time(({throttled} > 0 and {demand} <= {at_most})[15m:15s])"
+
+
+_LEASED: Final = 'sum by (queue) (dss_queue_messages{state="leased"})'
+AT_LIMIT: Final = (
+    f"({_throttled_with_demand('0')} or {_throttled_with_demand(_LEASED)} "
+    "and sum by (queue) (increase(dss_queue_acked_total[15m])) > 0)"
+)
+"""The queues whose backlog is due to a limit, and not to their consumers.
+
+Most of a limited queue's backlog is throttled even if its consumers are dead or slow, but they then
+leave slots or tokens unused. Hung consumers use all slots, but acknowledge nothing.
+"""

@@ -60,6 +60,10 @@ _RESCHEDULE: Final = (
 )
 _PAUSED: Final = "max by (queue) (max_over_time(dss_queue_paused[5m])) == 1"
 """The queues that are paused, or whose consumers have had little time since a resume."""
+_AT_LIMIT: Final = (
+    "Neither does a queue that has reached a rate or concurrency limit in the last 15 minutes, "
+    "unless its consumers held messages and acknowledged none."
+)
 
 
 # A partition's leader reports its messages. While the leadership moves, a scrape may count the
@@ -253,14 +257,14 @@ ALERTS: Final = (
         name="DssQueueBacklogGrowing",
         expr=f"{_median_backlog()} > 100 and {_median_backlog()} - {_median_backlog(' offset 5m')} "
         # Messages with an ordering key may be waiting only for an earlier message's delay.
-        f"> 10 and {_recent('ready|leased')} > 0 unless {_PAUSED}",
+        f"> 10 and {_recent('ready|leased')} > 0 unless {_PAUSED} unless {queries.AT_LIMIT}",
         # Longer than the 10 minutes for which one burst of sends looks like growth.
         pending_for="15m",
         severity="warning",
         summary="the backlog of queue {{ $labels.queue }} keeps growing",
         meaning="More than 100 messages are waiting, and their number grows by more than 10 every "
         "5 minutes, so the consumers do not keep up. Delayed messages and paused queues do not "
-        "count.",
+        f"count. {_AT_LIMIT}",
         check="Select the queue on the Queues dashboard, and compare its send and acknowledgement "
         "rates. The queue's page in the console lists the connected consumers. Many redeliveries "
         "mean that the consumers fail or exceed the visibility timeout. Many `behind` messages "
@@ -289,12 +293,12 @@ ALERTS: Final = (
     Alert(
         name="DssQueueMessagesOld",
         expr="max by (queue) (max_over_time(dss_queue_oldest_ready_age_seconds[1m])) > 900 "
-        f"unless {_PAUSED}",
+        f"unless {_PAUSED} unless {queries.AT_LIMIT}",
         pending_for="5m",
         severity="warning",
         summary="messages in queue {{ $labels.queue }} have waited for over 15 minutes",
         meaning="The oldest ready message has waited for a consumer for over 15 minutes. Delayed "
-        "messages and paused queues do not count.",
+        f"messages and paused queues do not count. {_AT_LIMIT}",
         check="Open the queue's Messages tab in the console, or run `dss queue peek "
         "NAME`. If newer messages are delivered first, they have a higher priority. Otherwise, the "
         "consumers are missing or too slow.",

@@ -305,6 +305,7 @@ QUEUES: Final = Dashboard(
             _table("Queues", "Every selected queue, with the most ready messages first.",
                    *(Query(_messages(state), state.title())
                      for state in ("ready", "leased", "delayed", "behind", "dead")),
+                   Query(f"sum by (queue) (dss_queue_throttled{_QUEUE})", "Throttled"),
                    Query(f"max by (queue) ({_OLDEST}{_QUEUE})", "Oldest ready", "s"),
                    Query(f"sum by (queue) (dss_queue_consumers{_QUEUE})", "Consumers"),
                    Query(_rate(f"dss_queue_sent_total{_QUEUE}", "queue"), "Sent", "ops"),

@@ -70,6 +70,28 @@ def one_series(name, firing, minutes, silent):
     return [Case("bad", {name: firing}, minutes), Case("good", {name: silent})]
 
 
+def limited(leased, demand, acked="0+60x60"):
+    """Return the series of a limited queue with an old and growing backlog."""
+    return GROWING | {
+        age(): "0+60x60",
+        messages("leased"): leased,
+        'dss_queue_throttled{queue="q",node="queue-1"}': "190+20x60",
+        'dss_queue_demand{queue="q",node="queue-1"}': demand,
+        'dss_queue_acked_total{queue="q",node="queue-2"}': acked,
+    }
+
+
+def limited_cases(fires):
+    return [
+        Case("at a concurrency limit", limited("5x60", "5x60")),
+        Case("at a rate limit, mostly with a spare token", limited("2x60", "3x8 2 " * 6 + "3")),
+        Case("one long job an hour", limited("0x24 1x9 0x30", "0x24 1x9 0x30", "0x34 1x30")),
+        Case("limited, with dead consumers", limited("0x60", "1x60", "0x60"), fires),
+        Case("limited, with hung consumers", limited("5x60", "5x60", "7x60"), fires),
+        Case("limited, with too few consumers", limited("2x60", "5x60"), fires),
+    ]
+
+
 PAUSED = 'dss_queue_paused{queue="q",node="queue-1"}'
 RECEIVED = 'dss_queue_received_total{queue="q",node="queue-2"}'
 GROWING = {messages("ready"): "200+20x60", PAUSED: "0x60"}
@@ -101,6 +123,7 @@ CASES = {
     ],
     "DssCertificateNotLoaded": one_series("dss_tls_reload_failed", "1x60", since(5), "1 1 0x58"),
     "DssQueueBacklogGrowing": [
+        *limited_cases(since(25)),
         Case("steady growth", GROWING, since(25)),
         Case("growth behind one ordering key",
              {messages("behind"): "200+20x60", messages("leased"): "1x60"}, since(25)),
@@ -121,6 +144,7 @@ CASES = {
               messages("ready", 2): "_x11 900x9 stale"}),
     ],
     "DssQueueNoConsumers": [
+        Case("limited", ABANDONED | limited("0x60", "1x60", "0x60"), since(5)),
         Case("abandoned", ABANDONED, since(5)),
         Case("abandoned across a leadership move",
              ABANDONED | {messages("ready"): "5x19 stale", messages("ready", 2): "_x20 5x40"},
@@ -136,6 +160,8 @@ CASES = {
         Case("nodes that do not report consumers", {messages("ready"): "5x60"}),
     ],
     "DssQueueMessagesOld": [
+        *limited_cases(since(21)),
+        Case("consumers hang later", limited("5x60", "5x60", "0+60x10 600x50"), since(30)),
         Case("old", {age(): "0+60x60", PAUSED: "0x60"}, since(21)),
         Case("old across a leadership move",
              {age(): "0+60x29 stale", age(2): "_x31 1860+60x30"}, since(21)),
