@@ -1,0 +1,64 @@
+"""A node gives the right figure for the request that examples/keda.yaml tells KEDA to send."""
+
+import json
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+import yaml
+from cluster_process import request
+from serve_process import Serve
+from token_specs import bearer_of, secret_of, token_entry
+
+from dss.client.sync import connect
+from dss.deploy.kube.names import ClusterRef, resource_name
+from dss.deploy.model import HTTP_PORT
+
+AUTH, SCALED = yaml.safe_load_all((Path(__file__).parents[2] / "examples/keda.yaml").read_text())
+[TRIGGER], [SECRET] = SCALED["spec"]["triggers"], AUTH["spec"]["secretTargetRef"]
+URL = urlsplit(TRIGGER["metadata"]["url"])
+
+
+def test_example__names_the_operators_service_and_secret():
+    ref = ClusterRef(name="demo", namespace="default", uid="uid")
+    assert URL.netloc == f"{resource_name(ref, 'queue')}.default.svc:{HTTP_PORT}"
+    assert SECRET["name"] == resource_name(ref, "tokens")
+    assert TRIGGER["authenticationRef"]["name"] == AUTH["metadata"]["name"]
+    assert (TRIGGER["metadata"]["authMode"], SECRET["parameter"]) == ("bearer", "token")
+
+
+@pytest.fixture
+def server(tmp_path):
+    made, tokens = Serve(tmp_path), tmp_path / "tokens.json"
+    narrow = token_entry("narrow", "tasks", actions=["queue.describe"])
+    entries = [token_entry("app"), token_entry("keda", role=SECRET["key"]), narrow]
+    tokens.write_text(json.dumps(entries))
+    try:
+        made.start(AUTH_TOKENS_FILE=str(tokens))
+        yield made
+    finally:
+        made.kill()
+
+
+def test_examples_request__counts_the_work_that_pods_have_or_could_take(server):
+    def value(token="keda"):
+        headers = bearer_of(token) | {"Host": URL.netloc}
+        reply = request("GET", server.url + URL.path, headers=headers)
+        assert reply.status == 200
+        return reply.body[TRIGGER["metadata"]["valueLocation"]]
+
+    assert request("GET", server.url + URL.path).status == 401
+    with connect(server.url, token=secret_of("app")) as client:
+        queue = client.queue("tasks")
+        queue.create(visibility=600)
+        assert value() == 0
+        queue.send_many(list(range(100)))
+        queue.send("later", delay=600)
+        assert len(queue.receive(max=16)) == 16
+        assert value() == value("narrow") == 100
+        queue.create(rate={"count": 1, "per_ms": 3_600_000})
+        assert value() == 17
+        # One full pod is enough to exceed the autoscaler's tolerance of 10%.
+        assert value() > 1.1 * float(TRIGGER["metadata"]["targetValue"])
+        queue.pause()
+        assert value() == 16
