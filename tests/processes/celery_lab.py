@@ -50,6 +50,14 @@ class Lab:
     def queue(self, name="celery"):
         return self.client.queue(f"{self.namespace}/{name}")
 
+    def limit(self, **queue_settings):
+        """Declare the settings of queues, with the worker settings that limits need."""
+        self.settings |= {
+            "broker_transport_options": {"queue_settings": queue_settings},
+            "task_acks_late": True,
+            "worker_prefetch_multiplier": 1,
+        }
+
     def task(self, name, *args, **options):
         return self.app.signature(name, args, **options)
 

@@ -65,6 +65,11 @@ def create_app(settings):
     def tick(self):
         record(f"tick {self.request.id} {self.request.origin}")
 
+    @app.task(name="clock", shared=False)
+    def clock(value):
+        record(f"{time.monotonic()} {os.getpid()}")
+        return value
+
     @app.task(name="fail", shared=False)
     def fail(text):
         raise ValueError(text)

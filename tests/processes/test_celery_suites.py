@@ -6,7 +6,7 @@ use that Redis to record their calls. The other test files are left out: they ei
 configured broker, or name fixed addresses.
 
 CELERY_TESTS selects some of Celery's tests with a pytest `-k` expression. The complete output of
-each suite is kept in build/celery-suites.
+each suite is kept in build/celery-suites. With FAIR_QUEUES=1, the suites run on fair queues.
 """
 
 import json
@@ -21,6 +21,8 @@ import pytest
 from celery_lab import url_of
 from cluster_process import environment
 from memory_servers import redis_server
+
+from dss.client import sync
 
 pytestmark = pytest.mark.celery_suites
 
@@ -120,6 +122,14 @@ def test_kombus_own_tests__pass(cluster, sources, tmp_path):
     outcomes = run_suite(tree, [module], {"TEST_BROKER": url_of(cluster, "kombu")}, tmp_path)
     assert not having("failed", outcomes)
     assert len(having("passed", outcomes)) >= KOMBU_PASSES_MIN
+
+    async def list_queues(client):
+        return await client._queues.call("queue.list", {"prefix": "kombu/"})
+
+    with sync.connect(cluster.endpoints()) as client:
+        _, page = client.run(list_queues)
+        settings = client.queue(page["items"][0]["name"]).settings()
+    assert settings["fair"] == bool(os.environ.get("FAIR_QUEUES"))
 
 
 def test_celerys_own_tests__pass(cluster, sources, tmp_path):

@@ -1,7 +1,9 @@
 """Celery loses no task when a worker, a queue node and the leading beat are killed under load."""
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import combinations
 
 import pytest
 from celery import chord
@@ -93,3 +95,31 @@ def test_killed_worker_queue_node_and_beat__lose_no_task(lab):
     assert len(repeated) <= 2 * PREFETCH
     assert len(lab.ticks(leading)) + len(lab.ticks(standby)) == stored
     assert lab.queue().stats()["dead"] == 0
+
+
+def test_four_workers_and_a_killed_leader__keep_one_rate_limit(lab):
+    rate, burst, count, workers = 10, 2, 200, 4
+    lab.limit(celery={"rate": {"count": rate, "burst": burst}})
+    for _ in range(workers):
+        lab.worker("-c", "1")
+    lab.queue().pause()
+    results = [lab.task("clock", number).delay() for number in range(count)]
+    resumed_s = time.monotonic()
+    lab.queue().resume()
+    wait_until("tasks run", lambda: len(lab.runs()) >= count // 4, TIMEOUT_S)
+    lab.cluster.kill(wait_until("a leader", lambda: leader_of_the_queue(lab), TIMEOUT_S))
+    assert len(lab.runs()) < count
+    assert [result.get(TIMEOUT_S) for result in results] == list(range(count))
+    lab.wait_until_empty()
+
+    runs = [line.split() for line in lab.runs()]
+    assert len({pid for _, pid in runs}) == workers
+    starts = sorted(float(start) for start, _ in runs)
+    # A start can lag behind its lease by any time, but each worker holds only one lease.
+    excess = max(
+        last - first + 1 - rate * (starts[last] - starts[first])
+        for first, last in combinations(range(len(starts)), 2)
+    )
+    print(f"{len(starts)} starts in {starts[-1] - resumed_s:.1f} s; largest burst: {excess:.1f}")
+    assert excess <= burst + workers
+    assert len(starts) <= burst + 1 + rate * (starts[-1] - resumed_s)

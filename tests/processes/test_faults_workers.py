@@ -26,9 +26,9 @@ def sent_runs(monkeypatch):
     """Return the message ids that the schedulers got for each run, by the run's time."""
     ids, send_task = defaultdict(set), sending.send_task
 
-    async def recording(queue, body, options, client):
+    async def recording(queue, body, options, *more):
         of_run = ids[options["at"]] if "at" in options else set()
-        of_run.add(message_id := await send_task(queue, body, options, client))
+        of_run.add(message_id := await send_task(queue, body, options, *more))
         return message_id
 
     monkeypatch.setattr(sending, "send_task", recording)

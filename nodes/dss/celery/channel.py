@@ -264,6 +264,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         if (scope := dedup_scope.get()) and message.task_id:
             dedup_id = uuid5(NAMESPACE_OID, f"{next(scope)} {message.task_id}").hex
             message.properties.setdefault("dedup_id", dedup_id)
+            message.properties.pop("unique_id", None)  # A merge would lose the chord's results.
         outgoing = encode(message._replace(delivery_info=route))
         # A reply to a caller that has gone must not create a queue that nobody deletes.
         expendable = message.is_transient and message.task_id is None

@@ -9,12 +9,17 @@ from __future__ import annotations
 
 import time
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
+import kombu
 from kombu.utils import json
 
 from dss.base.limits import DELAY_MS_MAX, HEADER_CHARS_MAX, MESSAGE_PRIORITY_MAX
+from dss.client.queues.new_messages import id_text
+
+KEY_HEADER: Final = "dss_key"
+"""The task header that holds the key. Celery copies headers to a retry, but not properties."""
 
 
 class Envelope(NamedTuple):
@@ -51,18 +56,20 @@ class Outgoing(NamedTuple):
     task_id: str | None
     stubs: dict[str, bytes]
     """For a large message, the stub that each queue may have received. A retry reuses it."""
+    key: str | None = None
+    unique_id: str | None = None
 
     @property
     def options(self) -> dict[str, Any]:
         """The keyword arguments of `Queue.send`."""
         return {
             "at": self.at, "ttl": self.ttl, "priority": self.priority, "dedup_id": self.dedup_id,
-            "headers": self.headers,
+            "headers": self.headers, "key": self.key, "unique_id": self.unique_id,
         }  # fmt: skip
 
 
 def encode(envelope: Envelope) -> Outgoing:
-    """Encode a message, and derive its delay, TTL, priority and deduplication id."""
+    """Encode a message, and derive its delay, TTL, priority, key and ids."""
     # kombu passes the same properties when it retries a publish, so the retry keeps its id. The id
     # is not sent along, or a consumer that republishes the message would have it dropped.
     dedup_id = envelope.properties.setdefault("dedup_id", uuid4().hex)
@@ -71,8 +78,16 @@ def encode(envelope: Envelope) -> Outgoing:
     properties = {
         name: value
         for name, value in envelope.properties.items()
-        if name != "dedup_id" and _has_json_form(value)
+        if name not in ("dedup_id", "unique_id") and _has_json_form(value)
     }
+    key = id_text(properties.get("key")) or id_text(properties.get("MessageGroupId"))
+    if key is None:
+        key = id_text(envelope.headers.get(KEY_HEADER))
+    else:
+        envelope = envelope._replace(headers={**envelope.headers, KEY_HEADER: key})
+    unique_id = id_text(envelope.properties.get("unique_id"))
+    if unique_id is not None and not _may_merge(envelope):
+        unique_id = None
     head = json.dumps(envelope._replace(properties=properties)[:-1])
     priority = min(max(int(properties.get("priority") or 0), 0), MESSAGE_PRIORITY_MAX)
     at = ttl = headers = None
@@ -83,7 +98,21 @@ def encode(envelope: Envelope) -> Outgoing:
     elif properties.get("expiration") is not None:
         ttl = message_ttl(int(properties["expiration"]) / 1_000)
     body = b"%b\n%b" % (head.encode(), envelope.body)
-    return Outgoing(body, at, ttl, priority, dedup_id, headers, envelope.task_id, {})
+    return Outgoing(
+        body, at, ttl, priority, dedup_id, headers, envelope.task_id, {}, key, unique_id
+    )
+
+
+def _may_merge(envelope: Envelope) -> bool:
+    """Return False for a retry, and for a task that other tasks wait for."""
+    if envelope.task_id is None:
+        return True
+    if any(map(envelope.headers.get, ("retries", "group", "replaced_task_nesting"))):
+        return False
+    match kombu.Message(accept={envelope.content_type}, **envelope._asdict()).decode():
+        case [_, _, dict(workflow)]:
+            return not any(workflow.values())
+    return True
 
 
 def _has_json_form(value: object) -> bool:

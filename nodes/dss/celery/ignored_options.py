@@ -14,7 +14,8 @@ _READ_BY_KOMBU: Final = (
 """kombu reads these for every transport, or copies them there from a retry policy."""
 _SUPPORTED: Final = {
     "broker_transport_options": {
-        "confirm_publish", "global_keyprefix", "lease", "revoke_expires", *_READ_BY_KOMBU,
+        "confirm_publish", "global_keyprefix", "lease", "queue_settings", "revoke_expires",
+        *_READ_BY_KOMBU,
     },
     "result_backend_transport_options": {
         "global_keyprefix", "result_chord_ordered", "retry_policy",

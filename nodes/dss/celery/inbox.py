@@ -154,7 +154,7 @@ class Inbox:
     def settle(self, delivery: Delivery, outcome: Outcome) -> None:
         """Settle a message in the background, and free its place in the prefetch window."""
         self._outcomes.append((delivery, outcome))
-        if self._blocked:
+        if self._blocked or delivery.subscription.limits:  # A receive may wait for this slot.
             self.schedule_flush()
         elif not self._lingering:
             self._lingering = True
@@ -276,6 +276,8 @@ class Inbox:
             self._on_ready()
 
     async def _receive(self, consumer: Consumer, count: int, wait: float | None) -> list[Delivery]:
+        if consumer.runs_tasks:
+            await self._queues.apply_settings(consumer.queue)
         subscription, batch = self._subscription_of(consumer), []
         receive = partial(subscription.receive, count, wait)
         received = deque(await self._queues.creating(consumer.queue, receive))
@@ -330,7 +332,7 @@ class Inbox:
             while waiting:
                 consumer = waiting[0].consumer
                 if self._capacity(consumer) <= 0:
-                    async with asyncio.timeout(EXCESS_S):
+                    async with asyncio.timeout(waiting[0].subscription.hold_s(EXCESS_S)):
                         await self._until(lambda: self._capacity(waiting[0].consumer) > 0)
                 for _ in range(min(len(waiting), self._capacity(consumer))):
                     if not consumer.no_ack:

@@ -9,9 +9,11 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
-from dss.base.errors import DssError, Forbidden, NotFound, TooLarge, Unavailable
+from celery.exceptions import ImproperlyConfigured
+
+from dss.base.errors import DssError, Forbidden, Invalid, NotFound, TooLarge, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.celery.bindings import OPTIONAL_S, Binding, Bindings
 from dss.celery.envelope import Outgoing
@@ -20,6 +22,7 @@ from dss.celery.settings import OUTAGE
 from dss.client.client import Client
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue
+from dss.client.queues.settings import apply_settings, create_queue, warn_if_missing
 
 EVENTS_MAX: Final = BATCH_ITEMS_MAX
 """The most events that wait to be sent. Beyond that, the oldest are dropped."""
@@ -34,6 +37,8 @@ dedup_scope: Final[ContextVar[Iterator[str] | None]] = ContextVar(
     "dss_celery_dedup_scope", default=None
 )
 """If set, each send takes a value. Sends of one task with the same value are deduplicated."""
+applied_settings: Final[set[str]] = set()
+"""The queues whose `queue_settings` the worker has applied. The set outlives a reconnection."""
 
 _log = logging.getLogger("dss.client")
 
@@ -50,7 +55,9 @@ class Declaration(NamedTuple):
 class Queues:
     """Maps kombu's queue names to DSS queues, and creates them as they were declared."""
 
-    def __init__(self, client: Client, prefix: str) -> None:
+    def __init__(self, client: Client, prefix: str, settings: dict[str, Any]) -> None:
+        self._settings = settings
+        self._unchecked = set(settings)
         self._client = client
         self._prefix = prefix
         self.declared: dict[str, Declaration] = {}
@@ -116,8 +123,21 @@ class Queues:
     async def create(self, name: str) -> None:
         """Create the queue. Default settings need no right to manage it."""
         expires_s = self.declaration(name).expires_s
-        queue = self[name]
-        await (queue.create() if expires_s is None else queue.create(expires=expires_s))
+        declared: dict[str, Any] = {} if expires_s is None else {"expires": expires_s}
+        if name in self._settings:
+            await _configuring(create_queue(self[name], declared | self._settings[name]))
+        else:
+            await self[name].create(**declared)
+
+    async def apply_settings(self, name: str) -> None:
+        """Apply `queue_settings` to a queue, unless the worker has received from it before."""
+        if name in self._settings and self._prefix + name not in applied_settings:
+            await self._prepare(name)
+            await _configuring(apply_settings(self[name], self._settings[name]))
+            applied_settings.add(self._prefix + name)
+        while self._unchecked:
+            if (other := self._unchecked.pop()) not in self.declared:
+                await warn_if_missing(self[other])
 
     async def creating(self, name: str, request: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `request`. If its queue is missing, create the queue and retry."""
@@ -128,6 +148,14 @@ class Queues:
         except NotFound:
             await self.create(name)
             return await request()
+
+
+async def _configuring(request: Awaitable[None]) -> None:
+    """Report refused settings with an error after which Celery does not reconnect and retry."""
+    try:
+        await request
+    except Invalid as error:
+        raise ImproperlyConfigured(error.message) from None
 
 
 class Outbox:
@@ -156,6 +184,8 @@ class Outbox:
                 with suppress(TooLarge):  # The limit also covers the request's encoding.
                     await send(message.body)
                     return
+            # Nothing would delete the cached body of a message that is merged.
+            message = message._replace(unique_id=None)
             await self._large.send(name, message, send, is_durable=create)
         except NotFound:
             if create:

@@ -19,6 +19,7 @@ from celery.worker import state
 
 from dss.celery.backlog import Backlog
 from dss.celery.channel import Message
+from dss.client.queues.settings import PREFETCH_HARM, warn_defeated
 from dss.client.queues.subscription import exhausted_reason
 
 _log = logging.getLogger("dss.client")
@@ -44,6 +45,19 @@ def _on_task_received(sender: Any, request: Any, **_: Any) -> None:
         request.message.is_guarded = True
         if not isinstance(sender.pool.on_apply, _Guard):
             sender.pool.on_apply = _Guard(sender)
+        if (subscription := request.message.delivery.subscription).limits:
+            _warn_if_defeated(subscription.queue.name, sender, request.task)
+
+
+def _warn_if_defeated(queue: str, consumer: Any, task: Any) -> None:
+    if not task.acks_late:
+        warn_defeated(
+            queue,
+            "its tasks are acknowledged before they run, so they hold no slot while running, and "
+            "busy workers take more. Set task_acks_late = True",
+        )
+    if consumer.prefetch_multiplier != 1:
+        warn_defeated(queue, f"{PREFETCH_HARM}. Set worker_prefetch_multiplier = 1")
 
 
 class _Guard:

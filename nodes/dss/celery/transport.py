@@ -10,10 +10,11 @@ from importlib import metadata
 from typing import Any, Final
 from urllib.parse import quote
 
+from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import ChannelError
 from kombu.transport import base
 
-from dss.base.errors import DssError, Unavailable
+from dss.base.errors import DssError, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.celery import backports, ignored_options, revocations, starts, worker
 from dss.celery.bindings import Bindings
@@ -27,6 +28,7 @@ from dss.client.cache.values import check_ttl
 from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.queues.leases import lease_seconds
+from dss.client.queues.settings import check_queue_settings
 
 CLOSE_S: Final = 5.0
 """How long closing a connection waits for the nodes. Leases and temporary queues expire anyway."""
@@ -62,7 +64,7 @@ class Connection:
         expires_ms = check_ttl(options.get("revoke_expires"), "revoke_expires")
         expires_s = expires_ms / 1_000 if expires_ms else revocations.EXPIRES_S
         self.loop = asyncio.get_running_loop()
-        self.queues = Queues(client, self._prefix)
+        self.queues = Queues(client, self._prefix, options.get("queue_settings", {}))
         await self.queues.probe()
         self.bindings = Bindings(client, self._prefix)
         self.revocations = revocations.Revocations(client.cache, self._prefix, expires_s)
@@ -189,6 +191,7 @@ class Transport(base.Transport):  # type: ignore[misc]
     * `lease`: seconds until the tasks of a crashed or stalled worker are redelivered (default 15).
     * `revoke_expires`: seconds for which a revocation is stored (default 30 days).
     * `global_keyprefix`: a prefix for names, after the URL's namespace.
+    * `queue_settings`: maps Celery's queue names to arguments of `Queue.create`, such as limits.
     """
 
     driver_type = driver_name = DRIVER
@@ -203,6 +206,13 @@ class Transport(base.Transport):  # type: ignore[misc]
         worker.install()
         starts.install()
         self._cluster = broker_cluster(client)
+        if "queue_settings" in client.transport_options:
+            try:
+                settings = check_queue_settings(client.transport_options["queue_settings"])
+            except Invalid as error:
+                raise ImproperlyConfigured(error.message) from None
+            # `inspect stats` sends these options as JSON, which cannot hold a `Rate`.
+            client.transport_options = {**client.transport_options, "queue_settings": settings}
         # The DSS client uses all URLs at once. kombu would switch between them after an error, and
         # lose `broker_password` in doing so.
         client.cycle = None

@@ -25,6 +25,7 @@ from celery.worker.consumer import Consumer
 from dss.celery import time_limits
 from dss.celery.backlog import Backlog
 from dss.celery.outages import Abandoned, Waiter, bound, in_main_loop, waiter
+from dss.celery.outbox import applied_settings
 from dss.celery.settings import BEAT_NAME, DRIVER, name_process
 from dss.celery.time_limits import WaitClock
 
@@ -59,6 +60,7 @@ def install() -> None:
             raise SystemExit("DSS does not support the eventlet pool. Use --pool=gevent instead")
         name_process(consumer.hostname)
         _hold_acknowledgements()
+        applied_settings.clear()
         worker = _Worker(consumer)
         try:
             with bound(in_main_loop, True):

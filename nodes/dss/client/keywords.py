@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from os import PathLike
-from typing import TypedDict, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 from dss.client.checks import Duration
 from dss.client.rate import Rate
@@ -93,6 +93,7 @@ class WorkerKeywords(TypedDict, total=False):
     processes: int | None
     max_tasks: int | None
     max_memory_mib: int | None
+    queue_settings: Mapping[str, Mapping[str, Any]] | None
 
 
 class LoadKeywords(TypedDict, total=False):

@@ -11,7 +11,7 @@ class Rate(msgspec.Struct, frozen=True):
     """A limit on deliveries across all consumers: at most `burst + count * T / per` in T seconds.
 
     Example:
-        await client.queue("hooks").create(rate=Rate(600, per=60))
+        worker = Worker(client, queue_settings={"tasks": {"rate": Rate(600, per=60)}})
     """
 
     count: int

@@ -6,15 +6,16 @@ import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import msgspec
 from django.core.exceptions import ImproperlyConfigured
 
 from dss.base.errors import Invalid
 from dss.client.checks import Duration
+from dss.client.queues.settings import check_queue_settings
 from dss.client.sync import Client, connect
 from dss.client.worker import sending
 from dss.client.worker.options import WorkerOptions
@@ -30,6 +31,7 @@ TASK_OPTIONS: Final = ("retries", "pause", "pause_max", "timeout", "result_ttl")
 _OPTIONS: Final = (*CONNECT_OPTIONS, *WORKER_OPTIONS, *TASK_OPTIONS, "imports", "schedules")
 _TASK_DEFAULTS: Final = {"retries": 0, "result_ttl": 86_400.0}
 """Django's own backends do not retry a task, and its API expects results to be stored."""
+_SEND_OPTIONS: Final = ("key", "unique_id")
 _RESULT_ID: Final = re.compile(r"[0-9a-f]{32}")
 
 _stores: Final[dict[str, RecordStore]] = {}
@@ -38,10 +40,18 @@ _stores: Final[dict[str, RecordStore]] = {}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DssTask(base.Task):  # type: ignore[misc] # Django has no types
-    """A task that can override two of the backend's options, as in `@task(retries=3)`."""
+    """A task that has options of DSS, as in `@task(retries=3)` or `using(key="tenant-7")`."""
 
     retries: int | None = None
     timeout: Duration | None = None
+    key: str | None = None
+    unique_id: str | None = None
+
+    def using(self, **options: Any) -> Self:
+        """Return a copy with other options: those of Django, `key` and `unique_id`."""
+        own = {name: options.pop(name) for name in _SEND_OPTIONS if name in options}
+        task: Self = base.Task.using(self, **options)
+        return replace(task, **own) if own else task
 
 
 class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has no types
@@ -62,8 +72,13 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
             raise ImproperlyConfigured('TASKS: "imports" is a list of modules, not one string')
         try:
             self.result_ttl_s = RetryPolicy.of(alias, **self.task_options(None)).result_ttl
+            self._queue_settings = check_queue_settings(self.options.get("queue_settings"))
         except Invalid as error:
             raise ImproperlyConfigured(f"TASKS: {error.message}") from None
+        if self.queues and (unknown := self._queue_settings.keys() - self.queues):
+            raise ImproperlyConfigured(
+                f"TASKS: queue_settings names {min(unknown)!r}: correct it, or add it to QUEUES"
+            )
         self.supports_get_result = self.result_ttl_s is not None
 
     def options_named(self, names: Sequence[str]) -> dict[str, Any]:
@@ -102,13 +117,14 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
         )
         body = {"task": task.module_path, "args": plain_args, "kwargs": plain_kwargs}
         options = {
-            "priority": queue_priority(submission.priority),
+            **send_options(task),
             "at": run_after_s,
             "dedup_id": submission.id,  # it lets the SDK retry a send whose outcome is unknown
             "headers": {HEADER: msgspec.json.encode(submission).decode()},
         }
         queue, client = task.queue_name, self.client
-        message_id = client.run(lambda aio: sending.send_task(queue, body, options, aio))
+        settings = self._queue_settings.get(queue)
+        message_id = client.run(lambda aio: sending.send_task(queue, body, options, aio, settings))
         record = Record(submission, task.module_path, plain_args, plain_kwargs, queue, message_id)
         if self.result_ttl_s is not None:
             self._records.save(record, self.result_ttl_s, new=True)
@@ -136,6 +152,12 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
                 f"{result_id} belongs to the task {record.path!r:.200}, which this program lacks"
             )
         return record.to_result(task, self.alias, outcome)
+
+
+def send_options(task: Any) -> dict[str, Any]:
+    """Return the options of `Queue.send` that a task determines."""
+    own = {name: getattr(task, name, None) for name in _SEND_OPTIONS}
+    return {"priority": queue_priority(int(task.priority)), **own}
 
 
 def queue_priority(priority: int) -> int:

@@ -20,7 +20,7 @@ from dss.client.json_text import json_text
 from dss.client.sync import Reject, Task, Worker
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.results import Outcome
-from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, queue_priority
+from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, send_options
 from dss.django_tasks.discovery import import_task_modules, imported_tasks
 from dss.django_tasks.framework import base, normalize_json, signals, tasks
 from dss.django_tasks.records import HEADER, Record, Submission
@@ -54,7 +54,7 @@ def worker(alias: str = "default") -> Worker:
         options = backend.task_options(task)
         add: Any = made.task(path, queue=task.queue_name, **options)
         execution = _Execution(backend, task, options["retries"])
-        registered[path] = add(execution.run).with_options(priority=queue_priority(task.priority))
+        registered[path] = add(execution.run).with_options(**send_options(task))
     for name, entry in backend.options.get("schedules", {}).items():
         _add_schedule(made, registered, name, entry)
     return made

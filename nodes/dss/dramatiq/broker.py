@@ -17,14 +17,14 @@ import os
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from dramatiq import Message, Middleware
 from dramatiq.broker import Broker, Consumer
 from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
-from dramatiq.worker import WorkerThread
+from dramatiq.worker import Worker, WorkerThread
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
 from dss.base.limits import DELAY_MS_MAX
@@ -38,8 +38,15 @@ from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import check_unknown_retries
 from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, retry_during_outage
+from dss.client.queues.new_messages import id_text
 from dss.client.queues.poison import Isolation
 from dss.client.queues.queue import Queue
+from dss.client.queues.settings import (
+    apply_settings,
+    check_queue_settings,
+    create_queue,
+    warn_if_missing,
+)
 from dss.client.queues.subscription import Subscription
 from dss.dramatiq.consumer import DssConsumer, Received, Redelivery
 
@@ -54,6 +61,8 @@ After a full queue has refused such a send, the broker nacks failed messages ins
 """
 TRACEBACK_CHARS: Final = 2_000
 """How many characters of the traceback a retry message keeps if it would otherwise be too large."""
+_NEVER_MERGED: Final = ("eta", "group_completion_uuid", "on_failure", "on_success", "pipe_target")
+"""The options of a message that is requeued, or that has successors, which a merge would lose."""
 
 T = TypeVar("T")
 
@@ -80,6 +89,8 @@ class DssBroker(Broker):
             15.
         unknown_retries: how many times a message for an unknown actor is requeued for other workers
             before it becomes a dead letter. 100 retries take about half an hour.
+        queue_settings: maps Dramatiq's queue names to arguments of `Queue.create`, such as limits.
+            A send creates a missing queue with them, and a starting worker applies them.
     """
 
     def __init__(
@@ -90,7 +101,12 @@ class DssBroker(Broker):
         middleware: list[Middleware] | None = None,
         lease: Duration | None = None,
         unknown_retries: int = 0,
+        queue_settings: Mapping[str, Mapping[str, Any]] | None = None,
     ) -> None:
+        self._queue_settings = check_queue_settings(queue_settings)
+        self._applied: set[str] = set()
+        """The queues to which the worker has applied `queue_settings`."""
+        self._worker_threads: int | None = None
         self._prefix = "" if namespace is None else prefix_of(namespace)
         self._lease = lease_seconds(lease)
         self._unknown_retries = check_unknown_retries(unknown_retries)
@@ -119,6 +135,23 @@ class DssBroker(Broker):
             if signal == "process_message":
                 args[0].consumer.start(args[0])
         super().emit_before(signal, *args, **kwargs)
+        if signal == "worker_boot":
+            self._on_worker_boot(args[0])
+
+    def _on_worker_boot(self, worker: Worker) -> None:
+        """Apply `queue_settings`. An error here ends the worker, whereas `consume` is retried."""
+        self._worker_threads = worker.worker_threads
+        self._applied.clear()
+        for name in self._queue_settings:
+            if name not in self.queues:
+                self.ask(name, warn_if_missing)
+            elif name in (worker.consumer_whitelist or self.queues):
+                self._apply_settings(name)
+
+    def _apply_settings(self, name: str) -> None:
+        if name in self._queue_settings and name not in self._applied:
+            self.ask(name, partial(apply_settings, settings=self._queue_settings[name]))
+            self._applied.add(name)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         """Run the middleware's `after_*` hooks, and record which message they are running for.
@@ -177,7 +210,9 @@ class DssBroker(Broker):
         delay_s = max(0, delay or 0) / 1_000
         finishing: Received | None = getattr(self._thread, "finishing", None)
         if finishing is None:
-            self._send(message, delay_s, FULL_S)
+            may_merge = not any(map(message.options.get, _NEVER_MERGED))
+            unique_id = id_text(message.options.get("unique_id")) if may_merge else None
+            self._send(message, delay_s, FULL_S, unique_id)
         elif (message.message_id, message.queue_name) == (
             finishing.message_id,
             finishing.queue_name,
@@ -240,7 +275,9 @@ class DssBroker(Broker):
             finishing.rejection = reason
             finishing.fail()
 
-    def _send(self, message: Message[Any], delay_s: float, full_s: float) -> None:
+    def _send(
+        self, message: Message[Any], delay_s: float, full_s: float, unique_id: str | None = None
+    ) -> None:
         """Send a message to its queue.
 
         In a Dramatiq worker thread, keep retrying while the nodes are unavailable, and for up to
@@ -252,7 +289,10 @@ class DssBroker(Broker):
         deadline_s = clock_s() + full_s
 
         async def send(queue: Queue) -> str:
-            attempt = partial(queue.send, body, delay=delay_s, headers=headers, dedup_id=dedup_id)
+            attempt = partial(
+                queue.send, body, key=id_text(message.options.get("key")), delay=delay_s,
+                headers=headers, dedup_id=dedup_id, unique_id=unique_id,
+            )  # fmt: skip
             while in_worker:
                 try:
                     return await retry_during_outage(queue, attempt)
@@ -274,12 +314,14 @@ class DssBroker(Broker):
             await queue.settings()  # If this raises NotFound, `ask` creates the queue.
             return Subscription(Leases(queue, self._lease), self._isolation)
 
+        self._apply_settings(queue_name)
         if queue_name not in self._subscriptions:
             self._subscriptions[queue_name] = self.ask(queue_name, subscribe)
         return DssConsumer(
             self, partial(self.ask, queue_name), self._subscriptions[queue_name],
             self._running[queue_name], prefetch=prefetch, timeout_s=timeout / 1_000,
             unknown_retries=self._unknown_retries, queue_name=queue_name,
+            threads=self._worker_threads or prefetch,
         )  # fmt: skip
 
     def flush(self, queue_name: str) -> None:
@@ -331,7 +373,7 @@ class DssBroker(Broker):
                 return await work(queue)
             except NotFound:
                 await to_io_thread()
-                await queue.create()
+                await create_queue(queue, self._queue_settings.get(queue_name))
                 return await work(queue)
 
         try:

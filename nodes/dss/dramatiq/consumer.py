@@ -22,6 +22,7 @@ from dss.base.limits import DELAY_MS_MAX
 from dss.client.queues import messages as dss_messages
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
+from dss.client.queues.settings import PREFETCH_HARM, warn_defeated
 from dss.client.queues.subscription import Subscription, exhausted_reason
 from dss.dramatiq.acks import BACKLOG_LINGER_S, LINGER_S, SHARED_WAIT_S, AckBatch
 
@@ -80,6 +81,7 @@ class DssConsumer(Consumer):
         timeout_s: float,
         unknown_retries: int,
         queue_name: str,
+        threads: int,
     ) -> None:
         self._broker = broker
         self._run = run
@@ -91,6 +93,7 @@ class DssConsumer(Consumer):
         self._running = running
         self._changed = threading.Condition()
         self._prefetch = prefetch
+        self._threads = threads
         self._timeout_s = timeout_s
         self._unknown_retries = unknown_retries
         self._waiting: deque[Received] = deque()
@@ -130,7 +133,12 @@ class DssConsumer(Consumer):
             batch, crashed = self._run(lambda _: self._receive(count, acks))
         finally:
             self._is_fetching = False
-        self._has_backlog = len(batch) == count
+        is_limited = bool(self._subscription.limits)
+        # Under a limit, the next receive may be waiting for an ack, so no ack must wait for it.
+        self._has_backlog = len(batch) == count and not is_limited
+        if is_limited and self._prefetch > self._threads:
+            advice = f"Set the environment variable dramatiq_queue_prefetch={self._threads}"
+            warn_defeated(self._queue.name, f"{PREFETCH_HARM}. {advice}")
         for received in batch:
             message = self._decode(received)
             if message is None or self._delay_until_eta(message) or self._defer_unknown(message):

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from opentelemetry.trace import INVALID_SPAN, Span
 
-from dss.client.client import Client
 from dss.client.queues.messages import Message
 from dss.client.worker import sending
 from dss.client.worker.base import WorkerBase
@@ -41,18 +40,17 @@ def patches() -> Iterator[Patch]:
     yield LeaseKeeper, "_keep", untraced
     yield LeaseKeeper, "settle_killed", untraced
     yield LeaseKeeper, "end", untraced
+    yield WorkerBase, "_apply_queue_settings", untraced
     yield WorkerBase, "_work_as_child", _work_as_child
 
 
 def _send_task(send: Function) -> Function:
-    async def call(
-        queue: str, body: dict[str, Any], options: Mapping[str, Any], client: Client
-    ) -> Any:
+    async def call(queue: str, body: dict[str, Any], options: Mapping[str, Any], *more: Any) -> Any:
         if not is_enabled():
-            return await send(queue, body, options, client)
+            return await send(queue, body, options, *more)
         span, scope = start_send(options.get("queue", queue), {TASK_NAME: body["task"]})
         with scope:
-            message_id = await send(queue, body, options, client)
+            message_id = await send(queue, body, options, *more)
             span.set_attribute(MESSAGE_ID, message_id)
             return message_id
 

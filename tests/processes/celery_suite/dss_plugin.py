@@ -2,13 +2,18 @@
 
 import json
 import os
+from functools import partialmethod
 
 from celery.app.backends import BACKEND_ALIASES
 
 import dss.celery  # noqa: F401 - registers dss://
+from dss.client import Queue
 
 # About 80 tests are skipped unless the result backend's URL starts with "redis".
 BACKEND_ALIASES["redisdss"] = "dss.celery:Backend"
+
+if os.environ.get("FAIR_QUEUES"):  # The suites invent names, so `queue_settings` cannot list them.
+    Queue.create = partialmethod(Queue.create, fair=True)
 
 outcomes = {}
 

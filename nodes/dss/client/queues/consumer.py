@@ -19,11 +19,14 @@ from dss.client.checks import Duration, check_seconds
 from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
+from dss.client.queues.settings import PREFETCH_HARM, warn_defeated
 from dss.client.queues.subscription import Subscription
 
 if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
 
+PREFETCH: Final = 32
+"""How many messages are received at once by default, unless the queue is fair or limited."""
 END_S: Final = 5.0
 """How long a consumer that is stopping waits for its last acks and nacks if no node responds."""
 ACK_LINGER_S: Final = 0.001
@@ -63,13 +66,17 @@ class Consumer:
     """
 
     def __init__(
-        self, queue: Queue, prefetch: int, idle: Duration | None, run_in_background: RunInBackground
+        self,
+        queue: Queue,
+        prefetch: int | None,
+        idle: Duration | None,
+        run_in_background: RunInBackground,
     ) -> None:
         self._state = _ConsumerState(queue, prefetch, idle, run_in_background)
         self._loop: Callable[[], _Iterator | None] = lambda: None
         """A weak reference to the iterator of the running `async for`, if any."""
         self._entered = False
-        if not 1 <= prefetch <= BATCH_ITEMS_MAX:
+        if prefetch is not None and not 1 <= prefetch <= BATCH_ITEMS_MAX:
             raise Invalid(f"prefetch is 1 to {BATCH_ITEMS_MAX} messages, not {prefetch}")
         if idle is not None:
             check_seconds("idle", idle)
@@ -134,7 +141,11 @@ class _ConsumerState:
     """Set with `_loop`, by the first `next`."""
 
     def __init__(
-        self, queue: Queue, prefetch: int, idle: Duration | None, run_in_background: RunInBackground
+        self,
+        queue: Queue,
+        prefetch: int | None,
+        idle: Duration | None,
+        run_in_background: RunInBackground,
     ) -> None:
         self._queue = queue
         self._run_in_background = run_in_background
@@ -221,9 +232,13 @@ class _ConsumerState:
             # The loop ends if nothing arrives, and a key's next message is delivered only after the
             # ack.
             await subscription.settled(END_S)
-        while self._leases.in_progress > self._prefetch and subscription.requests:
+        await subscription.refresh_settings(self._idle)
+        prefetch = self._prefetch or (1 if subscription.limits else PREFETCH)
+        if prefetch > 1 and subscription.limits:
+            warn_defeated(self._queue.name, f"{PREFETCH_HARM}. Call consume() without `prefetch`")
+        while self._leases.in_progress > prefetch and subscription.requests:
             await asyncio.wait(subscription.requests, return_when=asyncio.FIRST_COMPLETED)
-        self._waiting += await subscription.receive(self._prefetch, self._idle)
+        self._waiting += await subscription.receive(prefetch, self._idle)
         self._yielded_s = clock_s()
 
     async def put_back(self, message: Message) -> None:

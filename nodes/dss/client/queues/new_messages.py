@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 
@@ -97,6 +98,14 @@ def message_arguments(
         # The request is encoded later, and the caller may change its dict in the meantime.
         args["headers"] = headers.copy() if type(headers) is dict else headers
     return args
+
+
+def id_text(option: object) -> str | None:
+    """Return a Celery or Dramatiq task's `key` or `unique_id`, such as a row's id, as a string.
+
+    Other types are ignored, because the application may have its own option of that name.
+    """
+    return (str(option) or None) if isinstance(option, str | int | UUID) else None
 
 
 def listed(messages: Iterable[NewMessage | Any]) -> list[NewMessage | Any]:

@@ -272,14 +272,15 @@ class Queue:
             results = await in_order(self._call, op, field, items, slices(args), **more)
         return checked(results, check)
 
-    def consume(self, prefetch: int = 32, *, idle: Duration | None = None) -> Consumer:
+    def consume(self, prefetch: int | None = None, *, idle: Duration | None = None) -> Consumer:
         """Return a consumer for `async for`, which acks each message after the loop body has run.
 
         The consumer extends each message's lease until then.
 
         Args:
             prefetch: how many messages to receive at once. Use 1 for long jobs, so that no message
-                waits in this process while other consumers are idle.
+                waits in this process while other consumers are idle. The default is 32, or 1 while
+                the queue is fair or has a limit.
             idle: end the loop after this many seconds without a message. None never ends it.
         """
         return Consumer(self, prefetch, idle, self._channel.run_in_background)

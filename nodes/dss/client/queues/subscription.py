@@ -28,11 +28,12 @@ from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import ALONE_FROM_ATTEMPT, Isolation, PoisonDetector
+from dss.client.queues.settings import limits_of, token_interval_s
 
 START_LINGER_S: Final = 0.1
 """The longest delay before the start of a message is recorded."""
 SETTINGS_S: Final = 1.0
-"""How long the queue's `max_deliveries` is reused for redelivered messages."""
+"""How long the queue's settings are reused. An idle consumer does not read them again."""
 KEEPALIVE_S: Final = QUEUE_EXPIRES_MS_MIN / 3_000
 """How often a queue gets a receive while a message runs alone, so that it does not expire."""
 END_S: Final = 1.0
@@ -52,6 +53,7 @@ class Subscription:
             if the consumer runs one message at a time.
         attempts_of: returns how many attempts a message is allowed. By default, that is the queue's
             `max_deliveries`.
+        reads_limits: keep `limits` up to date even with `attempts_of`.
     """
 
     def __init__(
@@ -59,11 +61,18 @@ class Subscription:
         leases: Leases,
         isolation: Isolation | None = None,
         attempts_of: Callable[[Message], int] | None = None,
+        *,
+        reads_limits: bool = False,
     ) -> None:
         self.leases = leases
         self.queue = leases.queue
         self.detector = PoisonDetector(leases.queue)
         self.requests: set[Request] = set()
+        self.limits: dict[str, Any] = {}
+        """The queue's flow control settings. It is empty for a plain queue."""
+        self._reads_limits = reads_limits or attempts_of is None
+        self._is_active = True
+        """False if no message has arrived since the settings were read."""
         self._loop = asyncio.get_running_loop()
         self._isolation = isolation
         self._attempts_of = attempts_of or (lambda _: self._max_deliveries)
@@ -91,8 +100,7 @@ class Subscription:
 
     async def receive(self, count: int, wait: Duration | None) -> list[Message]:
         """Return up to `count` leased messages. If `wait` is None, retry while nodes are down."""
-        if self._uses_settings and not self._max_deliveries:
-            await self._read_settings(wait)
+        await self.refresh_settings(wait)
         if self._acks.messages:
             await asyncio.sleep(0)  # The node expects the acks before the receive.
         while True:
@@ -104,10 +112,24 @@ class Subscription:
             if messages or wait is not None:
                 return messages
 
+    async def refresh_settings(self, wait: Duration | None) -> None:
+        """Read the queue's settings if they are stale, unless the consumer is idle."""
+        if self._reads_limits and self._is_active and clock_s() >= self._settings_s + SETTINGS_S:
+            await self._read_settings(wait)
+
+    def hold_s(self, default_s: float) -> float:
+        """Return how long a received message waits for a busy worker before it is released.
+
+        A release does not refund the token of a rate limit. If the worker released the message
+        before the next token is due, it could waste every token while other queues keep it busy.
+        """
+        return max(default_s, token_interval_s(self.limits))
+
     async def _read_settings(self, wait: Duration | None) -> None:
         call = self.queue.settings
         settings = await (retry_during_outage(self.queue, call) if wait is None else call())
         self._max_deliveries, self._settings_s = settings["max_deliveries"], clock_s()
+        self.limits, self._is_active = limits_of(settings), False
         self._expects_suspect |= self._isolation is None and self._max_deliveries == 1
 
     async def _may_receive(self, wait: Duration | None) -> bool:
@@ -123,6 +145,7 @@ class Subscription:
         self._received_s = clock_s()
         if not messages:
             return messages
+        self._is_active = True
         try:
             tries = max([one.tries for one in messages])
             if self._uses_settings and tries > 1:

@@ -70,7 +70,7 @@ class Queue(Wrapper[queues.Queue]):
         receive = queue.receive(max, wait=wait, visibility=visibility)
         return self._loop.run(receive, undo=lambda messages: queue.release(*messages))
 
-    def consume(self, prefetch: int = 32, *, idle: Duration | None = None) -> Consumer:
+    def consume(self, prefetch: int | None = None, *, idle: Duration | None = None) -> Consumer:
         """Return a consumer for a `for` loop, which acks each message after the loop body has run.
 
         The consumer extends each message's lease until then.

@@ -20,8 +20,9 @@ from dss.client.errors import Closed
 from dss.client.json_text import json_text
 from dss.client.keywords import WorkerKeywords
 from dss.client.queues.deferrals import UNKNOWN_RETRIES
-from dss.client.queues.leases import Leases
+from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
+from dss.client.queues.settings import apply_settings
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.cron import Cron
@@ -40,6 +41,8 @@ GRACE_S: Final = 25.0
 """The default time that running tasks get to finish after SIGTERM. Kubernetes kills a pod after 30
 s, which leaves 5 s for requeueing unfinished tasks.
 """
+STOP_POLL_S: Final = 0.1
+"""How often a worker checks for `stop` while it waits to apply its `queue_settings`."""
 
 C = TypeVar("C")
 H = TypeVar("H", bound=Hook)
@@ -71,12 +74,15 @@ class WorkerBase(Generic[C]):
         processes: int | None = None,
         max_tasks: int | None = None,
         max_memory_mib: int | None = None,
+        queue_settings: Mapping[str, Mapping[str, Any]] | None = None,
     ) -> None:
         self.client = client
         self.queue = queue
         self._options = WorkerOptions(
-            queues, concurrency, grace, lease, unknown_retries, processes, max_tasks, max_memory_mib
-        ).checked()
+            queues, concurrency, grace, lease, unknown_retries, processes, max_tasks,
+            max_memory_mib, queue_settings,
+        ).checked()  # fmt: skip
+        self._initial_queues = self._options.queues or ()
         self._tasks: dict[str, SendableTask[..., Any]] = {}
         self._schedules: dict[str, Schedule] = {}
         self._hooks = Hooks(may_await=self._may_await)
@@ -229,8 +235,36 @@ class WorkerBase(Generic[C]):
             self._tasks, self._options, self._hooks, capacity, client.cache, Reporter(client)
         )
 
+    async def _apply_queue_settings(self, client: Client) -> None:
+        """Apply `queue_settings` to the worker's queues. Wait out an outage, until `stop`."""
+        if not (declared := self._options.queue_settings):
+            return
+        known = {self.queue, *self.queues, *self._initial_queues}
+        known.update(task.queue for task in self._tasks.values())
+        known.update(schedule.task.queue for schedule in self._schedules.values())
+        if unknown := declared.keys() - known:
+            raise Invalid(
+                f"queue_settings names {min(unknown)!r}, but the worker's queues are "
+                f"{', '.join(sorted(known))}: correct the name, or add it to `queues`"
+            )
+
+        async def apply() -> None:
+            for queue in [client.queue(name) for name in declared if name in self.queues]:
+                attempt = partial(apply_settings, queue, declared[queue.name])
+                await retry_during_outage(queue, attempt)
+
+        applying = asyncio.create_task(apply())
+        try:
+            while not (applying.done() or self._stop_requested):
+                await asyncio.wait([applying], timeout=STOP_POLL_S)
+            if applying.done():
+                applying.result()
+        finally:
+            applying.cancel()
+
     async def _work(self, client: Client) -> None:
         """Run the tasks and the schedules in this process."""
+        await self._apply_queue_settings(client)
         queues = [Leases(client.queue(name), self._options.lease_s) for name in self.queues]
         stopping, force_stop = asyncio.Event(), asyncio.Event()
 
@@ -251,6 +285,7 @@ class WorkerBase(Generic[C]):
         """Supervise child processes that each call `child`. The schedules run in this process."""
 
         async def begin(client: Client) -> tuple[LeaseKeeper, Schedulers]:
+            await self._apply_queue_settings(client)
             keeper = LeaseKeeper(client, queues, self._options.lease_s, processes.receipts)
             return keeper, Schedulers(client, self._schedules.values())
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, WORKER_PROCESSES_MAX, WORKER_QUEUES_MAX
 from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.queues.deferrals import check_unknown_retries
 from dss.client.queues.leases import lease_seconds
+from dss.client.queues.settings import check_queue_settings
 
 CONCURRENCY: Final = 16
 
@@ -26,6 +27,11 @@ class WorkerOptions(NamedTuple):
     processes: int | None
     max_tasks: int | None
     max_memory_mib: int | None
+    queue_settings: Mapping[str, Mapping[str, Any]] | None = None
+
+    def settings_of(self, queue: str) -> Mapping[str, Any] | None:
+        """Return a queue's entry of `queue_settings`, if it has one."""
+        return (self.queue_settings or {}).get(queue)
 
     @property
     def slots(self) -> int:
@@ -52,7 +58,8 @@ class WorkerOptions(NamedTuple):
         check_unknown_retries(self.unknown_retries)
         lease_seconds(self.lease)
         queues = None if self.queues is None else check_queues(self.queues)
-        return self._replace(queues=queues)
+        settings = check_queue_settings(self.queue_settings)
+        return self._replace(queues=queues, queue_settings=settings)
 
     def _check_processes(self) -> None:
         count = self.processes

@@ -29,6 +29,7 @@ from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
+from dss.client.queues.settings import create_queue
 from dss.client.queues.subscription import Request, Subscription
 from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
 from dss.client.worker.capacity import Capacity
@@ -134,8 +135,11 @@ class QueueRunner:
         self._grace = options.grace_s
         self._unknown_retries = options.unknown_retries
         self._only_queue = only_queue
+        self._settings = options.settings_of(self._queue.name)
         self._leases = leases
-        self._subscription = Subscription(leases, self._capacity.isolation, self._attempts_of)
+        self._subscription = Subscription(
+            leases, self._capacity.isolation, self._attempts_of, reads_limits=not only_queue
+        )
         self._threads = Threads()
         self._jobs: dict[asyncio.Task[None], Message] = {}
         self._running: dict[str, Attempt] = {}
@@ -183,7 +187,7 @@ class QueueRunner:
         try:  # unlike `create`, this works while the lock nodes are unavailable
             settings = await self._queue.settings()
         except NotFound:
-            await self._queue.create()
+            await create_queue(self._queue, self._settings)
             settings = await self._queue.settings()
         needed = max(map(_deliveries_for, self._tasks.values()), default=1)
         if settings["max_deliveries"] < needed:
@@ -221,7 +225,7 @@ class QueueRunner:
             await asyncio.sleep(PROBE_INTERVAL_S)
             return
         # Without a token, the nodes are too old for releases: each would count as an attempt.
-        wait_s = None if messages[0].token is None else SLOT_WAIT_S
+        wait_s = None if messages[0].token is None else self._subscription.hold_s(SLOT_WAIT_S)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s) as limit, self._capacity.reserve():

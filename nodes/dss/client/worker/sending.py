@@ -15,8 +15,10 @@ from dss.base.limits import BODY_BYTES_MAX
 from dss.client.checks import Duration, check_priority, check_wait, seconds_of
 from dss.client.client import Client
 from dss.client.json_text import json_text
+from dss.client.queues.settings import create_queue
 from dss.client.worker.django_connections import django_has_databases
 from dss.client.worker.errors import TaskFailed
+from dss.client.worker.options import WorkerOptions
 from dss.client.worker.results import Outcome, dead_letter_outcome, result_key
 from dss.client.worker.tasks import P, R, RetryPolicy, TaskBase
 from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
@@ -31,6 +33,7 @@ LOOKUP_BACKOFF: Final = Backoff(1.0, 10.0, factor=1.5, jitter=True)
 
 class _HasQueue(Protocol):
     queue: str
+    _options: WorkerOptions
 
 
 class SendableTask(TaskBase[P, R]):
@@ -64,7 +67,8 @@ class SendableTask(TaskBase[P, R]):
         self, body: dict[str, Any], client: Client, more: Mapping[str, Any] | None = None
     ) -> str:
         options = {**self._options, **more} if more else self._options
-        return await send_task(self.queue, body, options, client)
+        settings = self._default._options.settings_of(self.queue)
+        return await send_task(self.queue, body, options, client, settings)
 
     def _on_commit(self, body: dict[str, Any], send: Callable[[dict[str, Any]], object]) -> None:
         """Call `send` after Django's transaction, with a copy that later changes do not affect."""
@@ -127,9 +131,13 @@ async def _wait_for_outcome(
 
 
 async def send_task(
-    queue: str, body: dict[str, Any], options: Mapping[str, Any], client: Client
+    queue: str,
+    body: dict[str, Any],
+    options: Mapping[str, Any],
+    client: Client,
+    settings: Mapping[str, Any] | None = None,
 ) -> str:
-    """Send a task message and return its id. Create the queue if it does not exist."""
+    """Send a task message and return its id. Create a missing queue with `settings`."""
     options = dict(options)
     tasks = client.queue(options.pop("queue", queue))
     if options.get("delay"):
@@ -137,5 +145,5 @@ async def send_task(
     try:
         return await tasks.send(body, **options)
     except NotFound:
-        await tasks.create()
+        await create_queue(tasks, settings)
         return await tasks.send(body, **options)

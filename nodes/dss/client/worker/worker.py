@@ -130,8 +130,8 @@ class Task(SendableTask[P, R]):
     def with_options(self, **options: Unpack[TaskSendKeywords]) -> Self:
         """Return a copy of the task whose `send` uses these options of `Queue.send`.
 
-        The options are `delay`, `at`, `ttl`, `priority`, `key`, `dedup_id` and `headers`. With
-        `queue`, the copy uses another queue.
+        The options are `delay`, `at`, `ttl`, `priority`, `key`, `dedup_id`, `unique_id` and
+        `headers`. With `queue`, the copy uses another queue.
         """
         merged = {**self._options, **options}
         return type(self)(self.name, self.function, self.retry_policy, self._worker, **merged)
@@ -174,6 +174,8 @@ class Worker(WorkerBase[Client]):
         max_tasks: replace a child process after it has run this many tasks.
         max_memory_mib: replace a child process after a task if its resident memory has exceeded
             this many MiB.
+        queue_settings: maps queue names to arguments of `Queue.create`, such as limits. A send
+            creates a missing queue with them, and a starting worker applies them to its queues.
 
     Example:
         worker = Worker(client, concurrency=16)

@@ -1,0 +1,102 @@
+"""Limits, keys and unique ids with real Celery workers."""
+
+import time
+
+import pytest
+from celery import chain, chord
+from celery.exceptions import ImproperlyConfigured
+from celery_lab import TIMEOUT_S, Lab
+from kombu.utils import json
+from waiting import wait_until
+
+from dss.celery.inbox import EXCESS_S
+from dss.client import Rate
+
+
+@pytest.fixture
+def lab(cluster, tmp_path):
+    made = Lab(cluster, tmp_path)
+    yield made
+    made.close()
+
+
+def test_producer__creates_the_queue_and_merges_only_independent_tasks(lab):
+    lab.limit(celery={"fair": True, "rate": Rate(600, per=60)})
+    task = lab.task("add", 1, 2, unique_id="x")
+    task.apply_async(key=7)
+    task.apply_async(key="merged", serializer="pickle", compression="gzip")
+    task.apply_async(MessageGroupId="linked", link=lab.task("add", 1))
+    chain(task.clone(key="chained"), lab.task("add", 1), app=lab.app).delay()
+    lab.task("length", "x" * 2**21).apply_async(key="large", unique_id="x")
+    assert [one.key for one in lab.queue().peek()] == ["7", "linked", "chained", "large"]
+    assert lab.queue().settings()["rate"]["per_ms"] == 60_000
+    with lab.app.connection() as connection:
+        assert "60000" in json.dumps(connection.connect().client.info())
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"), [({"rates": 1}, "no setting"), ({"key_max_in_flight": 1}, "fair")]
+)
+def test_bad_queue_settings__fail_the_send(lab, settings, reason):
+    lab.limit(celery=settings)
+    with pytest.raises(ImproperlyConfigured, match=reason):
+        lab.task("add", 1, 2).delay()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_refused_queue_settings__end_the_worker(lab, pool):
+    lab.queue().create()
+    lab.limit(celery={"fair": True})
+    lab.settings["broker_channel_error_retry"] = True
+    worker = lab.start("worker", "-c", "1", "-P", pool)
+    assert worker.wait(TIMEOUT_S) != 0
+    assert "is not fair" in lab.output(worker)
+
+
+@pytest.mark.slow
+def test_one_slot_and_a_delayed_unique_task__retries_and_chords_still_finish(lab):
+    lab.limit(celery={"fair": True, "max_in_flight": 1}, misspelt={"fair": True})
+    retried = lab.task("gated", "first", "retry").apply_async(key="a", unique_id="x")
+    lab.queue().create(max_in_flight=9)
+    worker = lab.worker()
+    lab.wait_for_run("first")
+    assert lab.queue().settings()["max_in_flight"] == 1
+    lab.task("note", "later").apply_async(unique_id="x", countdown=3_600)
+    lab.queue().pause()
+    (lab.folder / "gate").touch()
+    [retry] = wait_until("the retry waits", lambda: lab.queue().peek(state="ready"), TIMEOUT_S)
+    assert retry.key == "a"
+    lab.queue().resume()
+    assert retried.get(TIMEOUT_S) == 1
+    header = [lab.task("add", number, 0, unique_id="x") for number in range(4)]
+    assert chord(header, lab.task("total", unique_id="x"), app=lab.app).delay().get(TIMEOUT_S) == 6
+    assert "fair or limited" not in lab.output(worker)
+    assert lab.output(worker).count("Check its spelling") == 1
+
+
+@pytest.mark.slow
+def test_limit_set_under_a_default_worker__warns_once_about_each_setting(lab):
+    worker = lab.worker()
+
+    def warnings():
+        lab.task("add", 1, 2).delay().get(TIMEOUT_S)
+        names = ("task_acks_late", "worker_prefetch_multiplier")
+        return [lab.output(worker).count(f"Set {name}") for name in names]
+
+    assert warnings() == [0, 0]
+    lab.queue().create(max_in_flight=1)
+    wait_until("the worker warns", lambda: all(warnings()), TIMEOUT_S)
+    assert warnings() == [1, 1]
+
+
+@pytest.mark.slow
+def test_worker_busy_with_another_queue__does_not_waste_a_token(lab):
+    lab.limit(rare={"rate": {"count": 1, "per_ms": 3_600_000}})
+    lab.worker("-Q", "celery,rare", "-c", "1")
+    lab.task("gated", "busy").delay()
+    lab.wait_for_run("busy")
+    rare = lab.task("add", 1, 2).apply_async(queue="rare")
+    time.sleep(3 * EXCESS_S)
+    (lab.folder / "gate").touch()
+    assert rare.get(TIMEOUT_S) == 3
