@@ -22,8 +22,6 @@ from celery_lab import url_of
 from cluster_process import environment
 from memory_servers import redis_server
 
-from dss.client import sync
-
 pytestmark = pytest.mark.celery_suites
 
 VERSION = "5.7.0"
@@ -43,7 +41,7 @@ CELERY_DESELECTED = "t/integration/test_inspect.py::test_Inspect::test_report"
 CELERY_SINGLE_TESTS = ["test_redis_backend.py::test_concurrent_result_gets_on_shared_pubsub"]
 """The only test of its file that does not use the internals of the Redis backend."""
 CELERY_PASSES_MIN = 353
-KOMBU_PASSES_MIN = 30
+KOMBU_PASSES_MIN = 31
 _REDIS_BACKEND = "test_tasks.py::test_task_redis_result_backend"
 _TRACE_LOG = "test_tasks.py::test_trace_log_arguments"
 _MISSING_RECORD = "After test_canvas.py, it misses the task's log record. It does so on Redis, too."
@@ -122,14 +120,6 @@ def test_kombus_own_tests__pass(cluster, sources, tmp_path):
     outcomes = run_suite(tree, [module], {"TEST_BROKER": url_of(cluster, "kombu")}, tmp_path)
     assert not having("failed", outcomes)
     assert len(having("passed", outcomes)) >= KOMBU_PASSES_MIN
-
-    async def list_queues(client):
-        return await client._queues.call("queue.list", {"prefix": "kombu/"})
-
-    with sync.connect(cluster.endpoints()) as client:
-        _, page = client.run(list_queues)
-        settings = client.queue(page["items"][0]["name"]).settings()
-    assert settings["fair"] == bool(os.environ.get("FAIR_QUEUES"))
 
 
 def test_celerys_own_tests__pass(cluster, sources, tmp_path):

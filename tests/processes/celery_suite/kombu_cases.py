@@ -45,3 +45,10 @@ class test_message(common.BaseMessage):
 
 class test_event_loop(common.BaseEventLoop):
     pass
+
+
+def test_declared_queue__is_fair_only_on_request(connection):
+    connection.default_channel.queue_declare("probe")
+    opened = connection.connection
+    settings = opened.dss.run(lambda _: opened.queues["probe"].settings())
+    assert settings["fair"] == bool(os.environ.get("FAIR_QUEUES"))
