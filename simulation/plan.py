@@ -18,7 +18,8 @@ from simulation.locks.scenarios import USES
 from simulation.queueing.sizes import QueuePlan
 from simulation.world import NetFaults, World
 
-WORKLOADS: Final = ("locks", "queues", "tally")
+WORKLOADS: Final = ("locks", "queues", "flow", "tally")
+"""`flow` is the queue workload of those seeds that have fair and limited queues."""
 
 KINDS: Final = (
     "crash",
@@ -173,6 +174,11 @@ class Plan:
     def has_queues(self) -> bool:
         return "queues" in self.workloads
 
+    def runs(self, workload: str) -> bool:
+        if workload == "flow":
+            return self.has_queues and self.queues.flow_control
+        return workload in self.workloads
+
     @property
     def lease_durations_hold(self) -> bool:
         """True if clocks never jump and drift little enough that no lock session expires early."""
@@ -182,4 +188,4 @@ class Plan:
 def seeds_with(workload: str | None, first: int) -> Iterator[int]:
     """Yield the seeds that run `workload`, starting at `first`. None matches every seed."""
     assert workload is None or workload in WORKLOADS, workload
-    return (seed for seed in count(first) if not workload or workload in Plan.of(seed).workloads)
+    return (seed for seed in count(first) if not workload or Plan.of(seed).runs(workload))

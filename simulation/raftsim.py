@@ -97,9 +97,10 @@ class Simulation:
     def observed(self, gid: int, node: str, machine: Machine) -> Machine:
         """Wrap a state machine, so that it is compared with the group's other replicas."""
         if isinstance(machine, QueueMachine):
-            sent = self.payload_files.models[gid].sent
+            load = self.workloads[gid]
+            assert isinstance(load, QueueWorkload)
             restored = partial(self.payload_files.check_restored, node, gid, machine)
-            return ObservedPartition(node, machine, self.witnesses[gid], sent, restored)
+            return ObservedPartition(node, machine, self.witnesses[gid], load.promptness, restored)
         kind = ObservedInPieces if isinstance(machine, PiecewiseMachine) else Observed
         return kind(node, machine, self.witnesses[gid])
 

@@ -34,8 +34,9 @@ from dss.core.queues.machine import QueueMachine
 from dss.core.queues.receives import with_payload
 from dss.core.queues.records import CAUSES
 from simulation.plan import DRIFT_TOLERATED
-from simulation.queueing import users
+from simulation.queueing import flow_users, users
 from simulation.queueing.model import PartitionModel
+from simulation.queueing.promptness import Promptness
 from simulation.queueing.queue_model import ModelMessage, QueueModel, event_ms
 from simulation.queueing.users import PLAIN, Result, User
 from simulation.simnode import WALL_ERROR_MS, SimNode
@@ -59,10 +60,13 @@ class QueueWorkload:
         self.gid = gid
         self.acknowledged = 0
         self.model = PartitionModel(sim.plan.queues.due_items_max, sim.plan.queues.sweep_items_max)
+        self.model.partition = gid - sim.first_gid
+        self.promptness = Promptness(self.model)
         sim.payload_files.models[gid] = self.model
         self.counts = self.model.counts
         self.rng = sim.world.rng("queues")
-        self.drops_dead = self.rng.choice([(), users.QUEUES, (*users.QUEUES, users.BACKLOG)])
+        busy = (*users.QUEUES, *flow_users.QUEUES)
+        self.drops_dead = self.rng.choice([(), busy, (*busy, users.BACKLOG)])
         """The queues whose dead letters are dropped at the end, so that the files can shrink."""
         self._users: dict[User, None] = {}
         """The simulated producers, consumers and administrators (generators) that still run."""
@@ -85,7 +89,7 @@ class QueueWorkload:
         return self.model
 
     def new_machine(self) -> Machine:
-        return QueueMachine(0)
+        return QueueMachine(self.model.partition)
 
     def start(self) -> None:
         self._spawn(users.administrator(self))
@@ -98,6 +102,9 @@ class QueueWorkload:
         for _ in range(self.sim.plan.clients):
             self._spawn(users.producer(self))
             self._spawn(users.consumer(self))
+        if self.sim.plan.queues.flow_control:
+            for user in flow_users.everyone(self):
+                self._spawn(user)
 
     def stop(self) -> None:
         """Stop all simulated clients abruptly, without acknowledging the messages they hold."""
@@ -122,9 +129,12 @@ class QueueWorkload:
 
     def start_timers(self, duration_ms: int) -> None:
         self._spawn(users.timer_starter(self, duration_ms))
+        self._spawn(flow_users.timer_starter(self, duration_ms))
 
     def timers(self) -> Iterator[Timer]:
         for queue in self.model.queues.values():
+            for due_ms in queue.flow.tokens_due_ms(self.model.now_ms):
+                yield Timer(f"a bucket of queue {queue.name}", due_ms)
             for sequence, message in queue.messages.items():
                 if due_ms := event_ms(message):
                     yield Timer(f"message {sequence}", due_ms)
@@ -185,8 +195,9 @@ class QueueWorkload:
             for sequence, message in enumerate(command.messages, body.first):
                 self._confirmed[sequence] = message.body
             return
-        for sequence, item in zip(body.sequences, command.messages, strict=True):
-            self._confirmed[sequence] = item.message.body
+        for at, (sequence, item) in enumerate(zip(body.sequences, command.messages, strict=True)):
+            if item.unique_id is None or at not in body.duplicates:
+                self._confirmed[sequence] = item.message.body
             if item.dedup_id is not None:
                 first = self._dedup_sequences.setdefault(item.dedup_id, sequence)
                 assert first == sequence, f"{item.dedup_id!r} was stored twice: {first}, {sequence}"

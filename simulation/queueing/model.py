@@ -2,11 +2,13 @@
 
 The model sees each committed command once. It predicts which messages a receive gets, with their
 delivery and attempt counts; which receipts are stale; which messages are dead-lettered, and why;
-and which sends are duplicates. Each queue's state is in queue_model.py.
+and which sends are duplicates. Each queue's state is in queue_model.py, and its limits and fair
+order are in flow_model.py.
 """
 
 from __future__ import annotations
 
+import copy
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
@@ -15,6 +17,7 @@ import msgspec
 
 from dss.base.levels import (
     BASE_LEVEL,
+    FLOW_CONTROL_LEVEL,
     PAYLOAD_FILES_LEVEL,
     PROVISIONAL_LEVEL,
     QUEUES_LEVEL,
@@ -48,6 +51,7 @@ from dss.core.queues.commands import (
     Release,
     Send,
     SendBodies,
+    SendUnique,
     SendWithOptions,
     Sent,
     SentWithOptions,
@@ -80,6 +84,7 @@ class PartitionModel:
     def __init__(
         self, due_items_max: int = DUE_ITEMS_MAX, sweep_items_max: int = SWEEP_ITEMS_MAX
     ) -> None:
+        self.partition = 0
         self._due_items_max = due_items_max
         self._sweep_items_max = sweep_items_max
         self.sent: dict[int, bytes] = {}
@@ -89,7 +94,7 @@ class PartitionModel:
         self.acked: dict[int, bytes] = {}
         self.discarded: dict[int, bytes] = {}
         """The bodies of expired, withdrawn and purged messages, and of dropped dead letters."""
-        self._level = BASE_LEVEL
+        self.level = BASE_LEVEL
         self._newest = 0
         self._token = 0
         self._expired_by_receives = 0
@@ -109,12 +114,12 @@ class PartitionModel:
         self.has_wall_clock = False
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
-        if self._level < QUEUES_LEVEL <= level:
+        if self.level < QUEUES_LEVEL <= level:
             for queue in self.queues.values():
                 queue.dead = dict(sorted(queue.dead.items()))
-        if self._level == QUEUES_LEVEL:
+        if self.level == QUEUES_LEVEL:
             self.counts["backlog_at_level_4"] += self.message_count()
-        self._level = level
+        self.level = level
 
     def exists(self, sequence: int) -> bool:
         """Return True if the message is still in a queue, or is a dead letter."""
@@ -133,6 +138,23 @@ class PartitionModel:
         """Return the number of messages in all queues, excluding dead letters."""
         return sum(len(queue.messages) for queue in self.queues.values())
 
+    def has_timer_by(self, log_ms: int) -> bool:
+        """Return True if a lease, delay or TTL ends by `log_ms`."""
+        wall_ms = log_ms + self._wall_offset_ms
+        return any(queue.due(log_ms) or queue.due_delays(wall_ms) for queue in self.queues.values())
+
+    def restored(self, floor: int) -> PartitionModel:
+        """Return the model of a new cluster that is restored from a backup of this moment."""
+        new = PartitionModel(self._due_items_max, self._sweep_items_max)
+        new.level, new.now_ms, new._wall_offset_ms = self.level, self.now_ms, self._wall_offset_ms
+        new._newest = new._token = floor
+        new.queues = copy.deepcopy(self.queues)
+        for queue in new.queues.values():
+            leased = [(at, one) for at, one in sorted(queue.messages.items()) if one.leased]
+            receipts = tuple((at, one.secret or one.deliveries) for at, one in leased)
+            new._settle(queue, Release(queue.name, receipts))
+        return new
+
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
     ) -> None:
@@ -140,12 +162,14 @@ class PartitionModel:
         self.now_ms = log_ms
         self._expired_by_receives = 0
         self._fire_timers()
+        for queue in self.queues.values():
+            self.counts["keys_postponed"] += queue.flow.admit_keys(log_ms, self._due_items_max)
         for command, (status, body), _ in steps:
             self.counts[type(command).__name__] += 1
             if isinstance(command, Expire):
                 continue
             if isinstance(command, SetClock):
-                assert self._level >= SetClock.since_level, f"{command} at level {self._level}"
+                assert self.level >= SetClock.since_level, f"{command} at level {self.level}"
                 self.has_wall_clock = command.wall_ms is not None
                 if command.wall_ms is not None:
                     self._wall_offset_ms = command.wall_ms - log_ms
@@ -153,6 +177,9 @@ class PartitionModel:
                 self._configure(command)
             elif not self._queues_exist(command):
                 assert status in (404, 503), f"{command}: {status}, and there is no queue"
+            elif isinstance(command, Redrive) and self._has_limited_target(command):
+                self.counts["limited_targets"] += 1
+                assert status == 409, f"{command}: {status}, and the target is limited"
             else:
                 expected = _EXPECTED[type(command)](self, self.queues[command.queue], command)
                 assert (status, body) == (200, expected), f"{command}: {body}, not {expected}"
@@ -160,6 +187,10 @@ class PartitionModel:
     def _queues_exist(self, command: Any) -> bool:
         target = command.to if isinstance(command, Redrive) else None
         return command.queue in self.queues and (target is None or target in self.queues)
+
+    def _has_limited_target(self, command: Redrive) -> bool:
+        target = command.to or command.queue
+        return target != command.queue and self.queues[target].settings.has_flow_control
 
     def _fire_timers(self) -> None:
         """Fire a limited number of due timers, in order of time and then of sequence number.
@@ -174,12 +205,12 @@ class PartitionModel:
             if not due:
                 return
             times += 1
-            if left <= 0 or (times > DUE_TIMES_MAX and self._level >= PAYLOAD_FILES_LEVEL):
+            if left <= 0 or (times > DUE_TIMES_MAX and self.level >= PAYLOAD_FILES_LEVEL):
                 self.counts["timers_postponed"] += 1
                 return
             batch = [one for one in due if one[0] == due[0][0]]
             for when, sequence, name in batch[
-                : left if self._level >= PAYLOAD_FILES_LEVEL else None
+                : left if self.level >= PAYLOAD_FILES_LEVEL else None
             ]:
                 left -= 1
                 queue = self.queues[name]
@@ -194,6 +225,7 @@ class PartitionModel:
                     self._expire_lease(queue, sequence)
                 else:
                     self._requeue(queue, sequence, "nacked")
+                queue.flow.rank(message.key)
 
     def _expire_lease(self, queue: QueueModel, sequence: int) -> None:
         message = queue.messages[sequence]
@@ -202,7 +234,7 @@ class PartitionModel:
             message.lost_leases += 1
             message.leased, message.until_ms = False, 0
         else:
-            message.interruptions += self._level >= PROVISIONAL_LEVEL
+            message.interruptions += self.level >= PROVISIONAL_LEVEL
             self._requeue(queue, sequence, "expired")
 
     def _end_delay(self, queue: QueueModel, sequence: int) -> None:
@@ -214,11 +246,11 @@ class PartitionModel:
 
     def _sweep_order(self, sequences: Iterable[int]) -> list[int]:
         """Return `sequences`, given in order of arrival, in the order that a sweep takes them."""
-        return sorted(sequences) if self._level >= PAYLOAD_FILES_LEVEL else list(sequences)
+        return sorted(sequences) if self.level >= PAYLOAD_FILES_LEVEL else list(sequences)
 
     def _expire(self, queue: QueueModel, sequence: int) -> None:
         """Remove a message whose TTL has passed. Dead-letter it if a delivery had failed before."""
-        if queue.messages[sequence].failed and self._level >= PAYLOAD_FILES_LEVEL:
+        if queue.messages[sequence].failed and self.level >= PAYLOAD_FILES_LEVEL:
             self._dead_letter(queue, sequence, "ttl", "expired after a failed attempt")
         else:
             self._discard(queue, sequence)
@@ -268,7 +300,7 @@ class PartitionModel:
         self.counts[f"dead_{cause}"] += 1
         message = queue.take(sequence, self.now_ms)
         target = self.queues.get(queue.settings.dead_letter_queue or "")
-        if target is not None and message.dead_headers is None:
+        if target and not target.settings.has_flow_control and message.dead_headers is None:
             self.counts["moved"] += 1
             message.dead_headers = {
                 "dss-dead-queue": queue.name,
@@ -277,10 +309,10 @@ class PartitionModel:
                 "dss-dead-tries": str(message.failed),
             }
             self._reenqueue(target, sequence, message)
-        elif self._level < QUEUES_LEVEL:
+        elif self.level < QUEUES_LEVEL:
             queue.dead[sequence] = ModelDeadLetter(message, 0, None, "")
         else:
-            report = report if self._level >= RETRY_REASONS_LEVEL else None
+            report = report if self.level >= RETRY_REASONS_LEVEL else None
             self.counts["reports_kept"] += report is not None
             queue.dead[sequence] = ModelDeadLetter(message, self.now_ms, cause, reason, report)
 
@@ -299,15 +331,20 @@ class PartitionModel:
     # --- command handlers ---
 
     def _configure(self, command: Configure) -> None:
-        queue = self.queues.get(command.queue)
+        name, settings = command.queue, command.settings
+        assert self.level >= FLOW_CONTROL_LEVEL or not settings.has_flow_control, command
+        queue = self.queues.get(name)
         if queue is None:
-            self.queues[command.queue] = QueueModel(
-                command.queue, command.version, command.settings
-            )
+            queue = self.queues[name] = QueueModel(name, command.version, settings)
         elif command.version > queue.version:
-            ordered = queue.settings.ordered  # This setting is fixed at creation.
-            settings = msgspec.structs.replace(command.settings, ordered=ordered)
-            queue.version, queue.settings = command.version, settings
+            old, queue.version = queue.settings, command.version
+            # These two settings are fixed at creation.
+            queue.settings = msgspec.structs.replace(settings, ordered=old.ordered, fair=old.fair)
+            if (old.rate, old.key_rate) != (settings.rate, settings.key_rate):
+                self.counts["buckets_changed"] += queue.flow.bucket_count
+        else:
+            return
+        queue.flow.configure(command.home in (None, self.partition), self.now_ms)
 
     def _add(self, queue: QueueModel, item: MessageWithOptions) -> int:
         self._newest += 1
@@ -335,6 +372,7 @@ class PartitionModel:
         return Sent(first)
 
     def _send_with_options(self, queue: QueueModel, command: SendWithOptions) -> SentWithOptions:
+        assert self.level >= command.since_level, f"{command} at level {self.level}"
         sequences, duplicates = [], []
         for position, item in enumerate(command.messages):
             known = queue.ids.get(item.dedup_id or "")
@@ -342,32 +380,64 @@ class PartitionModel:
                 sequences.append(known[0])
                 duplicates.append(position)
                 continue
-            sequences.append(self._add(queue, item))
+            unique_id = item.unique_id if isinstance(command, SendUnique) else None
+            if unique_id and (waiting := self._find_waiting(queue, unique_id)):
+                sequences.append(waiting)
+                duplicates.append(position)
+            else:
+                sequences.append(self._add(queue, item))
+                queue.messages[sequences[-1]].unique_id = unique_id
             if item.dedup_id is not None:
                 queue.ids[item.dedup_id] = (sequences[-1], self.now_ms)
         self.counts["duplicates"] += len(duplicates)
         return SentWithOptions(tuple(sequences), tuple(duplicates))
 
+    def _find_waiting(self, queue: QueueModel, unique_id: str) -> int | None:
+        """Return the sequence number of the message into which a send is merged, or None."""
+        for sequence, message in queue.messages.items():
+            if message.unique_id != unique_id:
+                continue
+            if message.deliveries:
+                self.counts["unique_after_lease"] += 1
+            elif 0 < message.expires_ms <= self.now_ms:
+                self.counts["unique_after_ttl"] += 1
+            else:
+                self.counts["unique_merged"] += 1
+                return sequence
+        return None
+
+    def _count_limits(self, queue: QueueModel) -> None:
+        """Count the limits that have, on their own, kept a message from a receive."""
+        for key in dict.fromkeys(message.key for message in queue.ready().values()):
+            if len(reached := queue.flow.limits_reached(key, self.now_ms)) == 1:
+                self.counts[f"held_by_{reached[0]}"] += 1
+
     def _receive(self, queue: QueueModel, command: Receive) -> list[Delivered]:
-        """Lease visible messages, highest priority first and then oldest first."""
+        """Lease as many visible messages as the limits allow, choosing one at a time."""
         visibility_ms = command.visibility_ms or queue.settings.visibility_ms
         delivered: list[Delivered] = []
-        while len(delivered) < command.max and (sequence := queue.first()) is not None:
+        while len(delivered) < command.max and (sequence := queue.flow.first(self.now_ms)):
             message = queue.messages[sequence]
             # The message's TTL timer has not fired yet. Expiring it unblocks its key.
             if 0 < message.expires_ms <= self.now_ms:
                 at_limit = self._expired_by_receives >= self._due_items_max
-                if at_limit and self._level >= PAYLOAD_FILES_LEVEL:
+                if at_limit and self.level >= PAYLOAD_FILES_LEVEL:
                     break
                 self._expired_by_receives += 1
                 self._expire(queue, sequence)
                 continue
             message.leased, message.until_ms = True, self.now_ms + visibility_ms
+            if queue.settings.fair:
+                ranks = list(queue.flow.rotation.values())
+                self.counts["fair_ties"] += ranks.count(queue.flow.rotation[message.key]) > 1
+                self.counts["fair_ordered" if queue.settings.ordered else "fair_unordered"] += 1
+            self.counts["tokens_taken"] += queue.flow.take_tokens(message.key, self.now_ms)
+            queue.flow.rank(message.key)
             message.deliveries += 1
-            message.secret = command.secret if self._level >= PAYLOAD_FILES_LEVEL else 0
-            message.unstarted = command.provisional and self._level >= PROVISIONAL_LEVEL
+            message.secret = command.secret if self.level >= PAYLOAD_FILES_LEVEL else 0
+            message.unstarted = command.provisional and self.level >= PROVISIONAL_LEVEL
             message.final_delivery = False
-            self._token += self._level >= QUEUES_LEVEL
+            self._token += self.level >= QUEUES_LEVEL
             delivered.append(
                 Delivered(
                     sequence,
@@ -382,6 +452,8 @@ class PartitionModel:
                     interruptions=min(message.interruptions, INTERRUPTIONS_MAX) * message.unstarted,
                 )
             )
+        if len(delivered) < command.max and not queue.settings.paused:
+            self._count_limits(queue)
         self.counts["delivered"] += len(delivered)
         return delivered
 
@@ -405,6 +477,7 @@ class PartitionModel:
             self.counts["settled_with_secret"] += bool(message.secret)
             seen[sequence] = None
             self._settle_one(queue, command, sequence, message)
+            queue.flow.rank(message.key)
         self.counts["stale"] += len(stale)
         return Settled(tuple(stale))
 
@@ -418,7 +491,7 @@ class PartitionModel:
             if command.started and message.unstarted:
                 message.unstarted, message.final_delivery = False, command.final_delivery
         elif isinstance(command, Release):
-            message.interruptions += command.interrupted and self._level >= PROVISIONAL_LEVEL
+            message.interruptions += command.interrupted and self.level >= PROVISIONAL_LEVEL
             if command.interrupted and message.interruptions > INTERRUPTIONS_MAX:
                 reason = "interrupted too many times"
                 self._requeue(queue, sequence, "nacked", command.delay_ms, reason)
@@ -495,11 +568,10 @@ class PartitionModel:
     ) -> QueueModel:
         if command.to is not None:
             return self.queues[command.to]
-        return (
-            self.queues[message.dead_headers["dss-dead-queue"]]
-            if message.dead_headers is not None
-            else queue
-        )
+        if message.dead_headers is None:
+            return queue
+        origin = self.queues[message.dead_headers["dss-dead-queue"]]
+        return origin if origin.flow.is_home else queue
 
     def _drop_dead(self, queue: QueueModel, command: DropDead) -> BulkResult:
         letters, result = self._take_letters(queue, command)
@@ -513,6 +585,7 @@ _EXPECTED: Final[dict[type[msgspec.Struct], Callable[[PartitionModel, QueueModel
     AckRanges: lambda model, queue, command: model._settle(queue, command.expand()),
     AckReceiptRanges: lambda model, queue, command: model._settle(queue, command.expand()),
     SendWithOptions: PartitionModel._send_with_options,
+    SendUnique: PartitionModel._send_with_options,
     Receive: PartitionModel._receive,
     Withdraw: PartitionModel._withdraw,
     Purge: PartitionModel._purge,

@@ -9,6 +9,7 @@ import msgspec
 
 from dss.core.queues.commands import QueueSettings
 from dss.core.queues.reports import FailureReport
+from simulation.queueing.flow_model import FlowModel
 
 
 class ModelMessage(msgspec.Struct):
@@ -44,6 +45,7 @@ class ModelMessage(msgspec.Struct):
     final_delivery: bool = False
     lost_leases: int = 0
     interruptions: int = 0
+    unique_id: str | None = None
 
 
 class ModelDeadLetter(msgspec.Struct, frozen=True):
@@ -73,6 +75,7 @@ class QueueModel:
         """Maps each dedup_id to its message's sequence number and send time (from the Raft log)."""
         self._key_heads: dict[str, int] = {}
         """In an ordered queue, the sequence number of the first message with each ordering key."""
+        self.flow = FlowModel(self)
 
     def add(self, sequence: int, message: ModelMessage, now_ms: int) -> None:
         self.messages[sequence] = message
@@ -86,15 +89,18 @@ class QueueModel:
                 # rest of its own delay.
                 if other.until_ms:
                     other.not_before_ms, other.until_ms = event_ms(other), 0
+                self.flow.rotation.pop(message.key, None)
             self._key_heads[message.key] = sequence
         self._activate(message, now_ms)
 
     def _activate(self, message: ModelMessage, now_ms: int) -> None:
         message.until_ms = message.not_before_ms if message.not_before_ms > now_ms else 0
+        self.flow.rank(message.key)
 
     def take(self, sequence: int, now_ms: int) -> ModelMessage:
         """Remove and return a message, and unblock the next one with the same ordering key."""
         message = self.messages.pop(sequence)
+        self.flow.rank(message.key)
         if message.key is not None and self._key_heads.get(message.key) == sequence:
             others = [at for at, other in self.messages.items() if other.key == message.key]
             if others:
@@ -104,14 +110,13 @@ class QueueModel:
                 del self._key_heads[message.key]
         return message
 
-    def first(self) -> int | None:
-        """Return the sequence number of the next message to deliver, or None if none is visible."""
-        found = [
-            (-message.priority, sequence)
+    def ready(self) -> dict[int, ModelMessage]:
+        """Return the messages that wait only for a consumer or for a limit."""
+        return {
+            sequence: message
             for sequence, message in self.messages.items()
             if not message.until_ms and not message.visible_at_ms and not self.is_blocked(sequence)
-        ]
-        return min(found)[1] if found and not self.settings.paused else None
+        }
 
     def due(self, now_ms: int) -> list[tuple[int, int, str]]:
         """Return (time, message sequence number, queue name) of each timer that is due.

@@ -1,24 +1,29 @@
 """Compares the replicas of a queue partition by their logical contents.
 
 Replicas may differ in which payloads they have spilled, in how their rows are divided into blocks,
-and in which expired deduplication ids they still store. Their snapshots and receive results
-therefore cannot be compared byte by byte.
+and in which expired deduplication ids and full buckets they still store. Their snapshots and
+receive results therefore cannot be compared byte by byte.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import QUEUES_LEVEL
+from dss.base.levels import FLOW_CONTROL_LEVEL, QUEUES_LEVEL
 from dss.core.machine import Result, SnapshotData
 from dss.core.payloads import LivePayloads, PayloadBuffer
-from dss.core.queues.commands import Delivered
+from dss.core.queues.commands import Delivered, Receive
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.receives import with_payload
 from dss.core.queues.records import Record
+from simulation.queueing.promptness import Promptness
 from simulation.witness import ObservedInPieces, Witness
+
+BACKUP_EVERY: Final = 150
+"""A backup is restored and checked once per this many log entries."""
 
 
 def _rows(records: Iterable[Record]) -> list[Record]:
@@ -43,6 +48,8 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
             # Below QUEUES_LEVEL, a snapshot does not preserve the order of the dead letters.
             _rows(queue.dead.in_order() if machine.level >= QUEUES_LEVEL else queue.dead.records()),
             list(queue.dedup_ids.entries(log_ms - queue.settings.dedup_window_ms)),
+            sorted(queue.unique_ids.save()),
+            list(queue.messages.fair.order()) if queue.messages.fair else None,
         )
         for name, queue in sorted(machine._queues.items())
     ]
@@ -54,7 +61,6 @@ class ObservedPartition(ObservedInPieces):
     """The `Observed` wrapper of a queue partition. Implements `PayloadMachine`.
 
     Args:
-        sent: the payload of every message, by sequence number.
         restored: called after a snapshot has replaced the state, with True if it is the leader's.
     """
 
@@ -65,19 +71,44 @@ class ObservedPartition(ObservedInPieces):
         node: str,
         inner: QueueMachine,
         witness: Witness,
-        sent: Mapping[int, bytes],
+        promptness: Promptness,
         restored: Callable[[bool], None],
     ) -> None:
         super().__init__(node, inner, witness)
-        self._sent = sent
+        self._promptness = promptness
+        self._model = promptness.model
         self._restored = restored
+
+    def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
+        is_first = index > self._witness.top
+        results = super().apply(index, log_ms, commands)
+        self._promptness.check(index, self.inner)
+        if is_first and index % BACKUP_EVERY == 0 and self.level >= FLOW_CONTROL_LEVEL:
+            self._check_backup(log_ms)
+        return results
+
+    def _check_backup(self, log_ms: int) -> None:
+        """Restore a backup into a separate partition, and check what its limited queues deliver."""
+        queues = self._model.queues.values()
+        receives = [Receive(queue.name, 10) for queue in queues if queue.settings.has_flow_control]
+        if not receives:
+            return
+        floor, machine = self.inner.counter_max + 1, QueueMachine(self.inner.partition)
+        machine.restore(self.inner.snapshot())
+        machine.reset_for_restore(log_ms, floor)
+        machine.restore(machine.snapshot())
+        model = self._model.restored(floor)
+        for at_ms in (log_ms, log_ms + 300):
+            results = map(self._comparable, machine.apply(0, at_ms, receives))
+            model.applied(0, at_ms, [(*step, ()) for step in zip(receives, results, strict=True)])
+        self._model.counts["backups_restored"] += 1
 
     def _comparable(self, result: Result) -> Result:
         status, body = result
         if not (isinstance(body, list) and body and isinstance(body[0], Delivered)):
             return result
         return status, [
-            one if one.on_disk is None else with_payload(one, self._sent[one.sequence])
+            one if one.on_disk is None else with_payload(one, self._model.sent[one.sequence])
             for one in body
         ]
 

@@ -41,6 +41,8 @@ class QueuePlan:
         """Whether the log is compacted so early that a lagging replica needs a snapshot."""
         self.full_disk_chance = rng.choice([0.0, 0.1, 0.5])
         """How often a catch-up finds no spare disk space, while faults are injected."""
+        self.flow_control = rng.random() < 0.5
+        """Whether the workload includes fair and limited queues."""
 
     def configure(self, payloads: PayloadManager) -> None:
         payloads.budget_bytes = self.budget_bytes
@@ -60,6 +62,7 @@ class QueuePlan:
             "core.queues.settlements.DUE_ITEMS_MAX": self.due_items_max,
             "core.queues.settlements.RETRY_FAILURES_MAX": self.sweep_items_max,
             "core.queues.receives.DUE_ITEMS_MAX": self.due_items_max,
+            "core.queues.buckets.DUE_ITEMS_MAX": self.due_items_max,
             "core.queues.sends.SWEEP_ITEMS_MAX": self.sweep_items_max,
             "core.queues.dead_letters.SWEEP_ITEMS_MAX": self.sweep_items_max,
             "engine.payloads.MAINTAIN_EVERY_MS": self.maintain_every_ms,

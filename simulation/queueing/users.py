@@ -159,7 +159,7 @@ def _receipts(taken: Sequence[Delivered]) -> Deliveries:
     return tuple((one.sequence, one.receipt_number) for one in taken)
 
 
-def consumer(load: QueueWorkload) -> User:
+def consumer(load: QueueWorkload, queues: Sequence[str] = QUEUES) -> User:
     """Simulate a consumer that receives messages and randomly acks, nacks or requeues them.
 
     It also cancels receive requests, crashes, and reuses the receipts of earlier deliveries.
@@ -169,7 +169,7 @@ def consumer(load: QueueWorkload) -> User:
     while True:
         yield load.think()
         requested_at = load.now
-        queue = rng.choice(QUEUES)
+        queue = rng.choice(queues)
         want, visibility_ms = rng.choice([1, 1, 5]), rng.choice([None, None, 50, 2_000])
         receive = _receive(load, queue, want, visibility_ms)
         status, taken = yield msgspec.structs.replace(receive, provisional=rng.random() < 0.5)
@@ -243,7 +243,9 @@ def _release(queue: str, receipts: Deliveries) -> User:
         yield Nack(queue, receipts)
 
 
-def batcher(load: QueueWorkload) -> User:
+def batcher(
+    load: QueueWorkload, queues: Sequence[str] = (PLAIN, *QUEUES), waiting_max: int = WAITING_MAX
+) -> User:
     """Simulate a client that sends and receives in batches, and acks random message ranges.
 
     The messages have no headers or options. Some are acknowledged twice and some never. Other
@@ -252,8 +254,8 @@ def batcher(load: QueueWorkload) -> User:
     rng = load.rng
     while True:
         yield 3 * load.think()
-        queue = rng.choice([PLAIN, PLAIN, ORDERED, DEAD])
-        if _waiting(load, QUEUES) <= WAITING_MAX:
+        queue = rng.choice(queues)
+        if _waiting(load, queues) <= waiting_max:
             command = SendBodies(
                 queue, 1, [load.next_body() for _ in range(rng.choice([3, 9, 20]))]
             )
@@ -342,12 +344,12 @@ def backlog_consumer(load: QueueWorkload) -> User:
             yield from acknowledge(load, BACKLOG, tuple(receipts))
 
 
-def dead_letter_janitor(load: QueueWorkload) -> User:
+def dead_letter_janitor(load: QueueWorkload, queues: Sequence[str] = QUEUES) -> User:
     """Redrive and drop dead letters at random, and occasionally purge a queue."""
     rng = load.rng
     while True:
         yield rng.expovariate(1.0) * 3_000.0
-        queue = rng.choice(QUEUES)
+        queue = rng.choice(queues)
         letters = list(load.model.queues[queue].dead) if queue in load.model.queues else []
         some = tuple(rng.sample(letters, min(len(letters), 2)))
         yield rng.choice(
@@ -377,10 +379,13 @@ def timer_starter(load: QueueWorkload, duration_ms: int) -> User:
 
 
 def drainer(load: QueueWorkload) -> User:
-    """Resume and drain every queue at the end of a run, and drop some queues' dead letters."""
+    """Lift all pauses and limits, drain every queue, and drop some queues' dead letters."""
     for name, queue in list(load.model.queues.items()):
-        if queue.settings.paused:
-            settings = msgspec.structs.replace(queue.settings, paused=False)
+        settings = msgspec.structs.replace(
+            queue.settings, paused=False, max_in_flight=None, rate=None, key_max_in_flight=None,
+            key_rate=None,
+        )  # fmt: skip
+        if settings != queue.settings or not queue.flow.is_home:
             yield Configure(name, 1, queue.version + 1, settings)
         status, taken = yield _receive(load, name, 100, 1_000)
         if status == 200 and taken:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import multiprocessing
-import os
 import sys
 
 from simulation.zoo.search import SEEDS, ZOO, search_quietly
@@ -16,13 +15,15 @@ from simulation.zoo.search import SEEDS, ZOO, search_quietly
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m simulation.zoo", description=__doc__)
     parser.add_argument("bugs", nargs="*", metavar="BUG", help="a bug's name; default: all bugs")
-    bugs = parser.parse_args().bugs or list(ZOO)
+    parser.add_argument("--jobs", type=int, help="worker processes (default: one per core)")
+    options = parser.parse_args()
+    bugs = options.bugs or list(ZOO)
     if unknown := [bug for bug in bugs if bug not in ZOO]:
         parser.error(
             f"no planted bug is named {unknown[0]!r}. Choose from: {', '.join(sorted(ZOO))}"
         )
     hidden = 0
-    with multiprocessing.get_context("spawn").Pool(os.cpu_count()) as pool:
+    with multiprocessing.get_context("spawn").Pool(options.jobs) as pool:
         for bug, found in pool.imap_unordered(search_quietly, bugs):
             hidden += found is None
             seed, seen = found or (0, f"NOT FOUND within {SEEDS} seeds")

@@ -23,7 +23,9 @@ from dss.core.queues.settlements import AnyAck
 from dss.core.queues.timers import TimerHeap
 
 
-def _after_restore(damage: Callable[[QueueMachine, Queue], None]) -> Any:
+def after_restore(
+    damage: Callable[[QueueMachine, Queue], None],
+) -> contextlib.AbstractContextManager[Any]:
     """Return a patch that applies `damage` to each queue of a restored snapshot."""
     original = QueueMachine._load
 
@@ -59,7 +61,7 @@ def tries_lost_in_a_snapshot() -> Iterator[None]:
                 msgspec.structs.replace(record, tries=record.deliveries, uncounted=0)
             )
 
-    with _after_restore(damage):
+    with after_restore(damage):
         yield
 
 
@@ -71,7 +73,7 @@ def leased_message_lost_in_a_snapshot() -> Iterator[None]:
         for record in [each for each in queue.messages.records() if each.state == LEASED]:
             machine._dequeue(queue, queue.messages.row(record.sequence))
 
-    with _after_restore(damage):
+    with after_restore(damage):
         yield
 
 
@@ -136,7 +138,7 @@ def lease_kind_lost_in_a_snapshot() -> Iterator[None]:
         for block in queue.messages.blocks:
             block.fill(blocks.LEASE_KIND, 0, len(block), 0)
 
-    with _after_restore(damage):
+    with after_restore(damage):
         yield
 
 
@@ -165,7 +167,7 @@ def key_order_lost_in_a_snapshot() -> Iterator[None]:
         for chunks in queue.keys._blocked.values() if queue.keys else ():
             chunks[0].reverse()
 
-    with _after_restore(damage):
+    with after_restore(damage):
         yield
 
 
@@ -189,7 +191,7 @@ def dedup_ids_lost_in_a_snapshot() -> Iterator[None]:
     def damage(machine: QueueMachine, queue: Queue) -> None:
         queue.dedup_ids.clear()
 
-    with _after_restore(damage):
+    with after_restore(damage):
         yield
 
 
@@ -271,7 +273,7 @@ def failure_cause_lost_in_a_snapshot() -> Iterator[None]:
             queue.dead.remove(queue.dead.row(letter.sequence))
             queue.dead.add(msgspec.structs.replace(letter, failure=NO_FAILURE))
 
-    with _after_restore(damage):
+    with after_restore(damage):
         yield
 
 
@@ -393,7 +395,7 @@ def secret_lost_in_a_snapshot() -> Iterator[None]:
             span = queue.messages.row(record.sequence)
             span.block.set(blocks.RECEIPT, span.start, record.deliveries)
 
-    with _after_restore(damage):
+    with after_restore(damage):
         yield
 
 

@@ -14,7 +14,17 @@ from typing import Final
 from simulation.moving.world import Moving
 from simulation.plan import seeds_with
 from simulation.raftsim import Simulation
-from simulation.zoo import consensus, levels, lock_modes, locks, moving, payloads, queueing, timers
+from simulation.zoo import (
+    consensus,
+    flow_control,
+    levels,
+    lock_modes,
+    locks,
+    moving,
+    payloads,
+    queueing,
+    timers,
+)
 
 SECONDS: Final = 20.0
 """The simulated duration of each seed."""
@@ -31,6 +41,7 @@ ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
         *locks.BUGS,
         *lock_modes.BUGS,
         *queueing.BUGS,
+        *flow_control.BUGS,
         *payloads.BUGS,
         *moving.BUGS,
         *timers.LOCK_BUGS,
@@ -40,6 +51,7 @@ ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
 SHOWS_IN: Final = {
     **{bug.__name__: "locks" for bug in (*locks.BUGS, *lock_modes.BUGS, *timers.LOCK_BUGS)},
     **{bug.__name__: "queues" for bug in (*queueing.BUGS, *payloads.BUGS, *timers.QUEUE_BUGS)},
+    **{bug.__name__: "flow" for bug in flow_control.BUGS},
 }
 """For bugs that only one workload can detect, the name of that workload."""
 

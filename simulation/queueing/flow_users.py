@@ -1,0 +1,146 @@
+"""The simulated users of fair and limited queues. See users.py for how a user works."""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from dss.base.levels import FLOW_CONTROL_LEVEL
+from dss.core.queues.commands import (
+    Configure,
+    Message,
+    MessageWithOptions,
+    QueueSettings,
+    Rate,
+    Receive,
+    Redrive,
+    Send,
+    SendUnique,
+    SendWithOptions,
+    Withdraw,
+)
+from simulation.queueing import users
+from simulation.queueing.users import DEAD, User
+
+if TYPE_CHECKING:
+    from simulation.queueing.load import QueueWorkload
+
+LIMITED: Final = "limited"
+"""A queue that is not fair. It exists at every feature level, and at times has no limit."""
+FAIR: Final = "fair"
+FAIR_ORDERED: Final = "fair-ordered"
+QUEUES: Final = (LIMITED, FAIR, FAIR_ORDERED)
+KEYS: Final = ("large", "large", "large", "a", "b", "c", "d", None)
+UNIQUE_IDS: Final = ("x", "y", "z", None, None, None, None)
+WAITING_MAX: Final = 20
+LIMITS: Final[dict[str, tuple[Any, ...]]] = {
+    "max_in_flight": (None, None, 1, 4, 8),
+    "rate": (None, None, Rate(3), Rate(30), Rate(7, 300, 5), Rate(4, burst=8), Rate(3, 2, 2)),
+    "key_max_in_flight": (None, 1, 2, 3),
+    "key_rate": (None, Rate(1), Rate(7), Rate(25), Rate(2, 900, 2), Rate(1, 600, 4)),
+}
+
+
+def everyone(load: QueueWorkload) -> list[User]:
+    return [
+        *(administrator(load, queue) for queue in QUEUES),
+        *(producer(load, queue) for queue in QUEUES),
+        *(users.consumer(load, [queue]) for queue in (*QUEUES, FAIR)),
+        users.consumer(load, QUEUES),
+        users.batcher(load, [LIMITED, FAIR], WAITING_MAX),
+        users.dead_letter_janitor(load, QUEUES),
+        redriver(load),
+    ]
+
+
+def administrator(load: QueueWorkload, queue: str) -> User:
+    """Create a queue, and keep changing some of its settings."""
+    rng, version = load.rng, 0
+    settings = QueueSettings(fair=queue != LIMITED, ordered=queue == FAIR_ORDERED)
+    while True:
+        version += 1
+        settings = _changed(rng, settings)
+        home = rng.choices([None, load.model.partition, load.model.partition + 1], [4, 15, 1])[0]
+        status, _ = yield Configure(queue, 1, version, settings, home)
+        if status == 409 and queue not in load.model.queues and not settings.fair:
+            yield Configure(queue, 1, version, QueueSettings(visibility_ms=1_000))
+        yield rng.expovariate(1.0) * (rng.choice([100.0, 3_000.0]) if status == 200 else 300.0)
+
+
+def _changed(rng: random.Random, settings: QueueSettings) -> QueueSettings:
+    names = [name for name in LIMITS if settings.fair or not name.startswith("key_")]
+    if settings.ordered:
+        names.remove("key_max_in_flight")
+    limits = {name: rng.choice(LIMITS[name]) for name in names if rng.random() < 0.6}
+    if rng.random() < 0.5:  # Use a single limit, because the tightest one hides the others.
+        name = rng.choice(names[-2:])
+        limits = {**dict.fromkeys(names), name: rng.choice(list(filter(None, LIMITS[name])))}
+    return replace(
+        settings,
+        visibility_ms=rng.choice([100, 1_000]),
+        max_deliveries=rng.choice([1, 2, 5]),
+        paused=rng.random() < 0.05,
+        dead_letter_queue=rng.choice([None, DEAD, LIMITED if settings.fair else None]),
+        **limits,
+    )
+
+
+def producer(load: QueueWorkload, queue: str) -> User:
+    """Keep a backlog with several keys, and withdraw some of it. Retry sends after a timeout."""
+    rng = load.rng
+    while True:
+        yield 2 * load.think()
+        if queue not in load.model.queues:
+            continue
+        if len(waiting := load.model.queues[queue].messages) > WAITING_MAX:
+            yield Withdraw(queue, tuple(rng.sample(list(waiting), 2)))
+            continue
+        items = tuple(_message(load, queue) for _ in range(rng.choice([1, 3, 8])))
+        if rng.random() < 0.1:  # The next send may arrive before all of these timers have fired.
+            items = (*items, replace(_message(load, queue), unique_id=load.next_body().decode()))
+            brief = [_message(load, queue) for _ in range(10)] + [items[-1]]
+            yield SendUnique(queue, 1, tuple(replace(m, ttl_ms=1, dedup_id=None) for m in brief))
+        # Only `SendUnique` honours a unique id, because older releases can apply the other command.
+        command = (SendUnique if rng.random() < 0.8 else SendWithOptions)(queue, 1, items)
+        for _ in range(3):
+            status, body = yield command
+            if status == 200:
+                load.record_sent(command, body)
+            if status not in (503, 504) and rng.random() < 0.8:
+                break
+            yield load.think()
+
+
+def _message(load: QueueWorkload, queue: str) -> MessageWithOptions:
+    rng, body = load.rng, load.next_body()
+    return MessageWithOptions(
+        Message(body, key=rng.choice(KEYS)),
+        delay_ms=rng.choice([0, 0, 0, 300]),
+        ttl_ms=rng.choice([None, None, None, 50, 400, 3_000]),
+        priority=0 if queue == FAIR_ORDERED else rng.choice([0, 0, 0, 0, 5, 9]),
+        dedup_id=body.decode() if rng.random() < 0.5 else None,
+        unique_id=rng.choice(UNIQUE_IDS),
+    )
+
+
+def redriver(load: QueueWorkload) -> User:
+    """Redrive dead letters, at times into a queue that must refuse them because of its limits."""
+    rng = load.rng
+    while True:
+        yield rng.expovariate(1.0) * 700.0
+        yield Redrive(rng.choice(QUEUES), to=rng.choice([None, None, LIMITED, FAIR]))
+
+
+def timer_starter(load: QueueWorkload, duration_ms: int) -> User:
+    """Leave messages that wait `duration_ms` for a token of their queue, or of their key."""
+    rate = Rate(1, duration_ms)
+    for name, settings in (
+        (LIMITED, QueueSettings(rate=rate)),
+        (FAIR, QueueSettings(fair=True, key_rate=rate)),
+    ):
+        if load.model.level >= FLOW_CONTROL_LEVEL and name in load.model.queues:
+            yield Configure(name, 1, load.model.queues[name].version + 1, settings)
+            yield Send(name, 1, tuple(Message(load.next_body(), key=key) for key in "aabb"))
+            yield Receive(name, 4, 100)
