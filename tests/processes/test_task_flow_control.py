@@ -16,6 +16,7 @@ import dramatiq
 import pytest
 from cluster_process import environment
 from dramatiq.middleware import Pipelines, Retries
+from waiting import wait_until
 
 from dss.client import Queue
 from dss.client.queues import subscription
@@ -290,7 +291,38 @@ def test_dramatiq_retries_and_pipelines__keep_the_key_and_are_not_merged(client,
         broker.close()
     assert sorted(runs) == [(name, "7") for name in ("during", "first", "first", "head", "tail")]
     assert queue.settings()["max_in_flight"] == 1
-    assert caplog.text.count("dramatiq_queue_prefetch=2") == caplog.text.count("'misspelt'") == 1
+    assert caplog.text.count("'misspelt'") == 1
+
+
+@pytest.mark.parametrize(("busy", "leased"), [(0, 4), (2, 3), (4, 1)])
+def test_dramatiq_worker__leases_a_limited_queue_only_for_idle_threads(client, queue, busy, leased):
+    broker = DssBroker(client, middleware=[], queue_settings={queue.name: {"rate": Rate(1_000)}})
+    started, finish = threading.Semaphore(0), threading.Event()
+
+    def work():
+        started.release()
+        finish.wait(TIMEOUT_S)
+
+    limited = dramatiq.actor(work, broker=broker, actor_name="limited", queue_name=queue.name)
+    plain = dramatiq.actor(work, broker=broker, queue_name=f"{queue.name}-plain")
+    queue.create(paused=True)
+    worker = dramatiq.Worker(broker, worker_threads=4, worker_timeout=50)
+    try:
+        for actor in [plain] * busy + [limited] * 20:
+            actor.send()
+        worker.start()
+        assert all(started.acquire(timeout=TIMEOUT_S) for _ in range(busy))
+        queue.resume()
+        wait_until(lambda: queue.stats()["leased"] >= leased)
+        time.sleep(0.3)  # A worker that prefetches would lease more meanwhile.
+        assert queue.stats()["leased"] == leased
+        finish.set()
+        broker.join(queue.name, timeout=1_000 * TIMEOUT_S)
+    finally:
+        finish.set()
+        worker.stop()
+        broker.close()
+        client.queue(plain.queue_name).delete()
 
 
 def test_idle_consumer__does_not_poll_the_settings(client, queue, monkeypatch):

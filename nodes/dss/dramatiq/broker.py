@@ -322,7 +322,11 @@ class DssBroker(Broker):
             self._running[queue_name], prefetch=prefetch, timeout_s=timeout / 1_000,
             unknown_retries=self._unknown_retries, queue_name=queue_name,
             threads=self._worker_threads or prefetch,
+            busy_elsewhere=partial(self._running_outside, queue_name),
         )  # fmt: skip
+
+    def _running_outside(self, queue_name: str) -> int:
+        return sum(len(each) for name, each in self._running.copy().items() if name != queue_name)
 
     def flush(self, queue_name: str) -> None:
         """Delete the queue's waiting messages and dead letters. Leased messages remain."""

@@ -22,7 +22,6 @@ from dss.base.limits import DELAY_MS_MAX
 from dss.client.queues import messages as dss_messages
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
-from dss.client.queues.settings import PREFETCH_HARM, warn_defeated
 from dss.client.queues.subscription import Subscription, exhausted_reason
 from dss.dramatiq.acks import BACKLOG_LINGER_S, LINGER_S, SHARED_WAIT_S, AckBatch
 
@@ -68,6 +67,7 @@ class DssConsumer(Consumer):
     Args:
         running: the receipts of the messages that an actor has started. Like `subscription`, the
             set outlives a consumer that Dramatiq restarts.
+        busy_elsewhere: returns how many of the worker's `threads` run messages of other queues.
     """
 
     def __init__(
@@ -82,6 +82,7 @@ class DssConsumer(Consumer):
         unknown_retries: int,
         queue_name: str,
         threads: int,
+        busy_elsewhere: Callable[[], int],
     ) -> None:
         self._broker = broker
         self._run = run
@@ -94,6 +95,7 @@ class DssConsumer(Consumer):
         self._changed = threading.Condition()
         self._prefetch = prefetch
         self._threads = threads
+        self._busy_elsewhere = busy_elsewhere
         self._timeout_s = timeout_s
         self._unknown_retries = unknown_retries
         self._waiting: deque[Received] = deque()
@@ -103,6 +105,8 @@ class DssConsumer(Consumer):
         """The batch that takes further acks. `_changed` guards it."""
         self._has_backlog = False
         """True if the last receive returned as many messages as it requested."""
+        self._was_served = False
+        """True if the last receive returned any message."""
         self._is_fetching = False
 
     def __next__(self) -> MessageProxy | None:
@@ -110,8 +114,9 @@ class DssConsumer(Consumer):
             with self._changed:
                 if not self._changed.wait_for(self._has_capacity, self._timeout_s):
                     return None
-                self._changed.wait_for(self._is_half_free, LINGER_S)
-                count = self._prefetch - len(self._unsettled)
+                if not self._subscription.limits:
+                    self._changed.wait_for(self._is_half_free, LINGER_S)
+                count = max(1, self._capacity())
                 acks, self._acks = self._acks, None
                 self._changed.notify_all()
             self._fetch(count, acks)
@@ -122,7 +127,20 @@ class DssConsumer(Consumer):
         return self._waiting.popleft()
 
     def _has_capacity(self) -> bool:
-        return len(self._unsettled) < self._prefetch
+        return self._capacity() > 0
+
+    def _capacity(self) -> int:
+        """Return how many messages to receive.
+
+        Prefetched messages of a limited queue would hold slots, and then start in a burst. Only one
+        may wait for a thread, so that the worker's other queues cannot starve this one.
+        """
+        held = len(self._unsettled)
+        if not self._subscription.limits:
+            return self._prefetch - held
+        idle = self._threads - self._busy_elsewhere() - held
+        may_wait = held < self._threads and self._unsettled <= self._running
+        return min(self._prefetch - held, max(idle, may_wait))
 
     def _is_half_free(self) -> bool:
         return 2 * len(self._unsettled) <= self._prefetch
@@ -133,12 +151,9 @@ class DssConsumer(Consumer):
             batch, crashed = self._run(lambda _: self._receive(count, acks))
         finally:
             self._is_fetching = False
-        is_limited = bool(self._subscription.limits)
+        is_limited, self._was_served = bool(self._subscription.limits), bool(batch)
         # Under a limit, the next receive may be waiting for an ack, so no ack must wait for it.
         self._has_backlog = len(batch) == count and not is_limited
-        if is_limited and self._prefetch > self._threads:
-            advice = f"Set the environment variable dramatiq_queue_prefetch={self._threads}"
-            warn_defeated(self._queue.name, f"{PREFETCH_HARM}. {advice}")
         for received in batch:
             message = self._decode(received)
             if message is None or self._delay_until_eta(message) or self._defer_unknown(message):
@@ -160,6 +175,11 @@ class DssConsumer(Consumer):
         """
         if acks is not None:
             acks.start()
+        was_limited = bool(self._subscription.limits)
+        await self._subscription.refresh_settings(self._timeout_s)
+        # By the end of a long poll, other queues may have taken the threads that are idle now.
+        if self._subscription.limits and not (was_limited and self._was_served):
+            count = 1
         batch = await self._subscription.receive(count, self._timeout_s)
         is_unclear = any(one.tries > 1 and one.lost_leases is None for one in batch)
         return batch, is_unclear and await self._subscription.detector.crashed_recently()
@@ -221,6 +241,9 @@ class DssConsumer(Consumer):
         """Record that an actor starts on the message, or raise SkipMessage if it must not."""
         subscription, received = self._subscription, message.received
         self._running.add(received.receipt)
+        if subscription.limits:
+            with self._changed:
+                self._changed.notify_all()
         if subscription.is_exhausted(received):
             message.fail()
             raise SkipMessage(exhausted_reason(received))
