@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from cluster_process import dss
-from fault_growing_cluster import GrowingCluster
+from fault_growing_cluster import PARTITIONS, GrowingCluster
 from node_processes import NodeProcesses
 
 from dss.backup.locations import Folder
@@ -47,7 +47,7 @@ def check_limits(endpoints, waiting, reason_of_b):
 
 def test_limits__survive_a_restore_and_a_move_of_all_replicas(tmp_path):
     cluster = GrowingCluster(tmp_path / "old", {})
-    restored = NodeProcesses(tmp_path / "new", (1, 1, 0), {"CLUSTER_ID": "restored"})
+    restored = NodeProcesses(tmp_path / "new", (1, 1, 0), {"PARTITIONS": str(PARTITIONS)})
     try:
         cluster.start()
         waiting = use_up_limits(cluster.endpoints())

@@ -41,6 +41,11 @@ def wire_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     for name in _RATES:
         rate = fields.get(name)
         if isinstance(rate, Rate):
+            if type(rate.count) is not int:
+                raise Invalid(
+                    f"{name}.count is a whole number, not {rate.count!r:.60}. For half a message "
+                    "per second, use Rate(1, per=2)"
+                )
             per_ms = check_seconds(f"{name}.per", rate.per)
             fields[name] = {"count": rate.count, "per_ms": per_ms, "burst": rate.burst}
         elif isinstance(rate, Mapping):  # With the defaults, it equals what the nodes return.

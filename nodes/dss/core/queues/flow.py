@@ -108,8 +108,8 @@ def settings_problem(
 
 def needs_one_partition(name: str, features: str) -> str:
     return (
-        f"{features} need a queue with one partition, but {name!r} has several, or was created "
-        "below feature level 4. Create a queue without the `partitions` setting"
+        f"{features} need a queue with one partition, and {name!r} is not one. Create a new queue "
+        "without the `partitions` setting"
     )
 
 

@@ -37,6 +37,7 @@ async def refusal(call):
         ("failed", {"max_in_flight": 1}, "dead-letter queue of 'wide'"),
         ("failed", {"fair": True}, "409 fair_fixed"),
         ("fair", {"fair": False}, "409 fair_fixed"),
+        ("fair", {"rate": Rate(0.5)}, "Rate(1, per=2)"),
         ("fair", {"max_in_flight": 0}, "422 invalid"),
     ],
 )

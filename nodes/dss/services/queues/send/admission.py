@@ -177,6 +177,10 @@ class Admission:
         if resource == "memory" and 2 * sum(one.dedup_memory(largest) for one in machines) > size:
             ids = sum(machine.dedup_ids(largest) for machine in machines)
             contents = f"{ids} dedup_ids. Wait until they expire, shorten its dedup_window_ms"
+        elif not any(machine.counts(largest) for machine in machines):
+            contents = (
+                "the token buckets of past keys. Wait until they are full, raise its key_rate"
+            )
         else:
             counts = self._partitions.counts(largest)
             contents = f"{views.describe_counts(counts)}. {views.suggest_remedy(largest, counts)}"
