@@ -64,6 +64,7 @@ nav:
       - guides/workers.md
       - guides/celery.md
       - guides/dramatiq.md
+      - guides/flow-control.md
       - guides/recipes.md
   - Running a cluster:
       - operations/production.md

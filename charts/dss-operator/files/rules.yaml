@@ -111,13 +111,13 @@ groups:
       description: Requests over HTTP or the SDK's streams keep failing. Status 500 indicates a bug or corrupt data. 503 means that a quorum, another node or the backing store is unavailable, and 504 that the outcome of a write is unknown. Client errors, backpressure (429) and readiness probes do not count.
       runbook: docs/reference/runbook.md#dssservererrors
   - alert: DssQueueBacklogGrowing
-    expr: quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) > 100 and quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) - quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m] offset 5m) > 10 and sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"ready|leased"}[1m])) > 0 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
+    expr: quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) > 100 and quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) - quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m] offset 5m) > 10 and sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"ready|leased"}[1m])) > 0 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1 unless (count_over_time((sum by (namespace, cluster, queue) (dss_queue_throttled) > 0 and sum by (namespace, cluster, queue) (dss_queue_demand) <= 0)[15m:15s]) or count_over_time((sum by (namespace, cluster, queue) (dss_queue_throttled) > 0 and sum by (namespace, cluster, queue) (dss_queue_demand) <= sum by (namespace, cluster, queue) (dss_queue_messages{state="leased"}))[15m:15s]) and sum by (namespace, cluster, queue) (increase(dss_queue_acked_total[15m])) > 0)
     for: 15m
     labels:
       severity: warning
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backlog of queue {{ $labels.queue }} keeps growing'
-      description: More than 100 messages are waiting, and their number grows by more than 10 every 5 minutes, so the consumers do not keep up. Delayed messages and paused queues do not count.
+      description: More than 100 messages are waiting, and their number grows by more than 10 every 5 minutes, so the consumers do not keep up. Delayed messages and paused queues do not count. Neither does a queue that has reached a rate or concurrency limit in the last 15 minutes, unless its consumers held messages and acknowledged none.
       runbook: docs/reference/runbook.md#dssqueuebackloggrowing
   - alert: DssQueueNoConsumers
     expr: sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"ready"}[1m])) > 0 and sum by (namespace, cluster, queue) (max_over_time(dss_queue_consumers[1m])) == 0 unless sum by (namespace, cluster, queue) (increase(dss_queue_received_total[5m])) > 0 unless sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"leased"}[1m])) > 0 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
@@ -129,13 +129,13 @@ groups:
       description: Messages are ready, but no consumer is connected, holds a message, or has received one recently. Delayed messages and paused queues do not count.
       runbook: docs/reference/runbook.md#dssqueuenoconsumers
   - alert: DssQueueMessagesOld
-    expr: max by (namespace, cluster, queue) (max_over_time(dss_queue_oldest_ready_age_seconds[1m])) > 900 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
+    expr: max by (namespace, cluster, queue) (max_over_time(dss_queue_oldest_ready_age_seconds[1m])) > 900 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1 unless (count_over_time((sum by (namespace, cluster, queue) (dss_queue_throttled) > 0 and sum by (namespace, cluster, queue) (dss_queue_demand) <= 0)[15m:15s]) or count_over_time((sum by (namespace, cluster, queue) (dss_queue_throttled) > 0 and sum by (namespace, cluster, queue) (dss_queue_demand) <= sum by (namespace, cluster, queue) (dss_queue_messages{state="leased"}))[15m:15s]) and sum by (namespace, cluster, queue) (increase(dss_queue_acked_total[15m])) > 0)
     for: 5m
     labels:
       severity: warning
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: messages in queue {{ $labels.queue }} have waited for over 15 minutes'
-      description: The oldest ready message has waited for a consumer for over 15 minutes. Delayed messages and paused queues do not count.
+      description: The oldest ready message has waited for a consumer for over 15 minutes. Delayed messages and paused queues do not count. Neither does a queue that has reached a rate or concurrency limit in the last 15 minutes, unless its consumers held messages and acknowledged none.
       runbook: docs/reference/runbook.md#dssqueuemessagesold
   - alert: DssDeadLetters
     expr: sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"dead"}[1m])) > 0
