@@ -313,7 +313,7 @@ def test_dramatiq_worker__leases_a_limited_queue_only_for_idle_threads(client, q
         worker.start()
         assert all(started.acquire(timeout=TIMEOUT_S) for _ in range(busy))
         queue.resume()
-        wait_until(lambda: queue.stats()["leased"] >= leased)
+        wait_until("the worker has received", lambda: queue.stats()["leased"] >= leased)
         time.sleep(0.3)  # A worker that prefetches would lease more meanwhile.
         assert queue.stats()["leased"] == leased
         finish.set()
