@@ -892,6 +892,8 @@ PAYLOAD_FILE_BYTES: Final = 8 * MIB
 """The size of a payload file. A file is built in memory, and is deleted or rewritten as a whole."""
 PAYLOAD_PAGE_BYTES: Final = 32 * KIB
 """A payload file is read and verified in pages of this size."""
+PAYLOAD_PAGE_ITEMS_MAX: Final = 32
+"""A page is decoded as a whole, and a fair queue often needs only one of its payloads."""
 PAYLOAD_CACHE_BYTES: Final = 4 * MIB
 """The memory in which a queue node keeps the payloads that it has read ahead."""
 PAYLOAD_SCRUB_EVERY_MS: Final = 24 * 3_600_000

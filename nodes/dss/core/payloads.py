@@ -87,17 +87,19 @@ class PayloadBuffer:
             self._payloads, self._dropped = dict(self._payloads.items()), 0
 
 
-def split_payloads(items: Iterable[tuple[int, bytes]], size: int) -> Iterator[Payloads]:
+def split_payloads(
+    items: Iterable[tuple[int, bytes]], size: int, count: int | None = None
+) -> Iterator[Payloads]:
     """Divide (sequence number, payload) pairs into batches of at least `size` bytes of memory.
 
-    The last batch may be smaller.
+    The last batch may be smaller, and so may a batch that has reached `count` items.
     """
     batch: Payloads = {}
     filled = 0
     for sequence, payload in items:
         batch[sequence] = payload
         filled += len(payload) + BUFFER_ENTRY_BYTES
-        if filled >= size:
+        if filled >= size or len(batch) == count:
             yield batch
             batch, filled = {}, 0
     if batch:

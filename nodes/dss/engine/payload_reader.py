@@ -29,7 +29,9 @@ log = logging.getLogger("dss.raft")
 PEER_TIMEOUT_MS: Final = 1_500
 """How long a node waits for another replica's payloads before it asks the next replica."""
 READ_AHEAD_PAGES: Final = 16
-"""How many further pages are read and cached when a file is being read in order."""
+"""How many further pages of full size are read and cached when a file is being read in order."""
+READ_AHEAD_SMALL_PAGES: Final = 64
+"""The same for pages of small payloads."""
 
 RangeDone = Callable[[int, Payloads], None]
 """Receives the first part of a requested range: the part's last sequence number, and its payloads.
@@ -110,7 +112,7 @@ class PayloadReader:
             if page is not None
         }
         to_read = [*pages, *self._pages_ahead(list(pages))]
-        to_cache = dict.fromkeys(to_read[-2 * READ_AHEAD_PAGES :])
+        to_cache = dict.fromkeys(to_read[max(0, len(pages) - READ_AHEAD_PAGES) :])
         read: dict[_Page, Payloads] = {}
 
         def keep(page: _Page, payloads: Payloads) -> None:
@@ -133,8 +135,10 @@ class PayloadReader:
         """Return the pages that follow `pages`, if the reads so far look sequential."""
         if not pages or (pages[0][1] and (pages[0][0], pages[0][1] - 1) not in self._cache):
             return []
+        if len(_adjacent(pages)) > 2:  # A sequential read can span two files.
+            return []
         file, last = pages[-1]
-        end = min(len(file.ends), last + 1 + READ_AHEAD_PAGES)
+        end = min(len(file.ends), last + 1 + READ_AHEAD_SMALL_PAGES)
         limit = file.ends[last] + READ_AHEAD_PAGES * self._store.page_bytes
         return [(file, number) for number in range(last + 1, end) if file.ends[number] <= limit]
 

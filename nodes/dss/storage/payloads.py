@@ -111,7 +111,7 @@ def encode_file(
 ) -> Iterator[bytes]:
     """Yield the contents of the payload file for a range, one page at a time."""
     table, offset = _Table(after, through, [], []), 0
-    for page in split_payloads(payloads.items(), page_bytes):
+    for page in split_payloads(payloads.items(), page_bytes, limits.PAYLOAD_PAGE_ITEMS_MAX):
         framed = _frame(group, _encode(page))
         offset += len(framed)
         table.lasts.append(next(reversed(page)))

@@ -429,7 +429,7 @@ class MessageIndex:
         self.counts[block.states[position]] -= 1
         self.counts[LEASED] += 1
         block.lease(position, until_ms, secret, kind)
-        self._timers.log.watch(block, self._queue, (until_ms, block.first))
+        self._timers.log.watch(block, self._queue, (until_ms, block.columns[SEQUENCE][position]))
 
     def _set_states(self, span: Span, code: int, due_ms: int) -> None:
         block, count = span.block, span.end - span.start
