@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from dss.base.limits import MESSAGE_PRIORITY_MAX
-from dss.core.queues.records import DELAYED, LEASED, READY, Record
+from dss.core.queues.records import LEASED, READY, Record
 
 if TYPE_CHECKING:
     Column: TypeAlias = array[int]
@@ -157,15 +157,12 @@ class Block:
     def earliest(self, column: int = DUE, at_least: Deadline | None = None) -> Deadline | None:
         """Return the earliest deadline in the column DUE or VISIBLE_AT, or None if no row has one.
 
-        `at_least` is the lower bound from the block's timer, which usually saves a scan.
+        `at_least` is a known lower bound, which usually saves a scan of the block.
         """
         if self._packed is not None:
             return self._packed.earliest if column == DUE else self._packed.earliest_visible
         due, sequences = self.columns[column], self.columns[SEQUENCE]
         if at_least is not None:
-            states = self.states
-            if column == DUE and not (LEASED in states or DELAYED in states or self.has(EXPIRES)):
-                return None
             try:
                 return at_least[0], sequences[due.index(at_least[0], self.position(at_least[1]))]
             except ValueError:

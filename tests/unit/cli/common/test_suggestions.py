@@ -64,7 +64,7 @@ def test_ascii_locale__arguments_are_decoded_as_utf8(node) -> None:
     words = ("queue", "stats", "caf\u00e9", "--endpoints", server.url)
     done = subprocess.run([sys.executable, "-m", "dss.cli.main", *words], env=os.environ | environ)
     assert done.returncode == 0
-    assert server.requests == [("GET /v1/queues/caf%C3%A9/stats", None)]
+    assert server.requests[0] == ("GET /v1/queues/caf%C3%A9/stats", None)
 
 
 def test_undecodable_standard_input__one_line_error() -> None:

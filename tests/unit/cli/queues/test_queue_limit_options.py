@@ -13,7 +13,7 @@ from dss.cli.queues.rates import format_setting, rate_or_empty
 
 
 @pytest.fixture
-def run(capsys):
+def queue_command(capsys):
     """Runs `scenario(dss)`. `dss` checks a command's exit code, and returns its output."""
 
     def with_servers(scenario):
@@ -54,7 +54,7 @@ def test_limits__are_set_kept_and_removed(run):
         dss("create q --rate= --key-max-in-flight=")
         assert dss("stats q").endswith("max_in_flight 9\nfair yes\nkey_rate 1/2h, burst 3\n")
 
-    run(scenario)
+    queue_command(scenario)
 
 
 def test_bad_limits__are_refused_with_the_reason(run):
@@ -65,7 +65,7 @@ def test_bad_limits__are_refused_with_the_reason(run):
         assert "--key-burst needs a rate" in dss("create q --rate 1/s --key-burst 2", 2)
         assert "need a fair queue" in dss("create q --key-rate 1/s", 2)
 
-    run(scenario)
+    queue_command(scenario)
 
 
 def test_throttled_key__appears_in_stats_and_peek(run):
@@ -85,7 +85,7 @@ def test_throttled_key__appears_in_stats_and_peek(run):
         assert dss("peek q").count(" key_max_in_flight\n") == 2
         assert dss("peek q --details").count("throttled by key_max_in_flight\n") == 2
 
-    run(scenario)
+    queue_command(scenario)
 
 
 def test_unique_id__merges_sends_from_arguments_and_standard_input(run, monkeypatch):
@@ -97,4 +97,4 @@ def test_unique_id__merges_sends_from_arguments_and_standard_input(run, monkeypa
         dss("receive q")
         assert dss("send q c --unique-id u").startswith("sent")
 
-    run(scenario)
+    queue_command(scenario)
