@@ -43,7 +43,7 @@ def test_rate__is_shown_as_it_was_typed(text, per_ms):
     assert format_setting("rate", rate_or_empty(text)) == text
 
 
-def test_limits__are_set_kept_and_removed(run):
+def test_limits__are_set_kept_and_removed(queue_command):
     def scenario(dss):
         dss("create q --fair --max-in-flight 9 --rate 600/m --burst 5")
         dss("create q --key-max-in-flight 2 --key-rate 1/2h --key-burst 3")
@@ -57,7 +57,7 @@ def test_limits__are_set_kept_and_removed(run):
     queue_command(scenario)
 
 
-def test_bad_limits__are_refused_with_the_reason(run):
+def test_bad_limits__are_refused_with_the_reason(queue_command):
     def scenario(dss):
         for rate in ("10", "0/s", "1/0s", "1/32d", "0.5/s", "1000001/s", "1/week"):
             assert "such as 10/s" in dss(f"create q --rate {rate}", 2)
@@ -68,7 +68,7 @@ def test_bad_limits__are_refused_with_the_reason(run):
     queue_command(scenario)
 
 
-def test_throttled_key__appears_in_stats_and_peek(run):
+def test_throttled_key__appears_in_stats_and_peek(queue_command):
     def scenario(dss):
         dss("create q --fair --key-max-in-flight 1 --visibility 600")
         dss("send q a b c --key big\x1b[2J")
@@ -88,7 +88,7 @@ def test_throttled_key__appears_in_stats_and_peek(run):
     queue_command(scenario)
 
 
-def test_unique_id__merges_sends_from_arguments_and_standard_input(run, monkeypatch):
+def test_unique_id__merges_sends_from_arguments_and_standard_input(queue_command, monkeypatch):
     def scenario(dss):
         assert "--unique-id applies to a single" in dss("send q a b --unique-id u", 2)
         first = dss("send q a --unique-id u").split()[-1]
