@@ -125,9 +125,10 @@ def test_rejected_and_foreign_messages__become_dead_letters(lab, connection, cap
 
 def test_prefetch_limit__covers_all_queues_and_starves_none(lab, connection, monkeypatch):
     monkeypatch.setattr(inbox, "EXCESS_S", 0.01)
+    # Both receives must begin before a message fills the window.
+    next_message = consume(connection, Queue("a"), Queue("b"), prefetch_count=1)
     for name in "aaaabbbb":
         connection.Producer().publish(name, routing_key=name)
-    next_message = consume(connection, Queue("a"), Queue("b"), prefetch_count=1)
     (window,) = {channel._window for channel in connection.connection.channels}
     seen = []
     for _ in range(4):
