@@ -249,8 +249,11 @@ class StreamConnection:
 
     async def stop(self) -> None:
         """Close immediately for a node shutdown, and wait until the close completes."""
-        self._send_responses()
-        self.close(SERVICE_RESTART if self._pending else GOING_AWAY, _SHUTDOWN_REASON)
+        if self.draining:  # Only GOING_AWAY lets the client resend the requests that were ignored.
+            self.evict(_SHUTDOWN_REASON)
+        else:
+            self._send_responses()
+            self.close(SERVICE_RESTART if self._pending else GOING_AWAY, _SHUTDOWN_REASON)
         await asyncio.shield(self._websocket.closed)
 
     def evict(self, reason: str) -> None:

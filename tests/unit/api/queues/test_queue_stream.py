@@ -558,6 +558,23 @@ def test_sdk_receive_cancelled_as_messages_arrive__they_are_released_without_an_
     run_with_queue_servers(scenario)
 
 
+def test_graceful_shutdown_during_a_long_poll__a_later_send_moves_to_another_node():
+    async def scenario(setting):
+        async with connect(setting.urls) as client:
+            jobs = client.queue("jobs")
+            await jobs.create(partitions=8)  # Every node leads a partition, so none sends a hint.
+            receiving = asyncio.ensure_future(jobs.receive(wait=10.0))
+            await until(lambda: setting.services[0].polls.waiting == 1)
+            drain_streams(setting.runners[0].app)
+            sending = asyncio.ensure_future(jobs.send(1))
+            await drain(setting.runners[0])
+            assert not sending.done()
+            await setting.runners[0].cleanup()
+            assert [await sending] == [message.id for message in await receiving]
+
+    run_with_queue_servers(scenario)
+
+
 def test_sdk_create__changes_only_what_it_names() -> None:
     async def scenario(setting: Setting) -> None:
         async with connect(setting.urls[0]) as client:
