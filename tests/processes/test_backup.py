@@ -215,9 +215,6 @@ def test_one_backup_restored_twice__only_on_empty_nodes_and_with_larger_tokens(
     new.start_node("queue-1")
     new.wait_for_readiness_text("lock-1", "queue-1 has none")
     new.lose_disk("queue-1")
-    # A lock node holds a registration while it waits for a leader, and would commit the lost disk.
-    new.kill("lock-1")
-    new.start_node("lock-1")
     done = dss("restore", "--from", old.backup, "--node", env=new.env_of("queue-1"))
     assert done.returncode == 0, done.stderr
     new.start_node("queue-1")

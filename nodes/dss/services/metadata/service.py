@@ -8,13 +8,14 @@ partitions to nodes, once all queue nodes have registered.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import Invalid, Unavailable
+from dss.base.errors import Invalid, NoQuorum, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeConfig
@@ -64,6 +65,8 @@ because only lock nodes may change it.
 
 ANNOUNCE_INTERVAL_S: Final = 1.0
 """How often a lock node checks that the metadata has its current address."""
+LEADER_WAIT_S: Final = 1.0
+"""How long a registration waits for a leader, before its sender tries another lock node."""
 FORGET_AFTER_MS: Final = 3_600_000
 """A node that is in no Raft group is removed from the metadata after being unreachable this long.
 """
@@ -115,6 +118,7 @@ class MetadataService:
         """Returns True while the partition table must wait for a backup's cache values."""
         self._waiting_for = ""
         self._announcing: asyncio.Future[tuple[int, Any]] | None = None
+        self._role_change = asyncio.Event()
         self._tasks = TaskSet()
 
     async def start(self) -> None:
@@ -238,11 +242,36 @@ class MetadataService:
             raise Invalid(f"{peer.node_id} is in none of the peer lists of {self._config.node_id}")
         arguments = {"node_id": peer.node_id, "role": role, "incarnation": peer.incarnation}
         command = msgspec.convert(arguments, RegisterNode)
-        item = self._codec.encode_item(1, command)
-        sink = _ReplySink(reply, peer.incarnation)
-        self._consensus.submit(META_GROUP, (1,), item, (command,), sink)
-        if body:
-            self._announce(AnnounceAddress(peer.node_id, _decode_address(body)))
+        address = _decode_address(body) if body else None
+        self._tasks.spawn(self._register(command, address, _ReplySink(reply, peer.incarnation)))
+
+    async def _register(
+        self, command: RegisterNode, address: Address | None, sink: _ReplySink
+    ) -> None:
+        """Propose a registration once there is a leader, if the node still has that disk.
+
+        A proposal that waited for the leader could register a disk that has been replaced
+        meanwhile, for example by a restore. The new disk would then be refused.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEADER_WAIT_S):
+                while not self._reaches_leader():
+                    self._role_change.clear()
+                    await self._role_change.wait()
+        peer = self._transport.peer(command.node_id)
+        if not self._reaches_leader():
+            sink.respond(1, 503, NoQuorum("the metadata group has no reachable leader").body())
+        elif peer is None or peer.incarnation != command.incarnation:
+            sink.respond(1, 503, Unavailable(f"{command.node_id} has disconnected").body())
+        else:
+            item = self._codec.encode_item(1, command)
+            self._consensus.submit(META_GROUP, (1,), item, (command,), sink)
+            if address is not None:
+                self._announce(AnnounceAddress(command.node_id, address))
+
+    def _reaches_leader(self) -> bool:
+        leader = self._consensus.leader_of(META_GROUP)
+        return leader == self._config.node_id or bool(leader and self._transport.peer(leader))
 
     async def _announce_loop(self) -> None:
         """Keep this node's address in the metadata, and remove nodes that have long been absent.
@@ -296,6 +325,7 @@ class MetadataService:
     # --- the partition table ------------------------------------------------------------
 
     def _role_changed(self, group: int, role: str, term: int, leader: str | None) -> None:
+        self._role_change.set()
         if group == META_GROUP and role == "leader":
             self._make_table()
 

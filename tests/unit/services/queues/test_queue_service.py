@@ -801,6 +801,27 @@ def test_node_with_another_disk__not_ready_and_bootstraps_nothing() -> None:
     asyncio.run(whole())
 
 
+def test_disk_replaced_while_its_registration_waits_for_a_leader__the_new_disk_registers():
+    async def whole():
+        world = World(queues=1)
+        await world.node("lock-1").start()
+        world.lead(META_GROUP, None)
+        for disk in ("old-disk", "new-disk"):
+            node = world.node("queue-1", incarnation=disk)
+            await node.start()
+            await until(lambda node=node: ("lock-1", REGISTER.name) in node.transport.called)
+            await asyncio.sleep(0.01)
+            if disk == "old-disk":
+                await node.stop()
+        world.lead(META_GROUP, "lock-1")
+        members = world.groups[META_GROUP].machines["lock-1"].members
+        await until(lambda: "queue-1" in members)
+        assert members["queue-1"].incarnation == "new-disk"
+        await world.stop()
+
+    run(whole())
+
+
 def test_priorities_in_partitions_of_all_nodes__highest_first() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         await services[0].put("jobs", SPREAD)
