@@ -93,6 +93,21 @@ def test_payloads_deleted_right_after_their_spill__are_reclaimed(restart):
     assert 0 < one.file_bytes() <= FILE_OVERHEAD_BYTES  # A smaller file is not worth rewriting.
 
 
+def test_files_smaller_than_the_buffer__are_reclaimed_only_once_sends_pause():
+    one = OneNode()
+    one.spill_and_purge()
+    payloads = one.node.engine.payloads
+    payloads.budget_bytes, spilled = 1_000_000, payloads.spilled_bytes
+    file = payloads.groups[1].files[-1]
+    one.propose(Send("kept", 1, (Message(bytes(1_000)),) * 100))
+    for _ in range(20):
+        one.propose(Send("kept", 1, (Message(b"x"),)))
+        one.wait(1_000)
+    assert (payloads.spilled_bytes, file in payloads.groups[1].files) == (spilled, True)
+    one.wait(15_000)
+    assert file not in payloads.groups[1].files
+
+
 def test_newest_messages_deleted_before_a_spill__every_spilled_range_is_readable():
     one = OneNode()
     payloads = one.node.engine.payloads

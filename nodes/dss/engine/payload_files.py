@@ -73,6 +73,8 @@ class GroupFiles:
         """True while a repair or compaction is running."""
         self.checked_memory = 0
         """The buffer's memory when the node last compared all buffers with its budget."""
+        self.newest, self.quiet_at_ms = machine.payloads.newest, 0
+        """The newest payload that maintenance has seen, and when the group then counts as quiet."""
         self.stored_bytes = self.spilled_bytes
         """The spilled bytes that the last snapshot needed, plus those that were spilled since."""
         self._generation = max((file.generation for file in files), default=0)

@@ -50,6 +50,8 @@ CHECKS_PER_BUDGET: Final = 32
 """The buffers are compared with their budget each time one has grown by this fraction of it."""
 SHRINK_DIVISOR: Final = 8
 """A snapshot is taken to free files once one in this many spilled bytes has been deleted."""
+QUIET_MS: Final = 10_000
+"""A snapshot that would free less than it spills waits until sends have paused for this long."""
 
 
 class PayloadManager:
@@ -236,6 +238,8 @@ class PayloadManager:
         state.holds.expire(now_ms)
         if not all(state.holds.overlap(*span) for span in state.postponed):
             state.surveyed, state.postponed = None, []
+        if state.machine.payloads.newest != state.newest:
+            state.newest, state.quiet_at_ms = state.machine.payloads.newest, now_ms + QUIET_MS
         if self._needs_snapshot(state, now_ms) and self._engine.snapshotter.can_take(group):
             self._engine.snapshotter.take(group)
         if state.writing.busy:
@@ -260,6 +264,10 @@ class PayloadManager:
             return True
         if not state.machine.payload_bytes and not state.holds:
             return state.surveyed is state.live
+        # A snapshot spills the buffer. Under a steady backlog, it would write as much as it frees,
+        # and consumers would read from disk what fits into memory.
+        if now_ms < state.quiet_at_ms:
+            freed -= state.machine.payloads.memory
         return freed >= max(self.spill_bytes_min, state.stored_bytes // SHRINK_DIVISOR)
 
     def _survey(self, state: GroupFiles) -> None:
