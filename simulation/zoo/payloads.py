@@ -68,9 +68,9 @@ def page_checksum_is_ignored() -> Iterator[None]:
     """Planted bug: deliver and copy the payloads of a page without verifying its checksum."""
     original = PayloadStore.read_pages
 
-    def broken(self: PayloadStore, file: PayloadFile, first: int, end: int) -> Any:
+    def broken(self: PayloadStore, file: PayloadFile, numbers: list[int]) -> Any:
         with mock.patch("dss.storage.payloads._unframe", lambda group, framed: framed[4:]):
-            return original(self, file, first, end)
+            return list(original(self, file, numbers))
 
     with mock.patch.object(PayloadStore, "read_pages", broken):
         yield

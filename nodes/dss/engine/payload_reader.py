@@ -6,9 +6,9 @@ Files are read in a thread. A payload is returned only if its page has passed it
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import dropwhile, groupby, takewhile
+from itertools import dropwhile, pairwise, takewhile
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -77,26 +77,29 @@ class PayloadReader:
         The result omits a payload if its message was deleted, or if no replica has an intact copy.
         """
         state, found = self._groups[gid], Payloads()
-        wanted = self._from_memory(state, sorted(sequences), found)
-        if wanted:
+        wanted = sorted(sequences)
+        # Look only for the first miss, because the cache may change while this read waits.
+        if next(self._from_memory(state, wanted, found), None):
             state.reading.acquire(partial(self._read_files, state, wanted, found, done))
         else:
             done(found)
 
-    def _from_memory(self, state: GroupFiles, sequences: list[int], found: Payloads) -> list[int]:
-        """Add the buffered and cached payloads to `found`, and return the remaining numbers."""
-        buffer, wanted = state.machine.payloads, []
-        page: Payloads = {}
-        for sequence, payload in zip(sequences, buffer.get(sequences), strict=True):
-            if payload is None and sequence not in page:
-                place = _page_of(state, sequence)
-                page = self._cache.get(place, {}) if place else {}
-            payload = payload or page.get(sequence)
-            if payload is not None:
+    def _from_memory(
+        self, state: GroupFiles, sequences: list[int], found: Payloads
+    ) -> Iterator[tuple[_Page | None, int]]:
+        """Add the buffered and cached payloads to `found`, and yield (page, number) of others."""
+        page, cached, last = None, Payloads(), 0
+        for sequence, payload in zip(sequences, state.machine.payloads.get(sequences), strict=True):
+            if payload is None and sequence > last:
+                file = page[0] if page and sequence <= page[0].through else state.covering(sequence)
+                page, cached = None, {}
+                if file and (number := file.page_after(sequence - 1)) < len(file.ends):
+                    page, last = (file, number), file.lasts[number]
+                    cached = self._cache.get(page, cached)
+            if payload := payload or cached.get(sequence):
                 found[sequence] = payload
             else:
-                wanted.append(sequence)
-        return wanted
+                yield page, sequence
 
     def _read_files(
         self,
@@ -105,18 +108,19 @@ class PayloadReader:
         found: Payloads,
         done: Callable[[Payloads], None],
     ) -> None:
-        wanted = self._from_memory(state, wanted, found)
-        pages = {
-            page: list(sequences)
-            for page, sequences in groupby(wanted, partial(_page_of, state))
-            if page is not None
-        }
+        wanted = [each for each in wanted if each not in found]
+        pages: dict[_Page, list[int]] = {}
+        for page, sequence in self._from_memory(state, wanted, found):
+            if page is not None:
+                pages.setdefault(page, []).append(sequence)
         to_read = [*pages, *self._pages_ahead(list(pages))]
         to_cache = dict.fromkeys(to_read[max(0, len(pages) - READ_AHEAD_PAGES) :])
         read: dict[_Page, Payloads] = {}
 
         def keep(page: _Page, payloads: Payloads) -> None:
-            found.update((each, payloads[each]) for each in pages.get(page, ()) if each in payloads)
+            for sequence in pages.get(page, ()):
+                if sequence in payloads:
+                    found[sequence] = payloads[sequence]
             if page in to_cache:
                 read[page] = payloads
 
@@ -135,7 +139,9 @@ class PayloadReader:
         """Return the pages that follow `pages`, if the reads so far look sequential."""
         if not pages or (pages[0][1] and (pages[0][0], pages[0][1] - 1) not in self._cache):
             return []
-        if len(_adjacent(pages)) > 2:  # A sequential read can span two files.
+        if (
+            sum(right != (left[0], left[1] + 1) for left, right in pairwise(pages)) > 1
+        ):  # A sequential read can span two files.
             return []
         file, last = pages[-1]
         end = min(len(file.ends), last + 1 + READ_AHEAD_SMALL_PAGES)
@@ -186,14 +192,18 @@ class PayloadReader:
         if not pages:
             done()
             return
-        files = dict.fromkeys(file for file, _ in pages)
+        files: dict[PayloadFile, list[int]] = {}
+        for file, number in pages:
+            files.setdefault(file, []).append(number)
         errors: dict[PayloadFile, CorruptData] = {}
         for file in files:
             file.readers += 1
 
         def work() -> None:
-            for file, first, end in _adjacent(pages):
-                for number, page in enumerate(self._store.read_pages(file, first, end), first):
+            for file, numbers in files.items():
+                for number, page in zip(
+                    numbers, self._store.read_pages(file, numbers), strict=True
+                ):
                     if isinstance(page, CorruptData):
                         errors.setdefault(file, page)
                     else:
@@ -352,27 +362,6 @@ class PayloadReader:
     def expire_requests(self, now_ms: int) -> None:
         for key in [key for key, each in self._requests.items() if each.deadline_ms <= now_ms]:
             self._requests.pop(key).done(0, {})
-
-
-def _page_of(state: GroupFiles, sequence: int) -> _Page | None:
-    """Return the page that would hold the payload of `sequence`, or None if there is none."""
-    file = state.covering(sequence)
-    if file is None:
-        return None
-    number = file.page_after(sequence - 1)
-    return (file, number) if number < len(file.ends) else None
-
-
-def _adjacent(pages: Sequence[_Page]) -> list[tuple[PayloadFile, int, int]]:
-    """Merge adjacent pages into reads of at most about 1 MiB, as (file, first page, end page)."""
-    reads: list[tuple[PayloadFile, int, int]] = []
-    for file, number in pages:
-        first = number
-        follows = reads and reads[-1][::2] == (file, number)
-        if follows and file.ends[number] - file.page_start(reads[-1][1]) <= limits.MIB:
-            first = reads.pop()[1]
-        reads.append((file, first, number + 1))
-    return reads
 
 
 def _memory(page: _Page, payloads: Payloads) -> int:

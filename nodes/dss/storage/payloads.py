@@ -16,7 +16,7 @@ import re
 import struct
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -31,6 +31,8 @@ _MAGIC: Final = b"DSSPAY1\n"
 _CRC: Final = struct.Struct("<I")
 _TRAILER: Final = struct.Struct("<I8s")
 """The length of the page table, and the magic number."""
+_GAP_BYTES: Final = 32 * limits.KIB
+"""Reading this many unwanted bytes costs less than another system call."""
 _NAME: Final = re.compile(r"([0-9]{10})-([0-9]{16})-([0-9]{16})-([0-9]+)\.pay")
 
 
@@ -218,25 +220,38 @@ class PayloadStore:
                 remove_if_exists(self.files, name)
             raise
 
-    def read_pages(self, file: PayloadFile, first: int, end: int) -> list[Payloads | CorruptData]:
-        """Read and verify the pages from number `first` up to `end`. A bad page is an error."""
-        start = file.page_start(first)
+    def read_pages(
+        self, file: PayloadFile, numbers: Sequence[int]
+    ) -> Iterator[Payloads | CorruptData]:
+        """Read and verify the pages with these ascending numbers. A bad page yields an error."""
+        done = 0
         try:
             with contextlib.closing(self.files.open(file.name, create=False)) as opened:
-                data = opened.pread(file.ends[end - 1] - start, start)
+                for nearby in _reads(file, numbers):
+                    yield from self._read_nearby(opened, file, nearby)
+                    done += len(nearby)
         except OSError as error:
-            return [self._damage(file, first, error.strerror or str(error))] * (end - first)
-        pages: list[Payloads | CorruptData] = []
-        for number in range(first, end):
+            for number in numbers[done:]:
+                yield self._damage(file, number, error.strerror or str(error))
+
+    def _read_nearby(
+        self, opened: File, file: PayloadFile, numbers: list[int]
+    ) -> Iterator[Payloads | CorruptData]:
+        start = file.page_start(numbers[0])
+        try:
+            data = opened.pread(file.ends[numbers[-1]] - start, start)
+        except OSError as error:
+            yield from [self._damage(file, numbers[0], error.strerror or str(error))] * len(numbers)
+            return
+        for number in numbers:
             framed = data[file.page_start(number) - start : file.ends[number] - start]
             try:
                 page = _decode_page(_unframe(file.group, framed))
                 if next(reversed(page), None) != file.lasts[number]:
                     raise ValueError("it holds a different page")
-                pages.append(page)
+                yield page
             except ValueError as error:
-                pages.append(self._damage(file, number, str(error)))
-        return pages
+                yield self._damage(file, number, str(error))
 
     def verify(self, file: PayloadFile) -> CorruptData | None:
         """Read the whole file, including its page table. Return the damage, if there is any."""
@@ -250,6 +265,20 @@ class PayloadStore:
     def _damage(self, file: PayloadFile, page: int, problem: str) -> CorruptData:
         where = f"{self.files.where}/{file.name} at byte {file.page_start(page)}"
         return CorruptData(f"{where}: {problem}")
+
+
+def _reads(file: PayloadFile, numbers: Sequence[int]) -> list[list[int]]:
+    """Group pages that are close to each other into reads of at most about 1 MiB."""
+    reads: list[list[int]] = []
+    start = end = 0
+    for number in numbers:
+        offset = file.page_start(number)
+        if not reads or offset - end > _GAP_BYTES or file.ends[number] - start > limits.MIB:
+            reads.append([])
+            start = offset
+        reads[-1].append(number)
+        end = file.ends[number]
+    return reads
 
 
 def _read_table(opened: File, file: PayloadFile) -> None:

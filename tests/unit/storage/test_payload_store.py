@@ -35,7 +35,7 @@ def read_all(folder):
     """Open the group's only file. Return its intact payloads, and whether damage was reported."""
     store = open_store(folder)
     [file] = store.open_group(GROUP)
-    pages = store.read_pages(file, 0, len(file.ends))
+    pages = list(store.read_pages(file, range(len(file.ends))))
     intact = [page for page in pages if not isinstance(page, CorruptData)]
     return {n: page[n] for page in intact for n in page}, file.damaged or intact != pages
 
@@ -54,7 +54,7 @@ def test_written_file__is_read_back_page_by_page_after_a_restart(tmp_path):
     assert (os.listdir(tmp_path), (tmp_path / NAME).read_bytes()) == ([NAME], GOOD)
     store = open_store(tmp_path)
     [file] = store.open_group(GROUP)
-    assert [list(page) for page in store.read_pages(file, 1, 3)] == [[6, 7], [9]]
+    assert [list(page) for page in store.read_pages(file, [1, 2])] == [[6, 7], [9]]
     assert [file.page_after(sequence) for sequence in (2, 4, 6, 7, 9)] == [0, 1, 1, 2, 3]
     assert read_all(tmp_path) == (PAYLOADS, False)
 
@@ -100,7 +100,7 @@ def test_file_deleted_after_opening__each_page_is_an_error_that_names_it(tmp_pat
     store = open_store(tmp_path)
     [file] = store.open_group(GROUP)
     (tmp_path / NAME).unlink()
-    assert [NAME in error.message for error in store.read_pages(file, 0, 3)] == [True] * 3
+    assert [NAME in error.message for error in store.read_pages(file, range(3))] == [True] * 3
 
 
 def test_crash_during_a_rewrite__superseded_files_are_deleted_and_neighbours_kept(tmp_path):
@@ -130,3 +130,12 @@ def test_disk_is_full__the_write_fails_and_leaves_no_file(tmp_path, monkeypatch,
     with pytest.raises(OSError, match="No space"):
         write(tmp_path, 0, 10)
     assert os.listdir(tmp_path) == []
+
+
+def test_scattered_pages__are_read_although_the_pages_between_them_are_damaged(tmp_path):
+    store, file = open_store(tmp_path), PayloadFile(GROUP, 0, 20, 0)
+    payloads = {sequence: bytes([sequence]) * 10_000 for sequence in range(1, 21)}
+    store.write(file, payloads)
+    path = tmp_path / file.name
+    path.write_bytes(path.read_bytes().replace(payloads[2], payloads[9]))
+    assert list(store.read_pages(file, [0, 2, 18])) == [{n: payloads[n]} for n in (1, 3, 19)]
