@@ -68,6 +68,7 @@ class FlowModel:
         self._queue = queue
         self.is_home = True
         self.had_key_rate = False
+        self._key_rate_ms = 0
         self.bucket: Bucket | None = None
         self._key_buckets: dict[str, Bucket] = {}
         self._unseen: Bucket | None = None
@@ -83,6 +84,8 @@ class FlowModel:
         self.is_home = is_home or not settings.has_flow_control
         self.had_key_rate |= settings.key_rate is not None
         self.bucket = _changed(self.bucket, settings.rate, now_ms)
+        if settings.key_rate != (self._unseen and self._unseen.rate):
+            self._key_rate_ms = now_ms
         self._unseen = _changed(self._unseen, settings.key_rate, now_ms)
         if settings.key_rate is None:
             self._key_buckets = {}
@@ -114,8 +117,13 @@ class FlowModel:
                 self.exhausted[key] = bucket
         return taken
 
-    def admit_keys(self, now_ms: int, limit: int) -> bool:
-        """Admit the keys that have a token again. Return True if there are more than `limit`."""
+    def refill_ms(self) -> float:
+        """Return when the first key is due, or the last change of `key_rate` if that is later."""
+        due_ms = [b.token_ms if k in self._key_buckets else 0 for k, b in self.exhausted.items()]
+        return max(self._key_rate_ms, min(map(math.ceil, due_ms), default=math.inf))
+
+    def admit_keys(self, now_ms: int, limit: int) -> int:
+        """Admit up to `limit` keys that have a token again, and return how many have one."""
         due = sorted(
             (bucket.token_ms, key_hash(key), key)
             for key, bucket in self.exhausted.items()
@@ -124,7 +132,7 @@ class FlowModel:
         for _, _, key in due[:limit]:
             del self.exhausted[key]
             self.rank(key)
-        return len(due) > limit
+        return len(due)
 
     def rank(self, key: Key) -> None:
         """Update the key's position in the rotation, after one of its messages has changed."""

@@ -162,8 +162,10 @@ class PartitionModel:
         self.now_ms = log_ms
         self._expired_by_receives = 0
         self._fire_timers()
-        for queue in self.queues.values():
-            self.counts["keys_postponed"] += queue.flow.admit_keys(log_ms, self._due_items_max)
+        keys_left = self._due_items_max
+        for queue in sorted(self.queues.values(), key=lambda one: (one.flow.refill_ms(), one.name)):
+            keys_left -= queue.flow.admit_keys(log_ms, max(0, keys_left))
+        self.counts["keys_postponed"] += keys_left < 0
         for command, (status, body), _ in steps:
             self.counts[type(command).__name__] += 1
             if isinstance(command, Expire):

@@ -76,6 +76,7 @@ class Promptness:
         self._entries_left = min(left, ENTRIES_PER_BUCKET * self._buckets)
         due_ms = _due_ms(machine)
         is_refill = due_ms < machine._dedup_sweep_ms and not self.model.has_timer_by(int(due_ms))
+        is_refill = is_refill and not any(_is_recounting(machine, one.name) for one in queues)
         self._refill_ms = due_ms if is_refill else math.inf
 
     def _check_throttled(self, machine: QueueMachine, queue: QueueModel) -> None:
@@ -86,11 +87,19 @@ class Promptness:
             reached = queue.flow.limits_reached(key, now_ms)
             is_correct = reason in reached if reached else reason is None
             assert is_correct, f"{key} is throttled by {reason}, not {reached}"
-        if not queue.flow.had_key_rate:  # Otherwise the statistic is an estimate.
+        is_estimate = queue.flow.had_key_rate or _is_recounting(machine, queue.name)
+        if not is_estimate:
             found, expected = machine.throttled(queue.name), len(ready) - queue.flow.allowed(now_ms)
             assert found == expected, f"{queue.name} throttles {found} messages, not {expected}"
 
 
+def _is_recounting(machine: QueueMachine, name: str) -> bool:
+    """Return True if a change of the key limits has not reached all of the queue's keys yet."""
+    queue = machine.queue(name)
+    return bool(queue and queue.messages.fair and queue.messages.fair._outdated)
+
+
 def _due_ms(machine: QueueMachine) -> float:
-    due_ms = machine.next_due_ms()
+    bound_ms, due_ms = machine.due_bound_ms(), machine.next_due_ms()
+    assert due_ms is None or (bound_ms is not None and bound_ms <= due_ms), (bound_ms, due_ms)
     return math.inf if due_ms is None else due_ms

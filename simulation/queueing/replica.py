@@ -81,11 +81,15 @@ class ObservedPartition(ObservedInPieces):
 
     def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
         is_first = index > self._witness.top
+        self.inner.attaches_payloads = is_first or index % 2 == 0
         results = super().apply(index, log_ms, commands)
         self._promptness.check(index, self.inner)
         if is_first and index % BACKUP_EVERY == 0 and self.level >= FLOW_CONTROL_LEVEL:
             self._check_backup(log_ms)
         return results
+
+    def due_bound_ms(self) -> int | None:
+        return self.inner.due_bound_ms()
 
     def _check_backup(self, log_ms: int) -> None:
         """Restore a backup into a separate partition, and check what its limited queues deliver."""

@@ -137,7 +137,7 @@ def every_partition_delivers() -> Patch:
 
 def busiest_key_goes_first() -> Patch:
     """Planted bug: among the keys of the highest priority, serve the one with the most leases."""
-    return _ranks_keys(lambda key: key.rank - 2 * key.leased)
+    return _ranks_keys(lambda key: key.rank and key.rank.number - 2 * key.leased)
 
 
 def fairness_ignores_priority() -> Patch:
@@ -147,7 +147,7 @@ def fairness_ignores_priority() -> Patch:
 
 def equal_keys_do_not_rotate() -> Patch:
     """Planted bug: among keys of equal rank, serve the oldest message, so that a backlog wins."""
-    return _ranks_keys(lambda key: (key.rank, key.next_sequence))
+    return _ranks_keys(lambda key: (key.rank and key.rank.number, key.next_sequence))
 
 
 def rotation_lost_in_a_snapshot() -> Patch:

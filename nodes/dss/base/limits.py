@@ -896,6 +896,8 @@ PAYLOAD_PAGE_ITEMS_MAX: Final = 32
 """A page is decoded as a whole, and a fair queue often needs only one of its payloads."""
 PAYLOAD_CACHE_BYTES: Final = 4 * MIB
 """The memory in which a queue node keeps the payloads that it has read ahead."""
+FAIR_READ_AHEAD_BYTES: Final = 4 * MIB
+"""The memory in which a queue node keeps the payloads that its fair queues will deliver next."""
 PAYLOAD_SCRUB_EVERY_MS: Final = 24 * 3_600_000
 """A node verifies each payload file this often, so that it finds damage while other replicas still
 have a good copy.

@@ -182,6 +182,15 @@ def effort_of(machine: Machine) -> int:
     return getattr(machine, "effort", 0)
 
 
+def due_bound_of(machine: Machine) -> int | None:
+    """Return the state machine's `due_bound_ms()` if it has that method, or else `next_due_ms()`.
+
+    The bound may belong to a cancelled timer, until a call of `due` corrects it. The leader reads
+    it after every commit, and almost every ack cancels a queue's earliest timer.
+    """
+    return getattr(machine, "due_bound_ms", machine.next_due_ms)()
+
+
 def swap_state(machine: Any, fresh: Any, fields: Sequence[str]) -> None:
     """Swap the given fields of `machine` and `fresh`.
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from dss.base.levels import TIMERS_LEVEL
 from dss.base.limits import CHECKPOINT_EVERY_MS
+from dss.core.machine import due_bound_of
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import NODE_HEARTBEAT
 from dss.engine.group import NULL_SINK, Group
@@ -94,7 +95,7 @@ class Ticker:
         self._engine.hooks.flush()
 
     def _propose_due(self, group: Group, now_ms: int, checkpoint_due: bool) -> None:
-        due_ms = group.machine.next_due_ms()
+        due_ms = due_bound_of(group.machine)
         if due_ms is None and not checkpoint_due:
             return
         log_ms = group.raft.log_ms(now_ms)
@@ -155,7 +156,7 @@ class Ticker:
         if group.leaderless_since_ms is not None:
             soonest = min(soonest, self._engine.applier.leaderless_deadline_ms(group))
         if raft.role == "leader" and not group.due_in_flight:
-            due_ms = group.machine.next_due_ms()
+            due_ms = due_bound_of(group.machine)
             if due_ms is not None and (at_ms := now_ms + due_ms - raft.log_ms(now_ms)) < soonest:
                 soonest = at_ms
         return soonest

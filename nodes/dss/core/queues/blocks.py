@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from dss.base.limits import MESSAGE_PRIORITY_MAX
-from dss.core.queues.records import LEASED, READY, Record
+from dss.core.queues.records import READY, Record
 
 if TYPE_CHECKING:
     Column: TypeAlias = array[int]
@@ -42,10 +42,12 @@ ROW_OVERHEAD_BYTES: Final = 16
 
 Deadline = tuple[int, int]
 """A row's (`due_ms` or `visible_at_ms`, sequence number). Timers fire in this order."""
+Lease = tuple[int, int, int]
+"""The end, the secret and the kind of a receive's leases."""
 
-_TRIM_ROWS: Final = 32
+TRIM_ROWS: Final = 32
 """An array keeps its capacity when items are deleted a few at a time. A shrinking block therefore
-copies its columns at each multiple of this many rows.
+copies its columns when it passes a multiple of this many rows.
 """
 _STATE_OF_CODE: Final = bytes(READY if code >= READY_CODE else code for code in range(256))
 _ZEROS: Final = [array(typecode, [0]) for typecode in TYPECODES]
@@ -84,6 +86,11 @@ class PackedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def state_code(state: int, priority: int) -> int:
     return READY_CODE + priority if state == READY else state
+
+
+def _trim_step(rows: int) -> int:
+    """Return a power of two that is at most an eighth of `rows`, but at least TRIM_ROWS."""
+    return max(TRIM_ROWS, 1 << rows.bit_length() >> 4)
 
 
 def _little_endian(column: Column) -> Column:
@@ -183,7 +190,7 @@ class Block:
             self._allocated(number)[position] = value
         elif (column := self._edit()[number]) and column[position]:
             column[position] = 0
-            if not any(reversed(column)):  # Rows are usually cleared from the front.
+            if not column[-1] and column.tobytes() == bytes(len(column) * column.itemsize):
                 self.columns[number] = _ABSENT
 
     def assign(self, number: int, start: int, values: Iterable[int]) -> None:
@@ -199,16 +206,12 @@ class Block:
         self._edit()
         self.states[start:end] = bytes((code,)) * (end - start)
 
-    def lease(self, position: int, until_ms: int, secret: int, kind: int) -> None:
-        """Lease one row. See `MessageIndex.lease`."""
+    def make_writable(self, numbers: Iterable[int]) -> None:
+        """Allow the caller to overwrite values in these columns and in `states`."""
         columns = self._edit()
-        (columns[TRIES] or self._allocated(TRIES))[position] += 1
-        (columns[DUE] or self._allocated(DUE))[position] = until_ms
-        receipt = secret or self.record(position).deliveries
-        (columns[RECEIPT] or self._allocated(RECEIPT))[position] = receipt
-        if kind:
-            (columns[LEASE_KIND] or self._allocated(LEASE_KIND))[position] = kind
-        self.states[position] = LEASED
+        for number in numbers:
+            if not columns[number]:
+                self._allocated(number)
 
     def _allocated(self, number: int) -> Column:
         columns = self._edit()
@@ -228,14 +231,18 @@ class Block:
         self.states[position:position] = states
         self.first = columns[SEQUENCE][0]
 
-    def delete(self, start: int, end: int) -> None:
-        columns, rows = self._edit(), slice(start, end)
+    def delete(self, *places: int | slice) -> None:
+        """Delete rows or ranges of rows, which must be given in descending order."""
+        columns, states = self._edit(), self.states
+        before = len(states)
         for column in filter(None, columns):
-            del column[rows]
-        del self.states[rows]
-        if self.states:
+            for place in places:
+                del column[place]
+        for place in places:
+            del states[place]
+        if states:
             self.first = columns[SEQUENCE][0]
-            if not len(self.states) % _TRIM_ROWS:
+            if len(states) // (step := _trim_step(before)) < before // step:
                 columns[:] = [column[:] if column else _ABSENT for column in columns]
 
     def clear(self) -> None:
@@ -247,7 +254,7 @@ class Block:
         """Move the rows of `source` from position `start` on to the end of this block."""
         values = {number: column[start:] for number, column in enumerate(source.columns) if column}
         self.insert(len(self), bytes(source.states[start:]), values)
-        source.delete(start, len(source))
+        source.delete(slice(start, None))
 
     # --- the packed form -----------------------------------------------------------------
 

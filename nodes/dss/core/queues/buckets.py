@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from heapq import heappop, heappush
 from typing import Final
 
-from dss.base.limits import DUE_ITEMS_MAX, FLOW_LIMIT_MAX, RATE_PERIOD_MS_MAX
+from dss.base.limits import FLOW_LIMIT_MAX, RATE_PERIOD_MS_MAX
 from dss.core.queues.commands import Rate
 from dss.core.queues.sizes import shrunk
 from dss.core.queues.timers import NEVER_MS
@@ -132,27 +132,31 @@ class KeyBuckets:
     def _due_ms(self, heap: list[int], tokens: int, step_ms: int = 1) -> int:
         return self.meter.due_ms(heap[0] >> _KEY_BITS, tokens, step_ms) if heap else NEVER_MS
 
+    def refill_ms(self) -> int:
+        """Return when the next empty bucket has a token. All replicas agree on this time."""
+        return self._due_ms(self._empty, 1)
+
     def due_ms(self) -> int:
-        """Return when `refill` next has work."""
-        full_ms = self._due_ms(self._filling, self.meter.burst, SWEEP_MS)
-        return min(self._due_ms(self._empty, 1), full_ms)
+        """Return when `refill` or `sweep` next has work."""
+        return min(self.refill_ms(), self._due_ms(self._filling, self.meter.burst, SWEEP_MS))
 
     def refill(self, now_ms: int) -> Iterator[int]:
-        """Yield up to DUE_ITEMS_MAX keys whose bucket has a token again, or has become full."""
-        meter = self.meter
-        for _ in range(DUE_ITEMS_MAX):
-            if self._due_ms(self._empty, 1) <= now_ms:
-                bucket, key = divmod(heappop(self._empty), _KEY_MASK + 1)
-                self._store(key, bucket, meter.tokens(bucket, now_ms))
-            elif self._due_ms(self._filling, meter.burst, SWEEP_MS) <= now_ms:
-                key = heappop(self._filling) & _KEY_MASK
-                bucket = self._buckets[key] >> _TOKENS_BITS
-                if meter.due_ms(bucket, meter.burst, SWEEP_MS) <= now_ms:
-                    del self._buckets[key]
-                else:
-                    heappush(self._filling, bucket << _KEY_BITS | key)
+        """Yield the keys whose bucket has a token again."""
+        while self.refill_ms() <= now_ms:
+            bucket, key = divmod(heappop(self._empty), _KEY_MASK + 1)
+            self._store(key, bucket, self.meter.tokens(bucket, now_ms))
+            yield key
+
+    def sweep(self, now_ms: int) -> Iterator[int]:
+        """Forget full buckets, and yield each key that was examined. `refill` must finish first."""
+        meter, is_refilled = self.meter, self.refill_ms() > now_ms
+        while is_refilled and self._due_ms(self._filling, meter.burst, SWEEP_MS) <= now_ms:
+            key = heappop(self._filling) & _KEY_MASK
+            bucket = self._buckets[key] >> _TOKENS_BITS
+            if meter.due_ms(bucket, meter.burst, SWEEP_MS) <= now_ms:
+                del self._buckets[key]
             else:
-                return
+                heappush(self._filling, bucket << _KEY_BITS | key)
             yield key
 
     def save(self) -> Iterator[tuple[int, bytes]]:

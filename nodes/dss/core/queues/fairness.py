@@ -6,83 +6,109 @@ joins at the back whenever its rank changes. Serving the key with the fewest lea
 workers' time. Round robin would share only the deliveries, and a key with long jobs would end up
 occupying all workers.
 
-No operation scans a key's backlog or visits all keys. A snapshot stores the order of the candidates
-and the buckets. The rest is derived from the index, which reports each change of a message's state.
+No operation scans a key's backlog. A change of the limits applies at once, but updates the keys'
+statistics over several log entries. A snapshot stores the order of the candidates and the buckets.
+The rest is derived from the index, which reports each change of a message's state.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import insort
-from collections import OrderedDict
-from collections.abc import Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
-import msgspec
-
+from dss.base.limits import DUE_ITEMS_MAX
 from dss.core.queues import sizes
-from dss.core.queues.blocks import CODES, READY_CODE, Column
+from dss.core.queues.blocks import READY_CODE, TRIM_ROWS, Column
 from dss.core.queues.buckets import UNLIMITED, KeyBuckets
 from dss.core.queues.commands import QueueSettings
-from dss.core.queues.keys import insert_sorted, remove_sorted
+from dss.core.queues.keys import CHUNK_ITEMS, insert_sorted, remove_sorted
 from dss.core.queues.records import LEASED
+from dss.core.queues.timers import NEVER_MS
 
 NO_KEY: Final = 0
 """The group of the messages without a key, which is exempt from the key limits."""
-ABSENT: Final = -1
-"""The state byte of a message that is not in the index, and the rank of a key that has none."""
 
 _SEQUENCE_BITS: Final = 59
 _SEQUENCE_MASK: Final = 2**_SEQUENCE_BITS - 1
 _COUNT_BITS: Final = UNLIMITED.bit_length()
 
 
-class KeyState(msgspec.Struct, gc=False):
+@dataclass(slots=True, eq=False)  # Assigning a field of a `msgspec.Struct` is slower.
+class KeyState:
     """A key that has messages."""
 
     key: int
     tokens: int
     """A copy of `KeyBuckets.tokens`."""
+    front: Column
+    """The next ready messages. Each is its sequence number, with its negated priority in the higher
+    bits, so that ascending order is delivery order.
+    """
+    rest: list[Column] | None = None
+    """The ready messages after `front`, which holds at most CHUNK_ITEMS."""
     messages: int = 0
     ready: int = 0
     leased: int = 0
-    head: int = 0
-    """The next ready message, or 0. Its inverted priority is in the bits above its sequence number,
-    so that ascending order is delivery order.
-    """
-    rest: list[Column] | None = None
-    """The other ready messages, in the same form."""
-    rank: int = ABSENT
-    load: int = 0
-    """The key's entry in `FairKeys._loads`, or 0 for none."""
+    allowed: int = 0
+    """The ready messages that the key limits allow now."""
+    prioritized: bool = False
+    """False if no ready message has a priority, which saves reading `front`."""
+    rank: Rank | None = None
+    previous: KeyState | None = None
+    next: KeyState | None = None
+
+    def __repr__(self) -> str:
+        return f"KeyState({self.key}, ready={self.ready}, leased={self.leased})"
 
     @property
     def next_sequence(self) -> int:
-        return self.head & _SEQUENCE_MASK
+        return self.front[0] & _SEQUENCE_MASK if self.ready else 0
 
-    def add_ready(self, item: int) -> None:
-        self.ready += 1
-        if item < self.head or not self.head:
-            item, self.head = self.head, item
-        if self.rest:
-            insert_sorted(self.rest, item)
-        elif item:
-            self.rest = [array("q", (item,))]
+    def enter(self, sequence: int, code: int) -> None:
+        """Count a message that now has the state byte `code`."""
+        if code == LEASED:
+            self.leased += 1
+        elif code >= READY_CODE:
+            if self.ready:
+                self._edit(insert_sorted, _item(sequence, code))
+            else:
+                self.front.append(_item(sequence, code))
+            self.ready += 1
+            self.prioritized |= code > READY_CODE
 
-    def remove_ready(self, item: int) -> None:
-        self.ready -= 1
-        rest = self.rest
-        if rest is None:
-            self.head = 0
-            return
-        if item == self.head:
-            self.head = rest[0].pop(0)
-            if not rest[0]:
-                del rest[0]
-        else:
-            remove_sorted(rest, item)
-        self.rest = rest or None
+    def leave(self, sequence: int, code: int) -> None:
+        """Undo `enter`."""
+        if code == LEASED:
+            self.leased -= 1
+        elif code >= READY_CODE:
+            self._edit(remove_sorted, _item(sequence, code))
+            self.ready -= 1
+
+    def _edit(self, change: Callable[[list[Column], int], None], item: int) -> None:
+        chunks = self.rest or []
+        chunks.insert(0, self.front)
+        change(chunks, item)
+        self.front = chunks.pop(0) if chunks else array("q")
+        self.rest = chunks or None
+
+
+@dataclass(slots=True, eq=False)
+class Rank:
+    """The candidates of one rank, as a doubly linked list.
+
+    An `OrderedDict` of thousands of keys would cost several more CPU cache misses per message.
+    """
+
+    number: int
+    """The keys' leases, with their negated priority in the higher bits. The lowest is the best."""
+    allowance: int
+    """The most messages that the key limits allow each of these keys at once."""
+    first: KeyState | None = None
+    last: KeyState | None = None
 
 
 class FairKeys:
@@ -94,42 +120,55 @@ class FairKeys:
         self.memory = 0
         self._partition = partition
         self._max_in_flight = self._burst = UNLIMITED
-        self._candidates: dict[int, OrderedDict[int, KeyState]] = {}
-        self._ranks: list[int] = []
+        self._ranks: dict[int, Rank] = {}
+        self._rank_numbers: list[int] = []
         """The ranks that have candidates, best first."""
-        self._loads: dict[int, int] = {}
-        """How many candidates have each (leases, ready messages that have a token). A change of the
-        limits computes `_allowed` from these few entries.
-        """
         self._allowed = 0
-        self._messages = self._backlogged_keys = 0
+        """The sum of `KeyState.allowed`."""
+        self._outdated: list[int] = []
+        """The keys whose `allowed` may predate the current limits. Not replicated."""
+        self._messages = self._newest = self.candidate_count = 0
+
+    def __del__(self) -> None:
+        """Break the reference cycles of the lists, because a node seldom collects garbage."""
+        for state in self.keys.values():
+            state.rank = state.previous = state.next = None
 
     def configure(self, settings: QueueSettings, now_ms: int) -> None:
         self.buckets.meter.set_rate(settings.key_rate, now_ms)
-        self._burst = settings.key_rate.capacity if settings.key_rate else UNLIMITED
-        self._max_in_flight = settings.key_max_in_flight or UNLIMITED
-        self._allowed = sum(self._allowed_of(load) * keys for load, keys in self._loads.items())
+        burst = settings.key_rate.capacity if settings.key_rate else UNLIMITED
+        limits = burst, settings.key_max_in_flight or UNLIMITED
+        if limits != (self._burst, self._max_in_flight):
+            self._burst, self._max_in_flight = limits
+            for rank in self._ranks.values():
+                rank.allowance = self._allowance(rank.number)
+            self._outdated = list(self.keys)
+            self.recount(DUE_ITEMS_MAX)
 
     # --- reading -------------------------------------------------------------------------
 
     @property
     def allowed(self) -> int:
         """How many messages the key limits allow now. It is 0 exactly if `next_key` finds none."""
-        keyless = self.keys.get(NO_KEY)
-        return self._allowed + (keyless.ready if keyless else 0)
+        if self._outdated:
+            return 0 if self.next_key() is None else max(1, self._allowed)
+        return self._allowed
 
-    def _allowed_of(self, load: int) -> int:
-        allowed = min(load & UNLIMITED, self._burst, self._max_in_flight - (load >> _COUNT_BITS))
-        return allowed if allowed > 0 else 0
+    def due_ms(self, now_ms: int) -> int:
+        """Return when `refill`, `sweep` or `recount` next has work."""
+        return min(self.buckets.due_ms(), now_ms if self._outdated else NEVER_MS)
+
+    def _allowance(self, rank_number: int) -> int:
+        return max(0, min(self._burst, self._max_in_flight - (rank_number & UNLIMITED)))
 
     def next_key(self) -> KeyState | None:
         """Return the key to serve next, or None if no key may have a further lease."""
-        for rank in self._ranks:
-            candidates = self._candidates[rank]
-            if rank & UNLIMITED < self._max_in_flight:
-                return candidates[next(iter(candidates))]
-            if NO_KEY in candidates:
-                return candidates[NO_KEY]
+        for number in self._rank_numbers:
+            rank = self._ranks[number]
+            if rank.allowance:
+                return rank.first
+            if (keyless := self.keys.get(NO_KEY)) is not None and keyless.rank is rank:
+                return keyless
         return None
 
     def throttled_by(self, key: int) -> str | None:
@@ -141,100 +180,168 @@ class FairKeys:
             return "key_max_in_flight"
         return None if state.tokens else "key_rate"
 
-    @property
-    def candidate_count(self) -> int:
-        return sum(map(len, self._candidates.values()))
-
     def order(self) -> Iterator[int]:
         """Iterate over the candidates, best first."""
-        return chain.from_iterable(map(self._candidates.__getitem__, self._ranks))
+        return (state.key for state in self._candidates())
+
+    def upcoming(self, count: int) -> list[int]:
+        """Guess the next `count` messages, assuming that the candidates take turns."""
+        depth, extra = divmod(count, max(1, self.candidate_count))
+        states = islice(self._candidates(), count)
+        if not depth:
+            return [state.front[0] & _SEQUENCE_MASK for state in states]
+        fronts = (state.front[: depth + (at < extra)] for at, state in enumerate(states))
+        return [item & _SEQUENCE_MASK for front in fronts for item in front]
+
+    def _candidates(self) -> Iterator[KeyState]:
+        for number in self._rank_numbers:
+            state = self._ranks[number].first
+            while state is not None:
+                yield state
+                state = state.next
 
     # --- changing ------------------------------------------------------------------------
 
-    def lease(self, state: KeyState, now_ms: int) -> None:
-        """Record a lease of the key's next message. The caller then calls `count_memory`."""
-        state.remove_ready(state.head)
-        state.leased += 1
-        if self._burst != UNLIMITED and state.key != NO_KEY:
-            state.tokens = self.buckets.take(state.key, now_ms)
-        self._place(state)
-
-    def move(self, rows: Iterable[tuple[int, int, int, int]]) -> None:
-        """Record changes of state, each as (key, sequence number, old and new state byte)."""
-        keys = self.keys
-        for key, sequence, old, new in rows:
-            state = keys.get(key)
+    def add(self, keys: Sequence[int], sequences: Sequence[int], codes: bytes) -> None:
+        """Record new messages with these keys and state bytes. `sequences` must ascend."""
+        are_newest, self._newest = sequences[0] > self._newest, max(sequences[-1], self._newest)
+        self._messages += len(keys)
+        # Lookups in a separate pass let the CPU overlap their cache misses.
+        known = list(map(self.keys.get, keys))
+        for key, found, sequence, code in zip(keys, known, sequences, codes, strict=True):
+            state = found or self.keys.get(key)
             if state is None:
-                state = keys[key] = KeyState(key, self.buckets.tokens(key))
-            if old == ABSENT:
-                self._messages += 1
-                self._backlogged_keys += state.messages == 1
-                state.messages += 1
-            elif old == LEASED:
-                state.leased -= 1
-            elif old >= READY_CODE:
-                state.remove_ready(CODES - 1 - old << _SEQUENCE_BITS | sequence)
-            if new >= READY_CODE:
-                state.add_ready(CODES - 1 - new << _SEQUENCE_BITS | sequence)
-            elif new == LEASED:
-                state.leased += 1
-            elif new == ABSENT:
-                state.messages -= 1
-                self._backlogged_keys -= state.messages == 1
-                self._messages -= 1
-                if not state.messages:
-                    del keys[key]
-            self._place(state)
-        self.count_memory()
-
-    def refill(self, now_ms: int) -> int:
-        """Update the keys whose buckets are due, and return their number."""
-        count = 0
-        for key in self.buckets.refill(now_ms):
-            count += 1
-            if (state := self.keys.get(key)) is not None:
-                state.tokens = self.buckets.tokens(key)
+                state = self.keys[key] = KeyState(key, self.buckets.tokens(key), array("q"))
+            state.messages += 1
+            back, rank = state.rest[-1] if state.rest else state.front, state.rank
+            if code != READY_CODE or not are_newest or len(back) >= CHUNK_ITEMS:
+                state.enter(sequence, code)
+                self._place(state)
+                continue
+            back.append(sequence)  # The usual case, in which a candidate keeps its rank.
+            state.ready = ready = state.ready + 1
+            if rank is not None and ready <= rank.allowance and ready <= state.tokens:
+                state.allowed += 1
+                self._allowed += 1
+            else:
                 self._place(state)
         self.count_memory()
-        return count
+
+    def lease(self, count: int, now_ms: int) -> list[int]:
+        """Record leases of up to `count` messages, and return them in delivery order."""
+        sequences = []
+        for _ in range(count):
+            if (state := self.next_key()) is None:
+                break
+            sequences.append(state.front.pop(0) & _SEQUENCE_MASK)
+            if not len(state.front) % TRIM_ROWS:
+                state.front = (
+                    state.rest.pop(0) if state.rest and not state.front else state.front[:]
+                )
+            state.ready -= 1
+            state.leased += 1
+            if self._burst != UNLIMITED and state.key != NO_KEY:
+                state.tokens = self.buckets.take(state.key, now_ms)
+            self._place(state)
+        self.count_memory()
+        return sequences
+
+    def change(self, key: int, sequence: int, old: int, new: int) -> None:
+        """Record a change of a message's state byte."""
+        state = self.keys[key]
+        state.leave(sequence, old)
+        state.enter(sequence, new)
+        self._place(state)
+
+    def remove(self, keys: Iterable[int], sequences: Sequence[int], codes: Iterable[int]) -> None:
+        """Record the removal of messages with these keys and state bytes."""
+        states = list(map(self.keys.__getitem__, keys))
+        for state, sequence, code in zip(states, sequences, codes, strict=False):
+            if code == LEASED:
+                state.leased -= 1
+            else:
+                state.leave(sequence, code)
+            state.messages -= 1
+            if not state.messages:
+                del self.keys[state.key]
+            if state.rank is not None:
+                self._place(state)
+        self._messages -= len(sequences)
+        self.count_memory()
+
+    def refill(self, now_ms: int, limit: int) -> int:
+        """Update up to `limit` keys that have a token again, and return their number."""
+        return self._update(list(islice(self.buckets.refill(now_ms), limit)))
+
+    def sweep(self, now_ms: int, limit: int) -> int:
+        """Like `refill`, for the keys whose buckets may be full. No key changes its rank."""
+        return self._update(list(islice(self.buckets.sweep(now_ms), limit)))
+
+    def recount(self, limit: int) -> int:
+        """Like `sweep`, for the keys that a change of the limits has not reached yet."""
+        return self._update([self._outdated.pop() for _ in range(min(limit, len(self._outdated)))])
+
+    def _update(self, keys: list[int]) -> int:
+        for state in filter(None, map(self.keys.get, keys)):
+            state.tokens = self.buckets.tokens(state.key)
+            self._place(state)
+        self.count_memory()
+        return len(keys)
 
     def _place(self, state: KeyState) -> None:
-        """Update the rank and the load of a key that has changed."""
-        rank, load = ABSENT, 0
-        if usable := state.ready if state.ready < state.tokens else state.tokens:
-            rank = state.head >> _SEQUENCE_BITS << _COUNT_BITS | state.leased
-            load = state.leased << _COUNT_BITS | usable
-        if rank != state.rank:
-            self._set_rank(state, rank)
-        if load != state.load and state.key != NO_KEY:
-            loads, old, state.load = self._loads, state.load, load
-            if old and (others := loads.pop(old) - 1):
-                loads[old] = others
-            if load:
-                loads[load] = loads.get(load, 0) + 1
-            if self._max_in_flight == self._burst == UNLIMITED:
-                self._allowed += usable - (old & UNLIMITED)
-            else:
-                self._allowed += self._allowed_of(load) - self._allowed_of(old)
+        """Update the rank and the allowed messages of a key that has changed."""
+        rank = None
+        allowed = state.ready if state.ready < state.tokens else state.tokens
+        if allowed:
+            number = state.leased
+            if state.prioritized:
+                number |= state.front[0] >> _SEQUENCE_BITS << _COUNT_BITS
+                state.prioritized = number < 0
+            rank = self._ranks.get(number)
+            if rank is None:
+                rank = self._ranks[number] = Rank(number, self._allowance(number))
+                insort(self._rank_numbers, number)
+            if allowed > rank.allowance and state.key != NO_KEY:
+                allowed = rank.allowance
+        if allowed != state.allowed:
+            self._allowed += allowed - state.allowed
+            state.allowed = allowed
+        if rank is not state.rank:
+            self._move(state, rank)
 
-    def _set_rank(self, state: KeyState, rank: int) -> None:
-        candidates, old = self._candidates, state.rank
-        if old != ABSENT:
-            del candidates[old][state.key]
-            if not candidates[old]:
-                del candidates[old]
-                self._ranks.remove(old)
-        if rank != ABSENT:
-            if rank not in candidates:
-                candidates[rank] = OrderedDict()
-                insort(self._ranks, rank)
-            candidates[rank][state.key] = state
-        state.rank = rank
+    def _move(self, state: KeyState, rank: Rank | None) -> None:
+        """Unlink a key from its rank, and append it to `rank` unless that is None."""
+        old, previous, following = state.rank, state.previous, state.next
+        if old is None:
+            self.candidate_count += 1
+        else:
+            if previous is None:
+                old.first = following
+            else:
+                previous.next = following
+            if following is not None:
+                following.previous = previous
+            else:
+                old.last = previous
+                if previous is None and old is not rank:
+                    del self._ranks[old.number]
+                    self._rank_numbers.remove(old.number)
+        state.rank, state.next = rank, None
+        if rank is None:
+            self.candidate_count -= 1
+            state.previous = None
+            return
+        last = state.previous = rank.last
+        rank.last = state
+        if last is None:
+            rank.first = state
+        else:
+            last.next = state
 
     def restore_order(self, order: Iterable[int]) -> None:
         """Arrange the candidates as `order` listed them, after all messages have been added."""
-        for key in order:
-            self._candidates[self.keys[key].rank].move_to_end(key)
+        for state in map(self.keys.__getitem__, order):
+            self._move(state, state.rank)
 
     def count_memory(self) -> None:
         """Update the estimate. Each key reserves a bucket, because a receive is never refused."""
@@ -242,7 +349,6 @@ class FairKeys:
         memory = (
             keys * sizes.FAIR_KEY_BYTES
             + (keys + len(self.buckets)) * sizes.BUCKET_BYTES
-            + self._backlogged_keys * sizes.BLOCKED_KEY_BYTES
             + self._messages * sizes.BLOCKED_BYTES
         )
         self._partition.memory += memory - self.memory
@@ -254,5 +360,9 @@ class FairKeys:
 
     def shrink(self) -> None:
         self.keys = sizes.shrunk(self.keys)
-        self._candidates = {rank: sizes.shrunk(keys) for rank, keys in self._candidates.items()}
         self.buckets.shrink()
+
+
+def _item(sequence: int, code: int) -> int:
+    """Return a ready message's entry in `KeyState.front`."""
+    return READY_CODE - code << _SEQUENCE_BITS | sequence

@@ -68,7 +68,7 @@ class Flow:
         The latter timer makes the leader log checkpoints, so that a failover loses little refill.
         """
         meter, fair = self.meter, self._index.fair
-        due_ms = NEVER_MS if fair is None else fair.buckets.due_ms()
+        due_ms = NEVER_MS if fair is None else fair.due_ms(now_ms)
         tokens = meter.tokens(self.bucket, now_ms)
         if not tokens:
             return min(due_ms, meter.due_ms(self.bucket, 1))

@@ -6,8 +6,8 @@ import re
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import compress, islice, repeat
-from operator import add, attrgetter
+from itertools import compress, islice
+from operator import add
 from typing import Final
 
 import msgspec
@@ -40,7 +40,7 @@ from dss.core.queues.blocks import (
     state_code,
 )
 from dss.core.queues.failures import Failures
-from dss.core.queues.fairness import ABSENT, FairKeys
+from dss.core.queues.fairness import FairKeys
 from dss.core.queues.records import COUNTED, LEASED, Failure, Record
 from dss.core.queues.sizes import Totals
 from dss.core.queues.timers import Timers
@@ -52,7 +52,6 @@ _OPTIONAL_COLUMNS: Final = (PRIORITY, NOT_BEFORE, EXPIRES, KEY)
 _NOWHERE: Final = 2**63
 _NOT_LEASED: Final = re.compile(b"([^%c])\\1*" % LEASED)
 """Matches adjacent rows of `Block.states` that have the same state, unless that is LEASED."""
-_first: Final = attrgetter("first")
 
 
 class Span(msgspec.Struct, frozen=True, gc=False):
@@ -80,19 +79,6 @@ class Span(msgspec.Struct, frozen=True, gc=False):
         return Span(self.number, self.block, self.start, self.start + count)
 
 
-class Rows(list[tuple[list[Column], int]]):
-    """Scattered rows, each as (its block's columns, position), that can be read like a `Span`."""
-
-    def values(self, column: int) -> list[int]:
-        return [values[at] if (values := columns[column]) else 0 for columns, at in self]
-
-    def has(self, column: int) -> bool:
-        return any(self.values(column))
-
-    def deliveries(self, tries: Sequence[int]) -> Sequence[int]:
-        return list(map(add, tries, self.values(UNCOUNTED)))
-
-
 class MessageIndex:
     """Message rows in sequence order. The index keeps its counts and timers up to date.
 
@@ -105,18 +91,21 @@ class MessageIndex:
 
     Attributes:
         counts: the number of rows for each byte value of `Block.states`.
-        fair: the keys of a fair queue. The index reports each change to them, except for a lease.
+        fair: the keys of a `FairIndex`, to which the index reports each change.
     """
 
     def __init__(
         self, queue: str, partition: Totals, timers: Timers | None, *, track_arrival: bool
     ) -> None:
         self.blocks: list[Block] = []
+        self.block_rows = BLOCK_ROWS
         self.counts = [0] * CODES
         self.totals = Totals()
         self.fair: FairKeys | None = None
         self.failures = Failures(dead=timers is None)
         self.arrival: dict[int, None] | None = {} if track_arrival else None
+        self._firsts: list[int] = []
+        """Each block's `first`, so that a search reads no blocks."""
         self._queue = queue
         self._partition = partition
         self._timers = timers
@@ -145,7 +134,7 @@ class MessageIndex:
 
     def find(self, sequence: int, count: int = 1) -> Span | None:
         """Return the row of `sequence` and the following ones of its block, up to `count` rows."""
-        number = bisect_right(self.blocks, sequence, key=_first) - 1
+        number = bisect_right(self._firsts, sequence) - 1
         if number < 0:
             return None
         block = self.blocks[number]
@@ -159,11 +148,6 @@ class MessageIndex:
         span = self.find(sequence)
         assert span is not None, f"queue {self._queue!r} has no message {sequence}"
         return span
-
-    def locate(self, sequence: int) -> tuple[Block, int]:
-        """Like `row`, but return only the block and the position, which is faster."""
-        block = self.blocks[bisect_right(self.blocks, sequence, key=_first) - 1]
-        return block, block.position(sequence)
 
     def get(self, sequence: int) -> Record | None:
         span = self.find(sequence)
@@ -183,11 +167,11 @@ class MessageIndex:
 
     def blocks_after(self, sequence: int) -> list[Block]:
         """Return the blocks that may have sequence numbers above `sequence`."""
-        return self.blocks[max(0, bisect_right(self.blocks, sequence, key=_first) - 1) :]
+        return self.blocks[max(0, bisect_right(self._firsts, sequence) - 1) :]
 
     def blocks_before(self, sequence: int) -> list[Block]:
         """Return the blocks that have sequence numbers below `sequence`, or all if that is 0."""
-        return self.blocks[: bisect_right(self.blocks, (sequence or _NOWHERE) - 1, key=_first)]
+        return self.blocks[: bisect_right(self._firsts, (sequence or _NOWHERE) - 1)]
 
     def records(self, after: int = 0, blocks: Iterable[Block] | None = None) -> Iterator[Record]:
         """Yield the rows above sequence number `after`, in order, by default from all blocks."""
@@ -259,7 +243,7 @@ class MessageIndex:
     def _first_ready(self, code: int) -> tuple[int, int]:
         """Return the block number and position of the first row with a priority's state byte."""
         blocks = self.blocks
-        number = max(0, bisect_right(blocks, self._ready_from[code], key=_first) - 1)
+        number = max(0, bisect_right(self._firsts, self._ready_from[code]) - 1)
         while (start := blocks[number].states.find(code)) < 0:
             number += 1
         self._ready_from[code] = blocks[number].first
@@ -292,13 +276,13 @@ class MessageIndex:
         """
         done = 0
         while done < len(states):
-            if not self.blocks or len(self.blocks[-1]) >= BLOCK_ROWS:
-                self.blocks.append(Block())
+            if not self.blocks or len(self.blocks[-1]) >= self.block_rows:
+                self._add_block(len(self.blocks), Block())
             block = self.blocks[-1]
-            part = slice(done, done + BLOCK_ROWS - len(block))
+            part = slice(done, done + self.block_rows - len(block))
             fits = not done and part.stop >= len(states)
             some = values if fits else {column: each[part] for column, each in values.items()}
-            self._insert(block, len(block), states[part], some)
+            self._insert(-1, len(block), states[part], some)
             done = part.stop
 
     def extend(self, records: Iterable[Record]) -> None:
@@ -306,7 +290,7 @@ class MessageIndex:
         run: list[Record] = []
         last = self.blocks[-1].columns[SEQUENCE][-1] if self.blocks else 0
         for record in records:
-            if record.sequence < last or len(run) == BLOCK_ROWS:
+            if record.sequence < last or len(run) == self.block_rows:
                 self._append_records(run)
                 run = []
             if record.sequence < last:
@@ -328,26 +312,27 @@ class MessageIndex:
             record.receipt_number, record.lease_kind = 0, COUNTED
         record.failure_id = self.failures.add(record.failure, record.sequence)
         if not self.blocks:
-            self.blocks.append(Block())
-        number = max(0, bisect_right(self.blocks, record.sequence, key=_first) - 1)
+            self._add_block(0, Block())
+        number = max(0, bisect_right(self._firsts, record.sequence) - 1)
         block = self.blocks[number]
         fields = msgspec.structs.astuple(record)[: len(TYPECODES)]
         values = {column: (value,) for column, value in enumerate(fields) if value}
         state = bytes((state_code(record.state, record.priority),))
         position = block.position(record.sequence)
-        self._insert(block, position, state, values)
-        if len(block) > BLOCK_ROWS:
+        self._insert(number, position, state, values)
+        if len(block) > self.block_rows:
             # Rows usually arrive in ascending order, and a split at the new row keeps blocks full.
-            self.blocks.insert(number + 1, Block())
-            self._move_rows(block, max(position, BLOCK_ROWS // 2), self.blocks[number + 1])
+            following = Block()
+            self._move_rows(block, max(position, self.block_rows // 2), following)
+            self._add_block(number + 1, following)
 
     def _insert(
-        self, block: Block, position: int, states: bytes, values: Mapping[int, Sequence[int]]
+        self, number: int, position: int, states: bytes, values: Mapping[int, Sequence[int]]
     ) -> None:
+        block = self.blocks[number]
         block.insert(position, states, values)
+        self._firsts[number] = block.first
         sequences = values[SEQUENCE]
-        if self.fair is not None:
-            self.fair.move(zip(values.get(KEY) or repeat(0), sequences, repeat(ABSENT), states))
         if self.arrival is not None:
             self.arrival.update(dict.fromkeys(sequences))
         for heap in self._timers or ():
@@ -361,12 +346,8 @@ class MessageIndex:
     def load(self, packed: PackedBlock) -> None:
         """Add a block from a snapshot, after all other rows. Load the failures first."""
         block = Block(packed)
-        self.blocks.append(block)
+        self._add_block(len(self.blocks), block)
         self._watch(block)
-        if self.fair is not None:
-            columns = packed.unpack()
-            keys = columns[KEY] or repeat(0)
-            self.fair.move(zip(keys, columns[SEQUENCE], repeat(ABSENT), packed.states))
         self._use_columns(packed.present & sum(1 << column for column in _OPTIONAL_COLUMNS))
         self._count_states(packed.states, 1, packed.first)
         self._count(len(packed.states), packed.size, packed.metadata_size)
@@ -395,7 +376,7 @@ class MessageIndex:
             self._timers.wall.watch(span.block, self._queue, deadline)
         code = state_code(record.state, record.priority)
         if self.fair is not None:
-            self.fair.move([(record.key, record.sequence, span.block.states[span.start], code)])
+            self.fair.change(record.key, record.sequence, span.block.states[span.start], code)
         self._set_states(span, code, record.due_ms)
 
     def set_failure(self, sequence: int, failure: Failure) -> None:
@@ -423,14 +404,6 @@ class MessageIndex:
             block.assign(RECEIPT, start, span.deliveries(span.values(TRIES)))
         self._set_states(span, LEASED, until_ms)
 
-    def lease_row(self, block: Block, position: int, until_ms: int, secret: int, kind: int) -> None:
-        """Like `lease`, for one row."""
-        assert self._timers is not None
-        self.counts[block.states[position]] -= 1
-        self.counts[LEASED] += 1
-        block.lease(position, until_ms, secret, kind)
-        self._timers.log.watch(block, self._queue, (until_ms, block.columns[SEQUENCE][position]))
-
     def _set_states(self, span: Span, code: int, due_ms: int) -> None:
         block, count = span.block, span.end - span.start
         sequence = block.columns[SEQUENCE][span.start]
@@ -450,58 +423,32 @@ class MessageIndex:
                 del self.arrival[sequence]
         states = block.states[start:end]
         if self.fair is not None:
-            keys = columns[KEY][start:end] or repeat(0)
-            self.fair.move(zip(keys, columns[SEQUENCE][start:end], states, repeat(ABSENT)))
+            self.fair.remove(span.values(KEY), span.values(SEQUENCE), states)
         self._count_states(states, -1, _NOWHERE)
         size, metadata_size = sum(columns[SIZE][start:end]), sum(columns[METADATA_SIZE][start:end])
-        block.delete(start, end)
+        block.delete(slice(start, end))
         self._count(start - end, -size, -metadata_size)
-        self._merge(span.number)
+        self._after_delete(span.number)
 
-    def remove_leased(self, deliveries: Iterable[tuple[int, int]]) -> tuple[list[int], list[int]]:
-        """Remove scattered rows of a fair queue, given as (sequence number, receipt number).
-
-        Return the removed sequence numbers, and the positions of the pairs that match no lease.
-        """
-        assert self.fair is not None
-        blocks, keys, removed, stale = self.blocks, [], [], []
-        size = metadata_size = 0
-        for position, (sequence, receipt) in enumerate(deliveries):
-            number = bisect_right(blocks, sequence, key=_first) - 1
-            block = blocks[number] if blocks else Block()
-            columns = block.columns
-            at = bisect_right(columns[SEQUENCE], sequence) - 1
-            is_leased = at >= 0 and columns[SEQUENCE][at] == sequence and block.states[at] == LEASED
-            if not is_leased or columns[RECEIPT][at] != receipt:
-                stale.append(position)
-                continue
-            removed.append(sequence)
-            keys.append(columns[KEY][at] if columns[KEY] else 0)
-            size += columns[SIZE][at] if columns[SIZE] else 0
-            metadata_size += columns[METADATA_SIZE][at] if columns[METADATA_SIZE] else 0
-            if columns[FAILURE] and columns[FAILURE][at]:
-                self.failures.remove(columns[FAILURE][at])
-            block.delete(at, at + 1)
-            if len(block.states) <= BLOCK_ROWS // 2:
-                self._merge(number)
-        self.fair.move(zip(keys, removed, repeat(LEASED), repeat(ABSENT)))
-        self.counts[LEASED] -= len(removed)
-        self._count(-len(removed), -size, -metadata_size)
-        return removed, stale
-
-    def _merge(self, number: int) -> None:
+    def _after_delete(self, number: int) -> None:
         """Drop block `number` if it is empty, or merge it with a neighbour if both are small."""
         blocks = self.blocks
-        if not blocks[number].states:
-            blocks.pop(number).clear()
-            return
-        for left in (number - 1, number):
-            if 0 <= left < len(blocks) - 1 and (
-                len(blocks[left].states) + len(blocks[left + 1].states) <= BLOCK_ROWS // 2
-            ):
-                self._move_rows(blocks[left + 1], 0, blocks[left])
-                blocks.pop(left + 1).clear()
+        self._firsts[number] = blocks[number].first
+        if rows := len(blocks[number].states):
+            spare = self.block_rows // 2 - rows
+            if spare <= 0:
                 return
+            if not number or len(blocks[number - 1].states) > spare:
+                number += 1
+                if number == len(blocks) or len(blocks[number].states) > spare:
+                    return
+            self._move_rows(blocks[number], 0, blocks[number - 1])
+        blocks.pop(number).clear()
+        del self._firsts[number]
+
+    def _add_block(self, number: int, block: Block) -> None:
+        self.blocks.insert(number, block)
+        self._firsts.insert(number, block.first)
 
     def _move_rows(self, source: Block, start: int, target: Block) -> None:
         target.take_rows(source, start)
@@ -515,7 +462,7 @@ class MessageIndex:
         """Remove all rows."""
         for block in self.blocks:
             block.clear()
-        self.blocks, self.counts = [], [0] * CODES
+        self.blocks, self._firsts, self.counts = [], [], [0] * CODES
         self.failures = Failures(dead=self.failures.dead)
         self._count(-self.totals.messages, -self.totals.bytes, -self.totals.metadata_bytes)
 

@@ -9,7 +9,7 @@ from itertools import pairwise, product
 from dss.core.payloads import PayloadBuffer
 from dss.core.queues.blocks import CODES, DUE, SEQUENCE, VISIBLE_AT, state_code
 from dss.core.queues.commands import decode_payload
-from dss.core.queues.index import BLOCK_ROWS, MessageIndex
+from dss.core.queues.index import MessageIndex
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import (
     BEHIND,
@@ -70,7 +70,7 @@ def _checked_rows(index: MessageIndex, context: str) -> Iterator[Record]:
     first_ready: Record | None = None
     for block in index.blocks:
         sequences = block.columns[SEQUENCE]
-        assert 0 < len(block) <= BLOCK_ROWS, context
+        assert 0 < len(block) <= index.block_rows, context
         assert all(len(column) in (0, len(block)) for column in block.columns), context
         assert last < block.first == sequences[0], context
         assert all(left < right for left, right in pairwise(sequences)), context
@@ -130,6 +130,7 @@ def _check_fairness(index: MessageIndex, context: str) -> None:
         expected = counts[key, READY], counts[key, LEASED], heads.get(key, (0, 0))[1]
         assert (state.ready, state.leased, state.next_sequence) == expected, (context, state)
     assert set(fair.order()) == set(filter(fair.buckets.tokens, heads)), context
+    assert fair.candidate_count == len(list(fair.order())), context
     assert (fair.allowed > 0) == (fair.next_key() is not None), context
 
 

@@ -149,9 +149,17 @@ class QueueMachine(Sends, Receives, Settlements):
         self.level = level
 
     def next_due_ms(self) -> int | None:
+        return self._earliest_ms(self._timers.log.next_ms())
+
+    def due_bound_ms(self) -> int | None:
+        """Return a lower bound of `next_due_ms`. See core.machine.due_bound_of."""
+        return self._earliest_ms(self._timers.log.bound_ms())
+
+    def _earliest_ms(self, due_ms: int | None) -> int | None:
+        """Combine the messages' next deadline in log time with all other timers."""
         if self._expire_proposed_ms is not None:
             return self._expire_proposed_ms + EXPIRY_RETRY_MS
-        due_ms, visible_at_ms = self._timers.log.next_ms(), self._timers.wall.next_ms()
+        visible_at_ms = self._timers.wall.next_ms()
         if visible_at_ms is not None:
             due_ms = min(due_ms or NEVER_MS, visible_at_ms - self._wall_offset_ms)
         if self._refills_ms:

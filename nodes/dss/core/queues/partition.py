@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from dss.base.levels import BASE_LEVEL
+from dss.base.limits import DUE_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.payloads import PayloadBuffer
 from dss.core.queues.blocks import KEY, SEQUENCE
@@ -40,6 +41,10 @@ class Partition:
         self.level = BASE_LEVEL
         self.partition = partition
         self.payloads = PayloadBuffer()
+        self.attaches_payloads = True
+        """If False, a receive's result marks all payloads as unread. That saves work on a follower,
+        which discards its results. Not replicated.
+        """
         self._sequence = 0
         """The newest message's sequence number. All queues of the partition share this counter, and
         a number is never reused.
@@ -106,11 +111,21 @@ class Partition:
             self._refill_ms = min(self._refills_ms.values(), default=NEVER_MS)
 
     def _refill(self) -> None:
-        """Wake the consumers of the queues whose buckets have tokens again."""
+        """Wake the consumers of the queues whose buckets have tokens again.
+
+        One entry refills at most DUE_ITEMS_MAX keys, starting with the most overdue queue.
+        """
         self._refill_ms = -1  # The earliest time is computed only once, below.
-        for name in [name for name, due_ms in self._refills_ms.items() if due_ms <= self._log_ms]:
-            if (fair := self._queues[name].messages.fair) is not None:
-                self.effort += fair.refill(self._log_ms)
+        due = [name for name, due_ms in self._refills_ms.items() if due_ms <= self._log_ms]
+        keys = {name: fair for name in due if (fair := self._queues[name].messages.fair)}
+        # Sweeps and recounts can differ between replicas, so each has a limit of its own.
+        refilled = swept = recounted = 0
+        for name in sorted(keys, key=lambda name: (keys[name].buckets.refill_ms(), name)):
+            refilled += keys[name].refill(self._log_ms, DUE_ITEMS_MAX - refilled)
+            swept += keys[name].sweep(self._log_ms, DUE_ITEMS_MAX - swept)
+            recounted += keys[name].recount(DUE_ITEMS_MAX - recounted)
+        self.effort += refilled + swept + recounted
+        for name in due:
             self._became_ready[name] = None
             self._schedule_refill(name)
         self._refill_ms = min(self._refills_ms.values(), default=NEVER_MS)

@@ -6,6 +6,7 @@ from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.core.queues.blocks import KEY, SEQUENCE
 from dss.core.queues.commands import QueueSettings
 from dss.core.queues.dedup import DedupIds
+from dss.core.queues.fair_index import FairIndex
 from dss.core.queues.fairness import FairKeys
 from dss.core.queues.flow import Flow
 from dss.core.queues.index import MessageIndex
@@ -55,17 +56,18 @@ class Queue:
         self.version = version
         self.settings = settings
         self.counters = Counters()
-        self.messages = MessageIndex(
-            name, partition, timers, track_arrival=level < PAYLOAD_FILES_LEVEL
+        track_arrival = level < PAYLOAD_FILES_LEVEL
+        self.messages = (
+            FairIndex(name, partition, timers)
+            if settings.fair
+            else MessageIndex(name, partition, timers, track_arrival=track_arrival)
         )
-        self.dead = MessageIndex(name, partition, None, track_arrival=level < PAYLOAD_FILES_LEVEL)
+        self.dead = MessageIndex(name, partition, None, track_arrival=track_arrival)
         self.keys = KeyOrder(partition) if settings.ordered else None
         self.dedup_ids = DedupIds(partition)
         self.ready_clock = ReadyClock(self.messages)
         self.unique_ids = UniqueIds(partition)
         self.flow: Flow | None = None
-        if settings.fair:
-            self.messages.fair = FairKeys(partition)
 
     def configure_flow(self, is_home: bool, now_ms: int) -> Flow | None:
         """Apply the limits in `settings`, and return `flow`."""

@@ -14,6 +14,7 @@ from dss.base.levels import PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, QUEUES_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queues import blocks
+from dss.core.queues.blocks import Lease
 from dss.core.queues.commands import (
     DeadHeaders,
     Delivered,
@@ -23,11 +24,12 @@ from dss.core.queues.commands import (
     decode_payload,
 )
 from dss.core.queues.dead_letters import DeadLetters
-from dss.core.queues.fairness import FairKeys
-from dss.core.queues.index import Rows, Span
+from dss.core.queues.fair_index import FairIndex, Rows
+from dss.core.queues.index import Span
 from dss.core.queues.partition import ROW_EFFORT, unknown_queue
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import COUNTED, PROVISIONAL, with_dead_headers
+from dss.core.queues.timers import NEVER_MS
 
 ABANDONED_MAX: Final = 1_000
 """The maximum number of timed-out or cancelled receive commands that a node tracks, in order to
@@ -35,8 +37,6 @@ release their messages if they are applied later. An outage adds one such comman
 in progress, and most of them are never applied.
 """
 
-_Lease = tuple[int, int, int]
-"""The end, the secret and the kind of a receive's leases."""
 _UNREAD: Final = Message(b"")
 _ON_DISK: Final = OnDisk()
 
@@ -64,12 +64,12 @@ class Receives(DeadLetters):
         until_ms = self._log_ms + (command.visibility_ms or queue.settings.visibility_ms)
         secret = command.secret if self.level >= PAYLOAD_FILES_LEVEL else 0
         kind = PROVISIONAL if command.provisional and self.level >= PROVISIONAL_LEVEL else COUNTED
-        flow, fair, lease = queue.flow, queue.messages.fair, (until_ms, secret, kind)
+        flow, index, lease = queue.flow, queue.messages, (until_ms, secret, kind)
         wanted = command.max if flow is None else min(command.max, flow.allowance(self._log_ms))
-        if fair is None:
+        if not isinstance(index, FairIndex):
             delivered = self._lease_in_order(queue, wanted, command.bytes_max, lease)
         else:
-            delivered = self._lease_fairly(queue, fair, wanted, command.bytes_max, lease)
+            delivered = self._lease_fairly(queue, index, wanted, command.bytes_max, lease)
         if delivered and flow is not None:
             flow.take(len(delivered), self._log_ms)
             self._schedule_refill(queue.name)
@@ -80,7 +80,7 @@ class Receives(DeadLetters):
         return 200, delivered
 
     def _lease_in_order(
-        self, queue: Queue, wanted: int, bytes_left: int, lease: _Lease
+        self, queue: Queue, wanted: int, bytes_left: int, lease: Lease
     ) -> list[Delivered]:
         until_ms, secret, kind = lease
         delivered: list[Delivered] = []
@@ -99,31 +99,25 @@ class Receives(DeadLetters):
         return delivered
 
     def _lease_fairly(
-        self, queue: Queue, fair: FairKeys, wanted: int, bytes_left: int, lease: _Lease
+        self, queue: Queue, index: FairIndex, wanted: int, bytes_left: int, lease: Lease
     ) -> list[Delivered]:
-        until_ms, secret, kind = lease
-        index, now_ms = queue.messages, self._log_ms
+        _, secret, kind = lease
         delivered: list[Delivered] = []
-        rows = Rows()
-        while wanted and (key := fair.next_key()) is not None:
-            block, at = index.locate(key.next_sequence)
-            columns = block.columns
-            if columns[blocks.EXPIRES] and 0 < columns[blocks.EXPIRES][at] <= now_ms:
-                delivered += self._deliver(queue, rows, secret, kind)
-                rows.clear()  # Removing a message changes the positions of others.
-                if not self._expire_early(queue, key.next_sequence):
+        while len(delivered) < wanted and (key := index.fair.next_key()) is not None:
+            # Check each message only if it may be too large, or its TTL timer may be overdue.
+            fit = min(wanted - len(delivered), bytes_left // index.largest)
+            if fit < 1 or (self._timers.log.bound_ms() or NEVER_MS) <= self._log_ms:
+                fit, record = 1, index[key.next_sequence]
+                if 0 < record.expires_ms <= self._log_ms:
+                    if self._expire_early(queue, record.sequence):
+                        continue
                     break
-                continue
-            body, metadata = columns[blocks.SIZE], columns[blocks.METADATA_SIZE]
-            bytes_left -= (body[at] if body else 0) + (metadata[at] if metadata else 0)
-            if bytes_left < 0 and (rows or delivered):
-                break
-            fair.lease(key, now_ms)
-            index.lease_row(block, at, until_ms, secret, kind)
-            rows.append((columns, at))
-            wanted -= 1
-        fair.count_memory()
-        delivered += self._deliver(queue, rows, secret, kind)
+                if delivered and record.size + record.metadata_size > bytes_left:
+                    break
+            rows = index.lease_next(fit, lease, self._log_ms)
+            delivered += self._deliver(queue, rows, secret, kind)
+            if len(delivered) < wanted:
+                bytes_left -= sum(rows.values(blocks.SIZE)) + sum(rows.values(blocks.METADATA_SIZE))
         self.effort += ROW_EFFORT * len(delivered)
         return delivered
 
@@ -175,10 +169,10 @@ class Receives(DeadLetters):
         if self.level >= QUEUES_LEVEL:
             tokens = count(self._token + 1)
             self._token += len(sequences)
-        messages = [
-            _UNREAD if payload is None else decode_payload(payload)
-            for payload in self.payloads.get(sequences)
-        ]
+        messages = [_UNREAD] * len(sequences)
+        if self.attaches_payloads or self.level < PAYLOAD_FILES_LEVEL:
+            payloads = self.payloads.get(sequences)
+            messages = [_UNREAD if each is None else decode_payload(each) for each in payloads]
         history: Iterable[tuple[int | None, int]] = repeat((None, 0))
         if kind == PROVISIONAL:
             losses = span.values(blocks.LOST_LEASES)

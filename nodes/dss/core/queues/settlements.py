@@ -40,6 +40,7 @@ from dss.core.queues.commands import (
     Settled,
 )
 from dss.core.queues.dead_letters import DeadLetters
+from dss.core.queues.fair_index import FairIndex
 from dss.core.queues.index import Span
 from dss.core.queues.partition import DONE, ROW_EFFORT, unknown_queue
 from dss.core.queues.queue import Queue
@@ -71,8 +72,8 @@ class Settlements(DeadLetters):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        if queue.settings.fair and not queue.settings.ordered and isinstance(command, Ack):
-            return self._ack_scattered(queue, command.deliveries)
+        if queue.settings.fair and self._ack_scattered(queue, command):
+            return DONE
         stale = []
         position = 0
         for first, numbers in _ranges(command):
@@ -90,14 +91,18 @@ class Settlements(DeadLetters):
         queue.counters.acked += position - len(stale)
         return (200, Settled(tuple(stale))) if stale else DONE
 
-    def _ack_scattered(self, queue: Queue, deliveries: tuple[Delivery, ...]) -> Result:
-        """Acknowledge deliveries of a fair queue, which seldom form ranges."""
-        removed, stale = queue.messages.remove_leased(deliveries)
+    def _ack_scattered(self, queue: Queue, command: AnyAck) -> bool:
+        """Try to acknowledge a fair queue's deliveries at once, because they seldom form ranges."""
+        assert isinstance(queue.messages, FairIndex)
+        if queue.settings.ordered or not isinstance(command, Ack):
+            return False
+        if (removed := queue.messages.remove_leased(command.deliveries)) is None:
+            return False
         self.payloads.drop(removed)
         self._became_ready[queue.name] = None
-        self.effort += ROW_EFFORT * len(deliveries)
+        self.effort += ROW_EFFORT * len(removed)
         queue.counters.acked += len(removed)
-        return 200, Settled(tuple(stale))
+        return True
 
     def _leased_records(
         self, queue: Queue, deliveries: tuple[Delivery, ...]

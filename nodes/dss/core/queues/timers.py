@@ -45,6 +45,10 @@ class TimerHeap:
             heapify(self._heap)
             self._compact_at = 2 * len(self._heap) + _SLACK
 
+    def bound_ms(self) -> int | None:
+        """Like `next_ms`, but return a lower bound, which needs no scan of any block."""
+        return self._heap[0][0][0][0] if self._heap else None
+
     def next_ms(self) -> int | None:
         """Return the earliest deadline, or None if no message has one."""
         while self._heap:

@@ -10,6 +10,8 @@ from dss.core.payloads import Payloads
 from dss.core.queues.receipts import message_id
 from dss.core.queues.receives import with_payload
 from dss.engine.ports import Consensus
+from dss.services.queues.read_ahead import ReadAhead
+from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.types import Leased
 
 log = logging.getLogger("dss.queues")
@@ -22,9 +24,14 @@ class PayloadLoader:
         unreadable: how many leased messages could not be delivered for lack of a payload.
     """
 
-    def __init__(self, consensus: Consensus) -> None:
+    def __init__(self, consensus: Consensus, partitions: Partitions) -> None:
         self._consensus = consensus
+        self._partitions = partitions
+        self._ahead = ReadAhead(self.read)
         self.unreadable = 0
+
+    def stop(self) -> None:
+        self._ahead.stop()
 
     async def read(self, partition: int, sequences: Sequence[int]) -> Payloads:
         """Return the payloads of messages. See `Consensus.read_payloads`."""
@@ -40,7 +47,13 @@ class PayloadLoader:
         for one in leased:
             if one.delivered.on_disk is not None:
                 wanted.setdefault(one.partition, []).append(one.delivered.sequence)
-        found = {partition: await self.read(partition, wanted[partition]) for partition in wanted}
+        found: dict[int, Payloads] = {}
+        for partition, sequences in wanted.items():
+            payloads = found[partition] = self._ahead.take(partition, queue, sequences)
+            if unread := [each for each in sequences if each not in payloads]:
+                payloads |= await self.read(partition, unread)
+            if (machine := self._partitions.machines.get(partition)) is not None:
+                self._ahead.advance(machine, queue, len(leased))
         complete, missing = [], []
         for one in leased:
             if one.delivered.on_disk is None:

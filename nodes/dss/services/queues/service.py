@@ -96,7 +96,7 @@ class QueueService:
         self._view = view
         self.unix_ms = consensus.unix_ms
         budget = ReceiveBudget(resources, lambda: self.capacity.largest_copy)
-        self.payloads = PayloadLoader(consensus)
+        self.payloads = PayloadLoader(consensus, partitions)
         self._receiver = Receiver(
             transport,
             partitions,
@@ -144,6 +144,7 @@ class QueueService:
         self._leaders.stop()
         self.polls.stop()
         self._receiver.stop()
+        self.payloads.stop()
         await self.moves.stop()
         await self.history.stop()
         self.partitions.stop()

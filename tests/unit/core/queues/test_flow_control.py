@@ -115,6 +115,52 @@ def test_more_refills_than_one_entry_handles__continue_in_the_next():
     assert bench.machine.ready("jobs") == 1_200
 
 
+def test_refills_of_several_queues__share_one_limit_and_the_longest_wait_ends_first(monkeypatch):
+    monkeypatch.setattr("dss.core.queues.partition.DUE_ITEMS_MAX", 4)
+    bench = Bench(5)
+    for name in "zxy":
+        bench.do(c.Configure(name, 1, 1, c.QueueSettings(fair=True, key_rate=Rate(1))))
+        bench.do(c.Send(name, 1, tuple(c.Message(b"x", key=key) for key in "aabbcc")))
+        assert len(bench.receive(9, name)) == 3
+        bench.now_ms += 1
+    bench.now_ms += 1_000
+    for ready in ([3, 1, 0], [3, 3, 2], [3, 3, 3]):
+        bench.do(*bench.machine.due(bench.now_ms))
+        assert list(map(bench.machine.ready, "zxy")) == ready
+
+
+def test_new_limit_for_many_keys__holds_at_once_and_is_counted_over_several_entries():
+    bench = bench_with(fair=True)
+    for first in [0, 900, 1_800] * 2:
+        send(bench, map(str, range(first, first + 900)))
+    bench.change(key_max_in_flight=1)
+    for throttled in (DUE_ITEMS_MAX, 2 * DUE_ITEMS_MAX):
+        assert bench.machine.throttled("jobs") == throttled
+        bench.do(*bench.machine.due(bench.now_ms))
+    assert (bench.machine.throttled("jobs"), bench.machine.next_due_ms()) == (2_700, None)
+    bench.change()
+    assert [len(bench.receive(900)) for _ in range(3)] == [900] * 3
+    bench.change(key_max_in_flight=1)
+    assert (bench.machine.ready("jobs"), served(bench)) == (0, "")
+
+
+@pytest.mark.parametrize("stale", [(2, 1), (3, 7), (4, 0), (4, 1), (1, 1), (0, 1), (99, 1)])
+def test_fair_ack_with_a_stale_delivery__acknowledges_only_the_others(stale):
+    bench = bench_with("abcd", fair=True)
+    bench.receive(3)
+    bench.do(c.Ack("jobs", ((1, 1),)))
+    [(_, settled)] = bench.machine.apply(1, bench.now_ms, [c.Ack("jobs", ((2, 1), stale))])
+    assert settled.stale == (1,)
+    assert [one.sequence for one in bench.machine.messages("jobs")] == [3, 4]
+
+
+def test_bound_of_the_next_timer__is_corrected_when_due_without_a_log_entry():
+    bench = bench_with("ab", fair=True)
+    bench.do(c.Ack("jobs", deliveries_of(*bench.receive())))
+    assert bench.machine.due_bound_ms() == bench.now_ms + HOUR_MS
+    assert (bench.machine.due(bench.now_ms + HOUR_MS), bench.machine.due_bound_ms()) == ([], None)
+
+
 def test_fair_queue__serves_by_priority_and_then_by_fewest_leases():
     bench = bench_with("aaaaa", fair=True)
     assert served(bench, 3) == "aaa"

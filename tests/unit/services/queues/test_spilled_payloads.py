@@ -225,3 +225,57 @@ def test_dead_letter_queue__spilled_payloads_get_the_dead_letter_headers(node):
         assert contents(await services[node].receive("failed", 9, 0, None)) == expected
 
     run_spilling(scenario, dead_letter_queue="failed")
+
+
+async def fill_tenants(service, keys, size=0):
+    messages = [Message(b"job %d" % n + b" " * size, key=str(n % keys)) for n in range(600)]
+    await service.send("jobs", messages)
+    return {one.body for one in (*MESSAGES, *messages)}
+
+
+def record_reads(world):
+    consensus, reads = world.nodes["queue-1"].consensus, []
+    read = consensus.read_payloads
+    consensus.read_payloads = lambda group, some: reads.append(some) or read(group, some)
+    return reads
+
+
+@pytest.mark.parametrize("keys", [3, 40, 600])
+def test_fair_backlog__is_read_ahead_in_few_reads(keys):
+    async def scenario(world, services, spilled):
+        bodies, reads = await fill_tenants(services[0], keys), record_reads(world)
+        while leased := await services[0].receive("jobs", 2, 0, None):
+            for one in leased:
+                bodies.remove(one.delivered.body)
+            await services[0].settlements.ack("jobs", receipts(leased))
+        assert not bodies
+        assert len(reads) < 60, "each of the 302 receives would otherwise read"
+        assert sum(map(len, reads)) < 700
+
+    run_spilling(scenario, fair=True)
+
+
+def test_fair_backlog_with_one_huge_message__only_the_others_are_read_ahead():
+    async def scenario(world, services, spilled):
+        await fill_tenants(services[0], 600)
+        _, huge = (await services[0].send("jobs", [Message(bytes(MIB), key="huge")]))[0].body
+        reads = record_reads(world)
+        for _ in range(295):
+            await services[0].receive("jobs", 2, 0, None)
+        assert len(reads) < 60
+        assert max(map(max, reads)) == huge - 1
+
+    run_spilling(scenario, fair=True)
+
+
+def test_fair_backlog_of_large_messages__is_read_ahead_within_the_budget(monkeypatch):
+    monkeypatch.setattr("dss.base.limits.FAIR_READ_AHEAD_BYTES", 20_000)
+
+    async def scenario(world, services, spilled):
+        await fill_tenants(services[0], 600, size=1_000)
+        reads = record_reads(world)
+        for _ in range(100):
+            await services[0].receive("jobs", 2, 0, None)
+        assert 200 < sum(map(len, reads)) <= 220
+
+    run_spilling(scenario, fair=True)

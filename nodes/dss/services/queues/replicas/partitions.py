@@ -425,6 +425,7 @@ class Partitions:
             self._promote(partition, machine)
         else:
             self._update_occupied(partition, machine)
+        machine.attaches_payloads = partition in self.led
         if partition in self.led:
             for queue in machine.take_ready():
                 self._on_ready(queue, partition)
