@@ -50,7 +50,7 @@ RECORDED = {
     "level_changes_at_a_restart": 2,
     "many_takes_a_part": 7,
     "new_leader_gives_no_grace_period": 3,
-    "old_members_count_again": 143,
+    "old_members_count_again": 115,
     "stale_receipt_is_accepted": 9,
     "old_terms_count_as_committed": 25,
     "oldest_is_the_victim": 16,
