@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from dss.base.ids import partition_group
 from dss.core.payloads import Payloads
+from dss.core.queues.machine import QueueMachine
 from dss.core.queues.receipts import message_id
 from dss.core.queues.receives import with_payload
 from dss.engine.ports import Consensus
 from dss.services.queues.read_ahead import ReadAhead
-from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.types import Leased
 
 log = logging.getLogger("dss.queues")
@@ -24,9 +24,9 @@ class PayloadLoader:
         unreadable: how many leased messages could not be delivered for lack of a payload.
     """
 
-    def __init__(self, consensus: Consensus, partitions: Partitions) -> None:
+    def __init__(self, consensus: Consensus, machines: Mapping[int, QueueMachine]) -> None:
         self._consensus = consensus
-        self._partitions = partitions
+        self._machines = machines
         self._ahead = ReadAhead(self.read)
         self.unreadable = 0
 
@@ -52,7 +52,7 @@ class PayloadLoader:
             payloads = found[partition] = self._ahead.take(partition, queue, sequences)
             if unread := [each for each in sequences if each not in payloads]:
                 payloads |= await self.read(partition, unread)
-            if (machine := self._partitions.machines.get(partition)) is not None:
+            if (machine := self._machines.get(partition)) is not None:
                 self._ahead.advance(machine, queue, len(leased))
         complete, missing = [], []
         for one in leased:

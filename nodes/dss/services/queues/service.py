@@ -96,7 +96,7 @@ class QueueService:
         self._view = view
         self.unix_ms = consensus.unix_ms
         budget = ReceiveBudget(resources, lambda: self.capacity.largest_copy)
-        self.payloads = PayloadLoader(consensus, partitions)
+        self.payloads = PayloadLoader(consensus, partitions.machines)
         self._receiver = Receiver(
             transport,
             partitions,
