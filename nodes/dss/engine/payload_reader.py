@@ -139,9 +139,8 @@ class PayloadReader:
         """Return the pages that follow `pages`, if the reads so far look sequential."""
         if not pages or (pages[0][1] and (pages[0][0], pages[0][1] - 1) not in self._cache):
             return []
-        if (
-            sum(right != (left[0], left[1] + 1) for left, right in pairwise(pages)) > 1
-        ):  # A sequential read can span two files.
+        gaps = sum(right != (left[0], left[1] + 1) for left, right in pairwise(pages))
+        if gaps > 1:  # A sequential read can span two files.
             return []
         file, last = pages[-1]
         end = min(len(file.ends), last + 1 + READ_AHEAD_SMALL_PAGES)
