@@ -9,13 +9,14 @@ import argparse
 import multiprocessing
 import sys
 
-from simulation.zoo.search import SEEDS, ZOO, search_quietly
+from simulation.zoo.search import SEEDS, ZOO, record_seed, search_quietly
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m simulation.zoo", description=__doc__)
     parser.add_argument("bugs", nargs="*", metavar="BUG", help="a bug's name; default: all bugs")
     parser.add_argument("--jobs", type=int, help="worker processes (default: one per core)")
+    parser.add_argument("--record", action="store_true", help="save the seeds in seeds.json")
     options = parser.parse_args()
     bugs = options.bugs or list(ZOO)
     if unknown := [bug for bug in bugs if bug not in ZOO]:
@@ -27,6 +28,8 @@ def main() -> int:
         for bug, found in pool.imap_unordered(search_quietly, bugs):
             hidden += found is None
             seed, seen = found or (0, f"NOT FOUND within {SEEDS} seeds")
+            if found and options.record:
+                record_seed(bug, seed)
             print(f"{bug:36} seed {seed:<4} {seen[:120]}", flush=True)
     print(f"{len(bugs) - hidden} passed, {hidden} failed")
     return 1 if hidden else 0

@@ -1,14 +1,17 @@
 """The registry of planted bugs, and the search for a seed that detects each one.
 
-`tests/sim/test_raftsim.py` replays the recorded seed for each bug. `make zoo` repeats the search.
+`seeds.json` records such a seed for each bug, which saves the search until a code change alters
+what that seed does.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 from collections.abc import Callable
 from itertools import islice
+from pathlib import Path
 from typing import Final
 
 from simulation.moving.world import Moving
@@ -30,6 +33,7 @@ SECONDS: Final = 20.0
 """The simulated duration of each seed."""
 SEEDS: Final = 500
 """How many seeds are tried before a bug is reported as not found."""
+SEEDS_FILE: Final = Path(__file__).with_name("seeds.json")
 BROKEN_PATCH_ERRORS: Final = (AttributeError, ImportError, NameError)
 """Errors that show that a planted bug's patch is out of date. They do not count as detection."""
 
@@ -56,12 +60,28 @@ SHOWS_IN: Final = {
 """For bugs that only one workload can detect, the name of that workload."""
 
 
+def recorded_seeds() -> dict[str, int]:
+    """Return the recorded seed of each bug that still exists."""
+    return {bug: seed for bug, seed in json.loads(SEEDS_FILE.read_text()).items() if bug in ZOO}
+
+
+def record_seed(bug: str, seed: int) -> None:
+    seeds = recorded_seeds() | {bug: seed}
+    # The pool's workers read the file meanwhile, so the replacement must be atomic.
+    draft = SEEDS_FILE.with_suffix(".tmp")
+    draft.write_text(json.dumps(seeds, indent=2, sort_keys=True) + "\n")
+    draft.replace(SEEDS_FILE)
+
+
+def world_of(bug: str) -> type[Moving | Simulation]:
+    return Moving if ZOO[bug] in moving.BUGS else Simulation
+
+
 def finds(bug: str, seed: int) -> str | None:
     """Run `seed` with `bug` planted. Return the violation's message, or None if there was none."""
-    world = Moving if ZOO[bug] in moving.BUGS else Simulation
     with ZOO[bug]():
         try:
-            world(seed, seconds=SECONDS).run()
+            world_of(bug)(seed, seconds=SECONDS).run()
         except BROKEN_PATCH_ERRORS:
             raise
         except Exception as error:
@@ -69,11 +89,25 @@ def finds(bug: str, seed: int) -> str | None:
     return None
 
 
+def _require_clean(bug: str, seed: int) -> None:
+    """Raise if `seed` fails on the real code, because it would then seem to detect any bug."""
+    try:
+        world_of(bug)(seed, seconds=SECONDS).run()
+    except Exception as error:
+        raise RuntimeError(f"seed {seed} fails without a planted bug: {error}") from error
+
+
 def search(bug: str) -> tuple[int, str] | None:
-    """Return the first seed that detects `bug` and the violation's message, or None."""
+    """Return a seed that detects `bug` and the violation's message, or None.
+
+    The recorded seed comes first. A test checks that it passes without the bug.
+    """
+    recorded = recorded_seeds().get(bug)
+    if recorded is not None and (seen := finds(bug, recorded)):
+        return recorded, seen
     for seed in islice(seeds_with(SHOWS_IN.get(bug), 1), SEEDS):
-        seen = finds(bug, seed)
-        if seen is not None:
+        if seen := finds(bug, seed):
+            _require_clean(bug, seed)
             return seed, seen
     return None
 
