@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 from tls_files import TLS_EVERYWHERE, shared_directory
 
+pytest_plugins = ["suite_selection"]
+
 ROOT = Path(__file__).parents[1]
 PROCESSES = ROOT / "tests/processes"
 RELEASED = "5f3ce5a"
@@ -135,7 +137,7 @@ def released(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """
     commit = getattr(request, "param", RELEASED)
     if TLS_EVERYWHERE and commit == RELEASED:
-        pytest.skip(f"the release {RELEASED} has no TLS")
+        pytest.skip(f"not applicable: the release {RELEASED} has no TLS")
     packed = subprocess.run(["git", "-C", ROOT, "archive", commit, "nodes"], capture_output=True)
     if packed.returncode:
         pytest.skip(f"the repository has no commit {commit}: fetch its whole history")

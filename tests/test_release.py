@@ -85,18 +85,21 @@ def test_wheel_without_the_console_or_with_a_stray_file__is_reported(tmp_path):
     assert not re.search(r"dss/__init__\.py|RECORD|__pycache__", found)
 
 
-def run_ci(folder: Path) -> subprocess.CompletedProcess[str]:
+def run_ci(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run a copy of .ci/run on a PATH with only a shell, and stubs of make and Python."""
     script, programs = folder / "dss/.ci/run", folder / "bin"
     stubs = (programs / "make", programs / "python3", folder / "dss/.venv/bin/python")
+    stub = '#!/bin/sh\necho "$* no_skips=$TEST_NO_SKIPS"\n'
     for path in (script, *stubs):
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text((ROOT / ".ci/run").read_text() if path == script else "#!/bin/sh\n")
+        path.write_text((ROOT / ".ci/run").read_text() if path == script else stub)
         path.chmod(0o755)
     for name in ("bash", "dirname"):
         (programs / name).symlink_to(shutil.which(name))
     environment = {"PATH": str(programs), "HOME": str(folder)}
-    return subprocess.run([script], env=environment, capture_output=True, text=True, timeout=60)
+    return subprocess.run(
+        [script, *arguments], env=environment, capture_output=True, text=True, timeout=60
+    )
 
 
 def test_ci_script_without_the_shared_folder__passes_and_lists_the_skipped_steps(tmp_path):
@@ -113,3 +116,23 @@ def test_ci_script_with_the_shared_folder__fails_instead_of_skipping(tmp_path):
     assert done.returncode == 1
     assert "=== released versions: FAILED" in done.stdout
     assert "skipped" not in done.stdout
+    assert "\ntest no_skips=1\n" in done.stdout
+
+
+@pytest.mark.parametrize(("arguments", "shard"), [((), 3), (("2",), 2)])
+def test_ci_script__runs_the_shard_of_the_commit_or_the_given_one(tmp_path, arguments, shard):
+    for folder in ("shared", "bin"):
+        (tmp_path / folder).mkdir()
+    (tmp_path / "bin/git").write_text("#!/bin/sh\necho 00000002abc\n")
+    (tmp_path / "bin/git").chmod(0o755)
+    output = run_ci(tmp_path, *arguments).stdout
+    assert f"to run it again: .ci/run {shard}\n" in output
+    for target in ("test-slow", "faults", "chaos"):
+        assert f"\n{target} ARGS=--shard={shard}/" in output
+
+
+@pytest.mark.parametrize("argument", ["0", "99", "1/2", "--help"])
+def test_ci_script_with_a_wrong_argument__prints_its_usage_and_runs_nothing(tmp_path, argument):
+    done = run_ci(tmp_path, argument)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr.startswith("usage: ")

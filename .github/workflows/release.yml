@@ -10,13 +10,16 @@ permissions:
   contents: read
 
 jobs:
+  suites:
+    uses: ./.github/workflows/nightly.yml
+
   build:
+    needs: suites
     runs-on: ubuntu-latest # has Docker, Helm and kubectl
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # a test installs from this clone's Git URL
           persist-credentials: false
       - name: Check that the tag is the version
         run: |
@@ -29,8 +32,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: make lint dist
-      - run: make test-slow ARGS=tests/processes/test_distribution.py JOBS=0
+      - run: make dist
       - name: Build the images
         run: |
           make images

@@ -13,12 +13,30 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  test:
+  linux:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-latest, macos-latest]
-    runs-on: ${{ matrix.os }}
+        include:
+          - {python: "3.11", make: lint test}
+          - {python: "3.14", make: test}
+    runs-on: ubuntu-latest
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      options: --init --privileged --shm-size 1g # the full-disk tests mount file systems
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade tests run earlier releases
+          persist-credentials: false
+      - uses: ./.github/actions/install
+      - run: make ${{ matrix.make }}
+      - run: make test-slow ARGS=--shard=smoke
+
+  # As on a contributor's laptop, the tests of the other servers are skipped.
+  macos:
+    runs-on: macos-latest
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
@@ -27,4 +45,5 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: pyproject.toml
+      - run: brew install redis
       - run: make lint test

@@ -20,7 +20,7 @@ def test_peers_at_ipv6_addresses__all_roles_serve_clients_of_both_families(tmp_p
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
-        pytest.skip("this machine has no IPv6")
+        pytest.skip("not applicable: this machine has no IPv6")
     cluster = OverIPv6(tmp_path, (1, 1, 1))
     try:
         cluster.start()

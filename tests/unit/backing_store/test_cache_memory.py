@@ -26,9 +26,10 @@ from dss.base.slots import SLOTS, slot_of
 from dss.config.memory_url import RedisLocation, parse_memory_url
 
 Scenario = Callable[[BackingStore], Awaitable[None]]
+needs_valkey = pytest.mark.skipif(not VALKEY, reason="valkey-server is not installed")
 
 
-@pytest.fixture(params=["sqlite", "redis", *(["valkey"] if VALKEY else [])])
+@pytest.fixture(params=["sqlite", "redis", pytest.param("valkey", marks=needs_valkey)])
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     if request.param == "sqlite":
         yield f"sqlite://{tmp_path}/sub/memory.db"

@@ -83,7 +83,7 @@ def test_redis_is_full__control_state_fits_until_the_reserve_is_used_up(tmp_path
 
     with redis_server(tmp_path) as port, redis.Redis(port=port) as client:
         if client.info()["redis_version"] < "7":
-            pytest.skip("Redis 6 has no script flags")
+            pytest.skip("not applicable: Redis 6 has no script flags")
         run_with_memory(f"redis://127.0.0.1:{port}", scenario)
 
 

@@ -153,7 +153,7 @@ def test_listing_keys__its_script_names_a_key(tmp_path: Path) -> None:
 def test_full__writes_fail_and_other_operations_work(tmp_path: Path) -> None:
     with redis_server(tmp_path) as port, admin(port) as client:
         if client.info()["redis_version"] < "7":
-            pytest.skip("a full Redis 6 refuses everything except reads")
+            pytest.skip("not applicable: a full Redis 6 refuses everything except reads")
 
         async def scenario(memory: BackingStore, begin: int) -> None:
             await memory.write(0, "k", stored(begin + 1))

@@ -103,7 +103,7 @@ def test_server_refuses_all_writes__its_usage_says_why(start):
 @pytest.mark.slow
 def test_cluster_mode_failover__moved_is_followed(start):
     if start(redis_server)[1].info()["redis_version"] < "7":
-        pytest.skip("Redis 6 cannot choose its cluster port")
+        pytest.skip("not applicable: Redis 6 cannot choose its cluster port")
     buses = [str(free_port()), str(free_port())]
     settings = ("--repl-diskless-sync-delay", "0", "--cluster-enabled", "yes", "--cluster-port")
     (port, old), (new_port, new) = (start(redis_server, *settings, bus) for bus in buses)

@@ -1,0 +1,84 @@
+# Runs every suite. tests/test_workflows.py fails if a test belongs to no workflow.
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  suite:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {python: "3.11", make: lint docs test test-lowest}
+          - {python: "3.12", make: test REDIS_SERVER=valkey-server}
+          - {python: "3.13", make: test REDIS_SERVER=redis-server-7.2}
+          - {python: "3.14", make: test}
+          - {python: "3.11", make: test-slow}
+          - {python: "3.14", make: test-slow REDIS_SERVER=redis-server-7.2}
+          - {python: "3.11", make: test-slow REDIS_SERVER=valkey-server ARGS=tests/unit/backing_store}
+          - {python: "3.11", make: test-celery test-limits test-apps}
+          - {python: "3.11", make: sim zoo}
+          - {python: "3.11", make: sim-long}
+          - {python: "3.11", make: fuzz e2e-ui}
+          - {python: "3.11", make: faults}
+          - {python: "3.11", make: chaos}
+          - {python: "3.11", make: soak}
+    runs-on: ubuntu-latest
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      options: --init --privileged --shm-size 1g # the full-disk tests mount file systems
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade tests run earlier releases
+          persist-credentials: false
+      - uses: ./.github/actions/install
+      - run: make --keep-going ${{ matrix.make }}
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: logs-${{ strategy.job-index }}
+          path: build/
+          if-no-files-found: ignore
+
+  compose:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    env:
+      TEST_NO_SKIPS: 1
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - uses: anchore/sbom-action/download-syft@v0
+      - run: make images e2e-compose
+
+  kubernetes:
+    runs-on: ubuntu-latest # has Docker, kind, Helm and kubectl
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Start a cluster that has the images
+        run: |
+          kind create cluster --config .github/kind.yaml
+          kubectl patch storageclass standard -p '{"allowVolumeExpansion": true}'
+          make images
+          kind load docker-image dss-{node,operator}:"$(make -s version)"
+      - run: make e2e-kube-full
