@@ -11,10 +11,12 @@ import os
 from typing import Final
 
 from dss.base.errors import Invalid
+from dss.base.redaction import scrubbed
 
 ENVIRONMENT_VARIABLE: Final = "DSS_TOKEN"
 
 
+@scrubbed
 def authorization(token: str | None = None) -> dict[str, str]:
     """Return the Authorization header for `token`, which defaults to $DSS_TOKEN.
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from dss.base.redaction import redact
+
 
 class DssError(Exception):
     """The base class of all DSS errors. Its `code` is stable, so programs can act on it.
@@ -27,6 +29,8 @@ class DssError(Exception):
     status = 500
 
     def __init__(self, message: str, *, retry_after_ms: int | None = None, **extra: Any) -> None:
+        if isinstance(message, str):  # an application may pass another exception
+            message = redact(message)
         super().__init__(message)
         self.message = message
         self.retry_after_ms = retry_after_ms

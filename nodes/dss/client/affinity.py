@@ -26,7 +26,7 @@ from dss.base.errors import Invalid
 from dss.client.errors import Closed
 from dss.client.forks import in_child
 
-_SDK: Final = ("dss.client", "dss.celery", "dss.dramatiq", "dss.otel")
+_SDK: Final = ("dss.base", "dss.client", "dss.celery", "dss.dramatiq", "dss.otel")
 MANY_CLIENTS: Final = 100
 """So many open clients suggest a leak. They use most of the usual limit of 1,024 descriptors."""
 

@@ -21,6 +21,7 @@ from dss.base.bearer import authorization, require_single_line
 from dss.base.client_identity import default_name, identity_headers
 from dss.base.errors import DssError
 from dss.base.limits import SESSION_TTL_MS_DEFAULT
+from dss.base.redaction import scrubbed
 from dss.base.trust import client_context
 from dss.client.affinity import Affinity, caller
 from dss.client.cache.cache import Cache
@@ -225,6 +226,7 @@ class Client:
         return Queue(self._queues, name)
 
 
+@scrubbed
 def connect(
     endpoints: str | Sequence[str] | None = None,
     *,
@@ -302,6 +304,7 @@ class Connection(AsyncOnly):
     def __await__(self) -> Generator[Any, None, Client]:
         return self.__aenter__().__await__()
 
+    @scrubbed
     async def __aenter__(self) -> Client:
         tls = self._tls or await default_context(self._endpoints)
         if self._client is not None:

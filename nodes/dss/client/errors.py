@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 import socket
 import ssl
 from collections.abc import Mapping
@@ -28,6 +29,7 @@ from dss.base.errors import (
     Unavailable,
     WrongRole,
 )
+from dss.base.redaction import MASK, redact
 from dss.base.trust import describe_tls_error
 
 _BY_CODE: Final[dict[str, type[DssError]]] = {
@@ -158,17 +160,25 @@ def describe_error(error: BaseException) -> str:
     """Return why a connection failed, in a few words."""
     if isinstance(error, TimeoutError):
         return "timed out"
+    if isinstance(error, aiohttp.ClientResponseError):  # its text may echo the request's headers
+        is_loop = isinstance(error, aiohttp.TooManyRedirects)
+        return "too many redirects" if is_loop else "the response is not valid HTTP"
     if isinstance(error, aiohttp.ClientSSLError):
         cause = getattr(error, "certificate_error", None) or error.os_error
         return describe_tls_error(cause) if isinstance(cause, ssl.SSLError) else str(cause)
     if not isinstance(error, aiohttp.ClientConnectorError):
-        return str(error) or type(error).__name__
+        return redact(str(error)) or type(error).__name__
     cause = error.os_error
     if isinstance(cause, socket.gaierror) or isinstance(error, _DNS_ERROR):
         return f"host {error.host} is not known"
     if isinstance(cause, ConnectionRefusedError):  # on Windows, its errno has another meaning
         return "connection refused"
     return (os.strerror(cause.errno) if cause.errno else str(cause)).lower()
+
+
+def _excerpt(body: Any) -> str:
+    """Return the start of a proxy's error page, which may echo the request."""
+    return redact(re.sub(r"\b(Bearer|Basic) \S+", rf"\1 {MASK}", str(body)[:1_000]))[:200]
 
 
 def error_of(status: int, body: Any) -> DssError:
@@ -178,7 +188,7 @@ def error_of(status: int, body: Any) -> DssError:
         body: an HTTP problem document (RFC 9457), or `{code, message, …}` from the WebSocket. Any
             other body is quoted in the exception's message.
     """
-    members = body if isinstance(body, dict) else {"detail": f"HTTP {status}: {str(body)[:200]}"}
+    members = body if isinstance(body, dict) else {"detail": f"HTTP {status}: {_excerpt(body)}"}
     message = str(members.get("detail") or members.get("message") or f"HTTP {status}")
     for http_advice, sdk_advice in _ADVICE.items():
         message = message.replace(http_advice, sdk_advice)

@@ -14,6 +14,7 @@ from dss.base.limits import (
     BATCH_ITEMS_MAX,
     NAME_BYTES_MAX,
 )
+from dss.base.redaction import redact_record
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.cache.multi_key import SINGLE_READS_MAX, Request, checked, many, one_by_one
 from dss.client.cache.near_cache import NearCache
@@ -43,6 +44,7 @@ D = TypeVar("D")
 _NOTHING: Final = object()
 _TTL_FROM: Final = ("now", "created")
 _log = logging.getLogger("dss.client")
+_log.addFilter(redact_record)  # a cache key may contain a session id
 
 
 class Cache:

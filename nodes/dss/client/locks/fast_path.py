@@ -24,6 +24,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from dss.base.errors import DssError
+from dss.base.redaction import scrub
 from dss.client.clock import clock_s
 from dss.client.locks import wait as waits
 from dss.client.locks.held import Held
@@ -163,8 +164,9 @@ class FastAcquire(_FastCommand):
             self.outcome = await stream.submit("acquire", args)
         except DssError as error:
             self.outcome = error
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
             self._locks.undo_fast(self)
+            scrub(error)
             raise
         finally:
             window.forget_wait(args.get("seq", 0))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
 from dss.base.errors import Conflict, DssError, Forbidden, Indeterminate
+from dss.base.redaction import scrubbed
 from dss.client.affinity import Affinity
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
@@ -51,6 +52,7 @@ class Locks:
         self.is_exiting = False
         """True once the process is exiting, so that no thread may start to work under a lock."""
 
+    @scrubbed
     async def acquire(
         self, request: LockRequest, owner: str, fast: FastAcquire | None = None
     ) -> Held:
@@ -237,6 +239,7 @@ class Locks:
             if isinstance(error, asyncio.CancelledError):
                 raise
 
+    @scrubbed
     async def release(self, held: Held, fast: FastRelease | None = None) -> None:
         """Release every lock that `held` covers.
 
@@ -307,6 +310,7 @@ class Locks:
         for session in sessions:
             session.lose("the process is exiting")
 
+    @scrubbed
     async def change(self, held: Held, op: str, wait_s: float) -> int:
         """Upgrade or downgrade a held lock, and return its fencing token afterwards."""
         self.affinity.check()

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from dss.base.errors import DssError, Indeterminate
+from dss.base.redaction import scrubbed
 from dss.base.session_ids import short_id
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
@@ -198,6 +199,7 @@ class Session:
         """
         self._keepalive_due.set()
 
+    @scrubbed
     async def end(self) -> None:
         """End the session, which releases its locks. If no node responds, it expires by its TTL."""
         if self.lost:

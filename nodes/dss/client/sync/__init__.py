@@ -33,6 +33,7 @@ from dss.base.errors import (
     Unavailable,
     WrongRole,
 )
+from dss.base.redaction import scrubbed
 from dss.client import client as aio
 from dss.client.cache.values import Entry
 from dss.client.checks import Duration
@@ -227,6 +228,7 @@ class Client(BlockingOnly):
         return Queue(self._loop, lambda client: client.queue(name))
 
 
+@scrubbed
 def connect(
     endpoints: str | Sequence[str] | None = None,
     *,

@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from dss.base.errors import DssError, Indeterminate, Unavailable
+from dss.base.redaction import scrub
 from dss.base.tasks import TaskSet
 from dss.client.affinity import Affinity, in_direct_call, to_io_thread
 from dss.client.clock import clock_s
@@ -180,7 +181,11 @@ class Channel:
         stream = self.interceptor.stream_for(op, args)
         if stream is None or self.direct is None:
             return None
-        return self.direct.request(stream, op, args, deadline_s, should_stop)
+        try:
+            return self.direct.request(stream, op, args, deadline_s, should_stop)
+        except BaseException as error:  # a signal handler has interrupted the request
+            scrub(error)
+            raise
 
     async def call_unchecked(
         self,
@@ -203,29 +208,33 @@ class Channel:
         else:
             started_s, transport = first.started_s, first
         retries = None
-        while True:
-            try:
-                response = await transport.request(op, args, on_late_response)
-                if retries is not None:
-                    response = retries.adjusted(response)
-                if response[0] < 400 or response[0] in accept:
-                    return response
-                raise error_of(*response)
-            except (Indeterminate, *RETRYABLE) as error:
-                if self._start_fallback(transport, error):
-                    transport = self._http
-                    continue
-                operation = OPERATIONS[self._role][op]
-                retries = retries or Retries(operation, args, started_s, should_retry)
-                delay_s = retries.delay_after(error)
-            except DssError as error:
-                if retries is not None:
-                    retries.check_refusal()
-                older_nodes.raise_if_unsupported(error, op, self._role)
-                raise
-            await asyncio.sleep(delay_s)
-            args = retries.arguments()
-            transport = self._http if self._uses_http() else self.stream
+        try:
+            while True:
+                try:
+                    response = await transport.request(op, args, on_late_response)
+                    if retries is not None:
+                        response = retries.adjusted(response)
+                    if response[0] < 400 or response[0] in accept:
+                        return response
+                    raise error_of(*response)
+                except (Indeterminate, *RETRYABLE) as error:
+                    if self._start_fallback(transport, error):
+                        transport = self._http
+                        continue
+                    operation = OPERATIONS[self._role][op]
+                    retries = retries or Retries(operation, args, started_s, should_retry)
+                    delay_s = retries.delay_after(error)
+                except DssError as error:
+                    if retries is not None:
+                        retries.check_refusal()
+                    older_nodes.raise_if_unsupported(error, op, self._role)
+                    raise
+                await asyncio.sleep(delay_s)
+                args = retries.arguments()
+                transport = self._http if self._uses_http() else self.stream
+        except BaseException as error:
+            scrub(error)
+            raise
 
     def check_caller(self) -> None:
         """Raise Closed unless the caller runs on the client's event loop."""

@@ -19,6 +19,7 @@ import msgspec
 from dss.base.endpoints import local_endpoints
 from dss.base.errors import DssError, Invalid, Unauthenticated, Unavailable
 from dss.base.ids import LOCK_GROUP
+from dss.base.redaction import redact_url, scrubbed
 from dss.client.transport.health import ATTEMPTS_MAX, REFUSALS_MAX, NodeHealth
 from dss.client.transport.hedging import race
 
@@ -26,15 +27,18 @@ REQUEST_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 """The timeout of one discovery request. All nodes are queried concurrently."""
 
 
+@scrubbed
 def endpoints_of(given: str | Sequence[str] | None, *, tls: bool = False) -> list[str]:
     """Return the base URLs in `given`. The default is DSS_ENDPOINTS, or else a local cluster's."""
     if given is None:
         given = os.environ.get("DSS_ENDPOINTS", "")
     parts = given.split(",") if isinstance(given, str) else given
     urls = [part.strip().rstrip("/") for part in parts if part.strip()]
-    for url in urls:
+    for at, url in enumerate(urls):
         if not url.startswith(("http://", "https://")):
-            raise Invalid(f"endpoint {url!r}: expected a URL such as http://127.0.0.1:8001")
+            # A password with a comma continues in the next part.
+            shown = redact_url(",".join(urls[at:])).partition(",")[0]
+            raise Invalid(f"endpoint {shown!r}: expected a URL such as http://127.0.0.1:8001")
     return urls or local_endpoints(tls=tls)
 
 
@@ -160,6 +164,7 @@ class Nodes:
             self._refreshing = asyncio.create_task(self._refresh(), name="dss-nodes")
         await asyncio.shield(self._refreshing)
 
+    @scrubbed
     async def _refresh(self) -> None:
         # The user's endpoints may be gone, so also query the lock nodes that were discovered
         # earlier.

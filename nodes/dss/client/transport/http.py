@@ -48,7 +48,10 @@ def http_session(
     """Return the session for all HTTP requests of one client. `tls` overrides the system's CAs."""
     # No connection limit: each request has its own timeout, and long polls must not block others.
     connector = aiohttp.TCPConnector(limit=0, ssl=tls or True)
-    return aiohttp.ClientSession(headers=headers, connector=connector, response_class=_Response)
+    session = aiohttp.ClientSession(headers=headers, connector=connector, response_class=_Response)
+    # Sentry adds a tracer to every session. It records URLs, which may contain a session id.
+    session.trace_configs.clear()
+    return session
 
 
 class _Response(aiohttp.ClientResponse):
@@ -189,7 +192,12 @@ class HttpTransport:
                 on_headers()
                 return Reply(response.status, response.headers, await response.read())
 
-        return await self._watch.run(url, request, len(parts.data or b""), send)
+        try:
+            return await self._watch.run(url, request, len(parts.data or b""), send)
+        except (aiohttp.ClientResponseError, aiohttp.InvalidURL) as error:
+            reason = describe_error(error)
+        # These errors hold the request's URL and headers, so they must not become the context.
+        raise aiohttp.ClientError(reason)
 
 
 def _is_negative_result(reply: Reply, method: str, path: str) -> bool:

@@ -23,6 +23,7 @@ from dss.base.limits import (
     STREAM_IN_FLIGHT_MAX,
     STREAM_MESSAGE_BYTES_MAX,
 )
+from dss.base.redaction import scrubbed
 from dss.base.trust import client_context
 from dss.base.websocket import GOING_AWAY, WebSocketConnection
 from dss.client.clock import clock_s
@@ -266,6 +267,7 @@ class Stream:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._connect(), name="dss-stream")
 
+    @scrubbed
     async def _connect(self) -> None:
         """Open a connection for the queued requests, or fail them."""
         error: DssError = Unavailable("the stream ended")
@@ -305,6 +307,7 @@ class Stream:
         elif task is not None:
             task.cancel()
 
+    @scrubbed
     async def _replace(self, old: Link) -> None:
         """Switch to another connection, if one works while `old` is still unresponsive."""
         nodes = self._cluster()

@@ -20,6 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 
 from dss.base.errors import Invalid
+from dss.base.redaction import conceal
 from dss.client.checks import Duration
 from dss.client.client import Client, Connection, connect
 from dss.client.keywords import ConnectKeywords, Scalar, TaskKeywords, TaskSendKeywords
@@ -267,6 +268,8 @@ class Worker(WorkerBase[Client]):
 
         The arguments are those of `connect`.
         """
+        # A report that includes the current stack shows this frame while the worker runs.
+        endpoints, options = conceal(endpoints), conceal(options)
         connection = partial(connect, endpoints, **options)
 
         async def work() -> None:
