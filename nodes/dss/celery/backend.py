@@ -26,6 +26,7 @@ from dss.base.limits import (
     LARGE_VALUE_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
+from dss.base.redaction import scrubbed
 from dss.celery import backports, ignored_options, worker
 from dss.celery.backlog import Backlog
 from dss.celery.chords import Chord
@@ -67,6 +68,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     supports_result_compression = True
     supports_failure_expires = True
 
+    @scrubbed
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, **options)
         backports.install()

@@ -1,6 +1,7 @@
 """Applies three fixes of Celery 5.7 to older versions, which have no hook for them.
 
-Each fix is installed only if Celery lacks it, and affects only DSS's URLs and messages.
+Each fix is installed only if Celery lacks it, and affects only DSS's URLs and messages. In
+addition, the repr of Celery's settings hides DSS's tokens in all versions.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from celery.exceptions import Reject
 from celery.worker.consumer import Consumer
 from celery.worker.request import Request
 
+from dss.base.redaction import conceal
 from dss.celery.channel import Channel, Message
 from dss.celery.settings import DRIVER, mask_tokens
 
@@ -24,6 +26,7 @@ from dss.celery.settings import DRIVER, mask_tokens
 @cache
 def install() -> None:
     """Install the fixes that this version of Celery needs, once per process."""
+    _mask_tokens_in_settings_repr()
     if not hasattr(utils, "sanitize_url"):
         _mask_tokens_in_reports()
     if not hasattr(Consumer, "call_soon_ack"):
@@ -48,6 +51,25 @@ def _fail_rejected_tasks() -> None:
     Request.on_failure = on_failure
 
 
+def _is_dss(value: object) -> bool:
+    return isinstance(value, str) and value.startswith(f"{DRIVER}://")
+
+
+def _mask_tokens_in_settings_repr() -> None:
+    """Keep tokens out of the report of a failed `send_task`, whose frame holds all settings."""
+    original = utils.Settings.__repr__
+
+    def masked(conf: Any) -> str:
+        text: str = original(conf)
+        if f"{DRIVER}://" not in text:
+            return text
+        # The other maps wrap objects such as Django's settings, and show none of their values.
+        maps = (conceal(each) if isinstance(each, dict) else each for each in conf.maps)
+        return f"{type(conf).__name__}({', '.join(map(repr, maps))})"
+
+    utils.Settings.__repr__ = masked
+
+
 def _mask_tokens_in_reports() -> None:
     """Keep tokens out of `inspect conf` and `report`.
 
@@ -56,15 +78,12 @@ def _mask_tokens_in_reports() -> None:
     """
     sanitize_url, filter_settings = utils.maybe_sanitize_url, utils.filter_hidden_settings
 
-    def is_dss(value: object) -> bool:
-        return isinstance(value, str) and value.startswith(f"{DRIVER}://")
-
     def maybe_sanitize_url(url: Any, mask: str = "**") -> Any:
-        return mask_tokens(url) if is_dss(url) else sanitize_url(url, mask)
+        return mask_tokens(url) if _is_dss(url) else sanitize_url(url, mask)
 
     def filter_hidden_settings(conf: Mapping[Any, Any]) -> dict[Any, Any]:
         settings = filter_settings(conf).items()
-        return {key: mask_tokens(value) if is_dss(value) else value for key, value in settings}
+        return {key: mask_tokens(value) if _is_dss(value) else value for key, value in settings}
 
     utils.maybe_sanitize_url = maybe_sanitize_url
     utils.filter_hidden_settings = filter_hidden_settings

@@ -18,6 +18,7 @@ from kombu.utils.url import parse_url
 from dss.base.errors import Indeterminate
 from dss.base.limits import LABEL_CHARS_MAX
 from dss.base.names import has_dot_segment
+from dss.base.redaction import scrubbed
 from dss.celery import ignored_options
 from dss.client import sync
 from dss.client.errors import RETRYABLE
@@ -42,7 +43,7 @@ _LOGIN: Final = re.compile(r"(?<=://)([^:;@]*):[^;]*@")
 class Cluster:
     """How to reach a cluster. Empty fields select the SDK's defaults, such as DSS_ENDPOINTS."""
 
-    endpoints: tuple[str, ...] = ()
+    endpoints: tuple[str, ...] = field(default=(), repr=False)
     token: str | None = field(default=None, repr=False)
     ca_file: str | None = None
     prefix: str = f"{NAMESPACE}/"
@@ -87,6 +88,7 @@ def name_process(name: str) -> None:
     _clients.name = name[:LABEL_CHARS_MAX]
 
 
+@scrubbed
 def broker_cluster(connection: Any) -> Cluster:
     """Return the cluster that a `kombu.Connection` names."""
     options = connection.transport_options
@@ -101,6 +103,7 @@ def broker_cluster(connection: Any) -> Cluster:
     return replace(cluster, prefix=cluster.prefix + options.get("global_keyprefix", ""))
 
 
+@scrubbed
 def app_cluster(app: Any, url: str | None = None) -> Cluster:
     """Return the cluster at `url`. If the URL is a bare `dss://`, return the broker's cluster.
 

@@ -22,6 +22,7 @@ from django.utils.module_loading import import_string
 
 from dss.base.errors import Conflict, Invalid, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
+from dss.base.redaction import conceal
 from dss.client.cache.requests import OUTAGE_ERRORS
 from dss.client.cache.values import fitting_key
 from dss.client.checks import Duration
@@ -29,6 +30,7 @@ from dss.client.sync import Cache, Client, connect
 from dss.client.transport.older_nodes import OlderNode
 from dss.django.checks import IGNORE_EXCEPTIONS_HINT, IGNORED_OPTIONS, check_caches, location_of
 from dss.django.key_patterns import KeyPattern, escape, shortened_head
+from dss.django.scrubbing import scrub_methods
 from dss.django.signing import MISSING, decode, encode, is_counter
 
 if TYPE_CHECKING:
@@ -55,11 +57,23 @@ creates a cache backend per thread. A client reconnects by itself after a fork.
 """
 
 
+@scrub_methods(
+    "__init__", "__contains__", "add", "decr", "decr_version", "delete", "delete_many", "expire",
+    "get", "get_many", "get_or_set", "has_key", "incr", "incr_version", "persist", "set",
+    "set_many", "touch", "ttl",
+)  # fmt: skip
 class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     """A Django cache backend that stores values in DSS. The manual describes its settings."""
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
-        super().__init__(params)
+        try:
+            super().__init__(params)
+            self._configure(location, params)
+        except Exception:
+            params.update(conceal(params))  # Django's own frame shows them, too
+            raise
+
+    def _configure(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         given = {
             name: value
             for name, value in params.get("OPTIONS", {}).items()
@@ -95,11 +109,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     @property
     def _client(self) -> Client:
-        key = self._client_key
-        client = _clients.get(key)
+        client = _clients.get(self._client_key)  # the key has the token, so it gets no variable
         if client is None:
             made = connect(**self._connect)
-            client = _clients.setdefault(key, made)
+            client = _clients.setdefault(self._client_key, made)
             if client is not made:  # another thread was faster
                 made.close()
             else:
@@ -243,7 +256,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             failed: list[str] = error.extra.get("failed", list(values))
             self._refuse_sessions(failed)
             self._cache.delete_many(failed)  # readers must not keep getting the old values
-            # The error names the key, which may contain a session id, so it is not logged.
+            # The error names the key, which may contain a secret, so it is not logged.
             _log.warning("%d values are not cached, because they are too large", len(failed))
             return failed
         except OUTAGE_ERRORS as error:

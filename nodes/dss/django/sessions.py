@@ -7,13 +7,20 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.contrib.sessions.backends import cache as cache_sessions
+from django.contrib.sessions.backends import cached_db
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 
 from dss.base.errors import Indeterminate
 from dss.django.cache import DssCache
+from dss.django.scrubbing import scrub_methods
+
+# A cache error also passes through the frames of Django's engines, which hold the session's key.
+for _engine in (cache_sessions, cached_db):
+    scrub_methods("create", "cycle_key", "delete", "exists", "load")(_engine.SessionStore)
 
 
+@scrub_methods("__init__")
 class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc] # Django has no types
     """Django sessions in a `DssCache`, for `SESSION_ENGINE = "dss.django"`.
 

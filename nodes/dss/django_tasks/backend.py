@@ -14,6 +14,7 @@ import msgspec
 from django.core.exceptions import ImproperlyConfigured
 
 from dss.base.errors import Invalid
+from dss.base.redaction import conceal, scrubbed
 from dss.client.checks import Duration
 from dss.client.queues.settings import check_queue_settings
 from dss.client.sync import Client, connect
@@ -62,8 +63,16 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
     supports_async_task = True
     supports_priority = True
 
+    @scrubbed
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
-        super().__init__(alias, params)
+        try:
+            super().__init__(alias, params)
+            self._configure(alias)
+        except Exception:
+            params.update(conceal(params))  # Django's own frame shows them, too
+            raise
+
+    def _configure(self, alias: str) -> None:
         if unknown := self.options.keys() - _OPTIONS:
             raise ImproperlyConfigured(
                 f"TASKS: DssBackend has no option {min(unknown)!r}; it has: {', '.join(_OPTIONS)}"
@@ -97,6 +106,7 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
         return self._records.client
 
     @property
+    @scrubbed
     def _records(self) -> RecordStore:
         options = self.options_named(CONNECT_OPTIONS)
         key = repr(options)

@@ -19,6 +19,7 @@ from limits.storage import base
 
 from dss.base.backoff import Backoff
 from dss.base.errors import Conflict, DssError, Indeterminate, Overloaded
+from dss.base.redaction import scrubbed
 from dss.client import sync
 from dss.client.clock import clock_s
 from dss.limits import urls
@@ -52,6 +53,7 @@ class DssStorage(
 
     STORAGE_SCHEME = ["dss"]  # noqa: RUF012 (the base class declares it)
 
+    @scrubbed
     def __init__(
         self,
         uri: str = "dss://",
@@ -87,6 +89,7 @@ class DssStorage(
         """Delete the namespace's rate limits. This scans the whole backing store."""
         return self._cache.delete_prefix(self._prefix)
 
+    @scrubbed
     def clear(self, key: str) -> None:
         self._cache.delete_many([self._key("fixed", key), self._key("moving", key)])
 
@@ -108,18 +111,22 @@ class DssStorage(
 
     # --- fixed window -------------------------------------------------------------------------
 
+    @scrubbed
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         return self._cache.incr(self._key("fixed", key), amount, ttl=expiry, ttl_from="created")
 
+    @scrubbed
     def get(self, key: str) -> int:
         return self._cache.get(self._key("fixed", key), 0, type=int)
 
+    @scrubbed
     def get_expiry(self, key: str) -> float:
         entry = self._cache.entry(self._key("fixed", key))
         return time.time() + (entry.ttl if entry and entry.ttl else 0)
 
     # --- moving window ------------------------------------------------------------------------
 
+    @scrubbed
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         name, slot_s = self._key("moving", key), expiry / MOVING_WINDOW_SLOTS
         failure: DssError | None = None
@@ -145,6 +152,7 @@ class DssStorage(
             raise failure
         return False
 
+    @scrubbed
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         hits, _ = self._hits(self._key("moving", key), expiry)
         return hits[0][0] if hits else time.time(), sum(cost for _, cost in hits)
@@ -157,6 +165,7 @@ class DssStorage(
 
     # --- sliding window counter ---------------------------------------------------------------
 
+    @scrubbed
     def acquire_sliding_window_entry(
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
@@ -175,9 +184,11 @@ class DssStorage(
             self._refund(name, amount)
         return False
 
+    @scrubbed
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         return self._counts(key, expiry, time.time())
 
+    @scrubbed
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         self._cache.delete_many(self._counters(key, expiry, time.time()))
 
@@ -201,6 +212,7 @@ def _in_thread(
     method: Callable[Concatenate[DssStorage, P], T],
 ) -> Callable[..., Coroutine[Any, Any, T]]:
     @wraps(method)
+    @scrubbed
     async def call(self: AsyncDssStorage, /, *args: P.args, **kwargs: P.kwargs) -> T:
         deadline_s = clock_s() + self._storage._wait_s
 
@@ -225,6 +237,7 @@ class AsyncDssStorage(
 
     STORAGE_SCHEME = ["async+dss"]  # noqa: RUF012 (the base class declares it)
 
+    @scrubbed
     def __init__(
         self, uri: str = "async+dss://", wrap_exceptions: bool = False, **options: Any
     ) -> None:

@@ -13,6 +13,7 @@ from datetime import timedelta
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
+from traceback import TracebackException
 from typing import Any
 
 import pytest
@@ -505,3 +506,23 @@ def test_leftover_options_of_django_redis__are_all_named_with_the_replacement():
     options = {"CLIENT_CLASS": "a.Client", "IGNORE_EXCEPTIONS": True}
     with pytest.raises(ImproperlyConfigured, match=r"CLASS' or 'IGNORE.*\"on_error\": \"miss\""):
         DssCache("", {"OPTIONS": options})
+
+
+def test_outage__reveals_neither_the_secret_key_nor_a_session_id() -> None:
+    cache = DssCache(f"http://127.0.0.1:{free_port()}", {"OPTIONS": {"wait": 0.01}})
+    key = "django.contrib.sessions.cache" + "marked" * 5
+    calls = (
+        partial(cache.get_many, [key]),
+        partial(cache.set, key, "a"),
+        partial(cache.has_key, key),
+    )
+    try:
+        for call in calls:
+            with override_settings(SECRET_KEY="marked"), pytest.raises(DssError) as raised:
+                call()
+            report = TracebackException(
+                raised.type, raised.value, raised.tb.tb_next, capture_locals=True
+            )
+            assert "marked" not in "".join(report.format()) + str(vars(raised.value))
+    finally:
+        dss_django._clients.pop(cache._client_key).close()

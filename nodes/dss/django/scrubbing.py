@@ -1,0 +1,36 @@
+"""Applies `scrubbed` to the methods of a cache or a session engine, including inherited ones."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, TypeVar
+
+from dss.base.redaction import scrubbed
+
+C = TypeVar("C", bound=type)
+
+
+def scrub_methods(*names: str) -> Callable[[C], C]:
+    """Return a class decorator that scrubs these methods, and async variants such as `aget`."""
+
+    def decorate(cls: C) -> C:
+        for name in (*names, *(f"a{name}" for name in names if hasattr(cls, f"a{name}"))):
+            setattr(cls, name, scrubbed(vars(cls).get(name) or _inherited(cls, name)))
+        return cls
+
+    return decorate
+
+
+def _inherited(cls: Any, name: str) -> Callable[..., Any]:
+    """Return a method that calls `super()`, so that mixins and patches of the base still apply."""
+
+    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return getattr(super(cls, self), name)(*args, **kwargs)
+
+    async def call_async(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return await call(self, *args, **kwargs)
+
+    method = getattr(cls, name)
+    return wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
