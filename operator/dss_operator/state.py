@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from dss.base.redaction import repr_without
 from dss.deploy import crd
 from dss.deploy.kube import names
 from dss.deploy.model import DSSCluster
@@ -86,6 +87,9 @@ class Observed(msgspec.Struct, frozen=True, kw_only=True):
     missing_kinds: frozenset[str] = frozenset()
     """The optional kinds that are unavailable, such as ServiceMonitor without its CRD."""
 
+    def __repr__(self) -> str:
+        return repr_without(self, "owned")
+
 
 Verb = Literal[
     "create", "apply", "strip", "recreate", "prune", "wait", "discard", "unlabel", "grow",
@@ -122,6 +126,9 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     """The paths of the undeclared fields that a strip action removes."""
     observed: str = ""
     """A digest of the live object for which the action was planned (apply, strip)."""
+
+    def __repr__(self) -> str:
+        return repr_without(self, "obj")
 
 
 def previous_condition(resource: Resource, kind: str) -> dict[str, Any] | None:

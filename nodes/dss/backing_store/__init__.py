@@ -10,6 +10,7 @@ from dss.backing_store.redis.pair.store import PairStore
 from dss.backing_store.redis.store import RedisStore
 from dss.backing_store.sqlite.store import SqliteStore
 from dss.base.errors import ConfigProblem
+from dss.base.redaction import scrubbed
 from dss.config.memory_url import SqliteLocation, parse_memory_url
 
 __all__ = ["BackingStore", "StoreChanged", "open_store", "update_credentials"]
@@ -19,6 +20,7 @@ class StoreChanged(Exception):
     """The new MEMORY_URL names a different backing store, which requires a restart of the node."""
 
 
+@scrubbed
 def open_store(url: str, cluster_id: str, roles: RoleRecord | None = None) -> BackingStore:
     """Create the backing store client for `url`, without connecting yet. A pair needs `roles`.
 

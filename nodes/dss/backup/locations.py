@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Protocol
 
 from dss.base.errors import ConfigProblem, Invalid, StorageFailed
+from dss.base.redaction import redact_url, scrubbed
 from dss.storage.files import OsFiles
 
 
@@ -35,6 +37,7 @@ class Location(Protocol):
         """Delete the named files in the given order, and leave any other files in place."""
 
 
+@scrubbed
 def open_location(text: str, environ: Mapping[str, str]) -> Location:
     """Return the Location for a local path or an `s3://bucket/prefix` URL.
 
@@ -43,6 +46,11 @@ def open_location(text: str, environ: Mapping[str, str]) -> Location:
         ConfigProblem: S3 support is not installed or not configured.
     """
     if text.startswith("s3://"):
+        if re.match(r"s3://[^/]*:.*@", text):
+            raise Invalid(
+                f"{redact_url(text)}: put the keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "
+                "not in the URL"
+            )
         try:
             from dss.backup.s3 import open_bucket
         except ModuleNotFoundError as error:

@@ -16,13 +16,16 @@ from botocore.exceptions import BotoCoreError, ClientError, SSLError
 from botocore.session import Session
 
 from dss.backup.web_identity import ROLE, TOKEN_FILE, WebIdentity
+from dss.base.bearer import require_single_line
 from dss.base.errors import ConfigProblem, Invalid, StorageFailed
 from dss.base.limits import BACKUP_IDLE_MS_MAX
+from dss.base.redaction import scrubbed
 
 _KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _CONNECT_S: Final = 10
 
 
+@scrubbed
 def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
     """Return the Location for an `s3://bucket/prefix` URL.
 
@@ -34,6 +37,11 @@ def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
         raise Invalid(f"expected s3://bucket/prefix, got {url!r}")
     given = {name: text.strip() for name, text in environ.items() if text.strip()}
     has_keys = _check_credentials(url, given) == _KEYS
+    for name in (*_KEYS, "AWS_SESSION_TOKEN") if has_keys else ():
+        try:  # botocore would quote an invalid header
+            require_single_line(given.get(name, ""), name)
+        except Invalid as error:
+            raise ConfigProblem(error.message) from None
     endpoint, ca_bundle = given.get("AWS_ENDPOINT_URL"), given.get("AWS_CA_BUNDLE")
     if ca_bundle:
         _check_ca_bundle(ca_bundle)
@@ -111,6 +119,7 @@ class Bucket:
     def file_sizes(self) -> dict[str, int]:
         return {row["Key"][len(self._prefix) :]: row["Size"] for row in self._list("Contents")}
 
+    @scrubbed
     def read(self, name: str) -> bytes | None:
         with self._errors(name), contextlib.suppress(self._client.exceptions.NoSuchKey):
             response = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name)
@@ -118,6 +127,7 @@ class Bucket:
             return data
         return None
 
+    @scrubbed
     def write(self, name: str, data: bytes) -> None:
         # A bucket with Object Lock rejects uploads without a checksum. All servers support MD5.
         md5 = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
@@ -126,11 +136,13 @@ class Bucket:
                 Bucket=self._bucket, Key=self._prefix + name, Body=data, ContentMD5=md5
             )
 
+    @scrubbed
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
             with self._errors(name):
                 self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
 
+    @scrubbed
     def _list(self, section: str) -> list[dict[str, Any]]:
         with self._errors(""):
             pages = self._client.get_paginator("list_objects_v2").paginate(
@@ -144,6 +156,8 @@ class Bucket:
             yield
         except (BotoCoreError, ClientError) as error:
             reason = " ".join(str(error).split())
+            if isinstance(error, ClientError):  # S3 echoes a refused key id or session token
+                error.response["Error"] = {"Code": error.response.get("Error", {}).get("Code")}
             if isinstance(error, SSLError):
                 reason += ". Check AWS_ENDPOINT_URL, and the CA in AWS_CA_BUNDLE"
             raise StorageFailed(f"{self.address}/{name}: {reason}") from error

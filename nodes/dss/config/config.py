@@ -16,6 +16,7 @@ import msgspec
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import SETTING_FILE_BYTES_MAX
+from dss.base.redaction import scrubbed
 from dss.config.nodes import NodeConfig, NodeSpec
 from dss.config.peers import parse_peers
 from dss.config.tokens import parse_tokens
@@ -56,6 +57,7 @@ def report(problems: list[Problem]) -> str:
     return "\n".join(str(problem) for problem in problems)
 
 
+@scrubbed
 def load_node_config(environ: Mapping[str, str]) -> NodeConfig:
     """Return the validated configuration of one node.
 
@@ -72,6 +74,7 @@ def load_node_config(environ: Mapping[str, str]) -> NodeConfig:
     return NodeConfig(**fields)
 
 
+@scrubbed
 def parse_watched(name: str, path: str, text: str) -> Any:
     """Parse the new content of a setting's `*_FILE`, which changed while the node was running.
 

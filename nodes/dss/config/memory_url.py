@@ -18,6 +18,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import msgspec
 
 from dss.base.limits import MEMORY_MIB_MAX, MEMORY_MIB_MIN
+from dss.base.redaction import repr_without, scrubbed
 
 REDIS_PORT: Final = 6_379
 SENTINEL_PORT: Final = 26_379
@@ -75,7 +76,11 @@ class Credentials(msgspec.Struct, frozen=True):
     username: str | None = None
     password: str | None = None
 
+    def __repr__(self) -> str:
+        return repr_without(self, "password")
 
+
+@scrubbed
 def parse_memory_url(text: str) -> tuple[SqliteLocation | RedisLocation, Credentials]:
     """Return the backing store's location and credentials.
 

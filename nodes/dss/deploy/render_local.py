@@ -9,6 +9,7 @@ from urllib.parse import quote
 import msgspec
 
 from dss.base.errors import ConfigProblem
+from dss.base.redaction import repr_without
 from dss.config.variables import PEER_LISTS
 from dss.deploy.model import (
     BASE_PORT,
@@ -37,6 +38,9 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def ports(self) -> tuple[int, int]:
         return (self.port, self.peer_port)
+
+    def __repr__(self) -> str:
+        return repr_without(self, "env")
 
 
 def render_local(

@@ -21,6 +21,7 @@ from dss.api.server.shared_port import SharedPort
 from dss.base import limits
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
+from dss.base.redaction import repr_without
 from dss.config.config import load_node_config
 from dss.config.nodes import NodeConfig
 from dss.config.variables import PEER_LISTS
@@ -48,6 +49,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The port for clients. 0 selects a free one."""
     memory_limit_mib: int = limits.SERVE_MEMORY_MIB
     store_mib: int = 0
+
+    def __repr__(self) -> str:
+        return repr_without(self, "secret", "environ")
 
 
 class SingleProcess:

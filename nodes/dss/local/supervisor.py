@@ -31,6 +31,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import EXIT_CONFIG
+from dss.base.redaction import repr_without
 
 _PR_SET_PDEATHSIG = 1
 _TAIL_BYTES = 4096
@@ -44,6 +45,9 @@ class NodeCommand(msgspec.Struct, frozen=True):
     argv: Sequence[str]
     env: Mapping[str, str]
     log: Path
+
+    def __repr__(self) -> str:
+        return repr_without(self, "env")
 
 
 class NodeState(msgspec.Struct):

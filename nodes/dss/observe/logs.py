@@ -3,7 +3,8 @@
     log = logging.getLogger("dss.raft")
     event(log, "role_changed", group=1, role="leader", term=3, reason="won 2 of 3 votes")
 
-Secrets are redacted: fields whose names suggest a secret, credentials in URLs, and bearer tokens.
+Secrets are redacted: fields whose names suggest a secret, credentials in URLs, bearer tokens and
+session ids.
 """
 
 from __future__ import annotations
@@ -18,6 +19,9 @@ from typing import Any, Final, TextIO
 
 import msgspec
 
+from dss.base.redaction import MASK
+from dss.base.redaction import redact as redact_text
+
 LEVELS: Final = {
     "debug": logging.DEBUG,
     "info": logging.INFO,
@@ -26,7 +30,6 @@ LEVELS: Final = {
 }
 AUDIT_LOGGER: Final = "dss.audit"
 """The logger of the audit log, which LOG_LEVEL cannot turn off."""
-MASK: Final = "***"
 _FIELDS: Final = "dss_fields"
 _SECRET_NAME: Final = re.compile(r"secret|password|passwd|authorization|credential|api_?key", re.I)
 _URL_USER: Final = re.compile(r"(\w+://)[^/\s@]+@")
@@ -87,13 +90,15 @@ def redact(fields: Mapping[str, Any]) -> dict[str, Any]:
             clean[key] = _masked(value)
         elif isinstance(value, Mapping):
             clean[key] = redact(value)
+        elif isinstance(value, list | tuple):
+            clean[key] = [_masked(each) if isinstance(each, str) else each for each in value]
         else:
             clean[key] = value
     return clean
 
 
 def _masked(text: str) -> str:
-    return _BEARER.sub(rf"\1{MASK}", _URL_USER.sub(rf"\1{MASK}@", text))
+    return _BEARER.sub(rf"\1{MASK}", _URL_USER.sub(rf"\1{MASK}@", redact_text(text)))
 
 
 class _BaseFormatter(logging.Formatter):

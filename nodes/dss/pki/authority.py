@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from dss.base.redaction import repr_without, scrubbed
 from dss.pki.names import ROLE_URI
 from dss.pki.pem import is_signed_by
 
@@ -32,6 +33,9 @@ class KeyPair(NamedTuple):
 
     certificate: bytes
     key: bytes
+
+    def __repr__(self) -> str:
+        return repr_without(self, "key")
 
 
 class Subject(NamedTuple):
@@ -125,6 +129,7 @@ def is_own_authority(certificate: bytes) -> bool:
     return subject.rfc4514_string().startswith(f"CN={_CA_NAME} ")
 
 
+@scrubbed
 def authority_in(bundle: bytes, key: bytes) -> KeyPair:
     """Return the CA in `bundle` whose private key is `key`. Raises ValueError if there is none."""
     public_key = _load_key(key).public_key()
@@ -141,6 +146,7 @@ def _load(pair: KeyPair) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     return certificate, key
 
 
+@scrubbed
 def _load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(pem, None)

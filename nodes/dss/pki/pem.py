@@ -14,6 +14,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 
 from dss.base.errors import ConfigProblem
+from dss.base.redaction import repr_without, scrubbed
 from dss.base.trust import certificate_blocks
 
 MALFORMED: Final = (
@@ -66,6 +67,9 @@ class Identity(NamedTuple):
         """Return the fingerprints of the CAs in `bundle` that have signed a part of the chain."""
         return {name for name, ca in bundle.items() if any(is_signed_by(c, ca) for c in self.chain)}
 
+    def __repr__(self) -> str:
+        return repr_without(self, "key")
+
 
 def fingerprint(certificate: x509.Certificate) -> str:
     return certificate.fingerprint(hashes.SHA256()).hex()
@@ -103,6 +107,7 @@ def parse_bundle(data: str | bytes, labels: Labels = SECRET_KEYS) -> Bundle:
     return {fingerprint(each): each for each in _parse_certificates(labels.bundle, data)}
 
 
+@scrubbed
 def parse_identity(
     certificate: str | bytes, key: str | bytes, labels: Labels = SECRET_KEYS
 ) -> Identity:

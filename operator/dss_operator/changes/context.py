@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from dss.base.redaction import repr_without
 from dss.deploy.kube import ClusterRef
 from dss.deploy.model import DSSCluster
 from dss_operator.changes.rollout import node_problem
@@ -121,6 +122,9 @@ class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
             for m, a in sorted(statuses.items())
             if a.body and a.body.get("feature_level", 1) < level
         ]
+
+    def __repr__(self) -> str:
+        return repr_without(self, "token")
 
 
 def member_ids(role: str, last: int, first: int = 1) -> list[str]:

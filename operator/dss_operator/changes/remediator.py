@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.redaction import repr_without
 from dss.deploy.model import DSSCluster
 from dss.remediation import (
     Action,
@@ -79,6 +80,9 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     pod_uid: str
     address: str
     token: str
+
+    def __repr__(self) -> str:
+        return repr_without(self, "token")
 
 
 class Remediator:

@@ -25,6 +25,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from dss.base import limits
+from dss.base.redaction import repr_without
 from dss.cli.common.http import CliError, HttpClient, Problem
 from dss.local.port_owners import holder_of
 from dss.remediation import Action
@@ -57,6 +58,9 @@ class _Process(msgspec.Struct, frozen=True):
     """The path of the file that receives its standard output, or "" if that is not a file."""
     supervised: bool
     """True if its parent is `dss up`, which restarts it automatically."""
+
+    def __repr__(self) -> str:
+        return repr_without(self, "env")
 
 
 class Remediator:

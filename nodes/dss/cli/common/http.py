@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import re
 import ssl
 import urllib.error
 import urllib.request
@@ -26,6 +27,7 @@ import msgspec
 from dss.base import error_text
 from dss.base.bearer import authorization, require_single_line
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
+from dss.base.redaction import redact, redact_url
 from dss.base.trust import (
     bundle_context,
     client_context,
@@ -52,7 +54,7 @@ class CliError(Exception):
     """A failed command: a one-line message, an exit code, and an error code for --json."""
 
     def __init__(self, message: str, exit_code: int = EXIT_FAILED, code: str = "") -> None:
-        super().__init__(message)
+        super().__init__(redact(message))
         self.exit_code = exit_code
         self.code = code
 
@@ -114,12 +116,14 @@ class HttpClient:
         host_header: str = "",
         ca_file: str | None = None,
     ) -> None:
-        self.endpoints = [endpoint.rstrip("/") for endpoint in endpoints]
+        # urllib would take a login for a part of the host name, and quote it in errors.
+        self.endpoints = [re.sub(r"(?<=://)[^/]*@", "", url).rstrip("/") for url in endpoints]
         for endpoint in self.endpoints:
             parts = urlsplit(endpoint)
             if parts.scheme not in ("http", "https") or not parts.hostname:
                 raise CliError(
-                    f"endpoint {endpoint!r}: expected a URL such as http://127.0.0.1:8001",
+                    f"endpoint {redact_url(endpoint)!r}: expected a URL such as "
+                    "http://127.0.0.1:8001",
                     EXIT_USAGE,
                 )
         self._only_https = all(urlsplit(url).scheme == "https" for url in self.endpoints)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import NODES_PER_ROLE_MAX
+from dss.base.redaction import redact
 
 _OPERAND: Final = "\0"
 """A prefix that hides an operand's leading dash from argparse. Arguments cannot contain NUL."""
@@ -60,7 +61,7 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         hint = _command_hint(self.prog, message) or f"Try: {self.prog} --help"
-        self.exit(EXIT_USAGE, f"{self.prog}: {message}. {hint}\n")
+        self.exit(EXIT_USAGE, redact(f"{self.prog}: {message}. {hint}\n"))
 
 
 def _command_hint(program: str, message: str) -> str:
