@@ -88,6 +88,12 @@ def create_app(settings):
     def length(text):
         return len(text)
 
+    def send_option(self, name):
+        return self.request.properties.get(name)
+
+    for name in ("label", "tag"):
+        app.task(name=name, bind=True, shared=False)(send_option)
+
     @app.task(name="requeue", acks_late=True, shared=False)
     def requeue(again=True):
         record("requeue")

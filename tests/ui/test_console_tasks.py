@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 from celery import Celery
+from celery.exceptions import TaskRevokedError
 from console_page import HTML, TOKENS, expect
 
 from dss.client.sync import Reject, TaskFailed, Worker
@@ -60,6 +61,26 @@ def test_failed_tasks__show_why_and_where_and_a_retry_can_be_cancelled(console, 
     page.get_by_label("Search tasks").fill("[43]")
     expect(console.card("Dead letters").get_by_role("checkbox")).to_have_count(1)
     expect(console.button("Delete selected")).to_be_disabled()
+
+
+@pytest.mark.parametrize("prefix", ["", "eu"])
+def test_cancelled_celery_retry__is_revoked(console, client, cluster, monkeypatch, prefix):
+    monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
+    monkeypatch.setenv("DSS_TOKEN", TOKENS["client"])
+    with Celery(broker="dss:///undo", backend="dss://", set_as_current=False) as app:
+        app.conf.update(
+            broker_transport="dss.celery:Transport",
+            result_serializer="pickle",
+            accept_content=["pickle"],
+            result_backend_transport_options={"global_keyprefix": prefix},
+        )
+        sent = app.send_task("shop.remind", countdown=3_600)
+        app.backend.mark_as_retry(sent.id, OSError())
+        console.open("queues/undo%2Fcelery?tab=messages")
+        console.confirm("Cancel task")
+        with pytest.raises(TaskRevokedError, match="cancelled"):
+            sent.get(30)
+    client.queue("undo/celery").delete()
 
 
 def test_celery_task_behind_a_backlog__is_found_by_continuing_the_search(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import time
@@ -19,6 +20,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import retry_over_time
 from kombu.utils.url import maybe_sanitize_url
 
+from dss.base.celery_results import CANCELLED_START
 from dss.base.errors import Conflict
 from dss.base.limits import (
     CACHE_TTL_MS_MAX,
@@ -114,6 +116,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         """Return the cache key for one of Celery's keys."""
         return fitting_key(self._cluster.prefix + key)
 
+    @property
+    def _result_prefix(self) -> str:
+        """The part of a result's cache key before `task/`."""
+        return self._cluster.prefix + self.task_keyprefix.removesuffix("task/")
+
     @staticmethod
     def ttl(expires: float | None) -> float | None:
         """Return the cache TTL for one of Celery's expiry settings, in which 0 means never."""
@@ -149,6 +156,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 "result also lists the tasks that this task has sent, unless it has trail=False"
             )
         return payload
+
+    def decode(self, payload: Any) -> Any:
+        """Deserialize a value."""
+        if isinstance(payload, bytes) and payload.startswith(CANCELLED_START):
+            return json.loads(payload)
+        return super().decode(payload)
 
     def get(self, key: str) -> Any:
         """Return the value of a key, or None."""
@@ -216,6 +229,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 self.discard(key, entry.value)
                 break
         return result
+
+    def _add_revoked(self, task_id: str, error: Exception, request: Any) -> None:
+        """Store a revocation unless the task has a state. Do not wait out an outage."""
+        meta = self._get_result_meta(self.prepare_exception(error), states.REVOKED, None, request)
+        key = self.cache_key(self.get_key_for_task(task_id))
+        self.cache.add(key, self.encode({**meta, "task_id": task_id}), ttl=self.ttl(self.expires))
 
     # --- values of any size, by cache key ---------------------------------------------------
 

@@ -25,7 +25,7 @@ from kombu.transport import base
 from dss.base.errors import DssError, NotFound
 from dss.base.limits import QUEUE_EXPIRES_MS_MIN
 from dss.base.names import is_direct_queue
-from dss.celery import at_exit, ignored_options
+from dss.celery import at_exit, final_results, ignored_options
 from dss.celery.bindings import Binding
 from dss.celery.envelope import Envelope, encode, message_ttl
 from dss.celery.inbox import Consumer, Delivery, Outcome, Window
@@ -264,8 +264,10 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         if (scope := dedup_scope.get()) and message.task_id:
             dedup_id = uuid5(NAMESPACE_OID, f"{next(scope)} {message.task_id}").hex
             message.properties.setdefault("dedup_id", dedup_id)
-            message.properties.pop("unique_id", None)  # A merge would lose the chord's results.
-        outgoing = encode(message._replace(delivery_info=route))
+        # Merging a chord's body would lose the chord's results.
+        outgoing = encode(message._replace(delivery_info=route), may_merge=scope is None)
+        if outgoing.headers is not None:
+            outgoing.headers.update(final_results.result_headers(message, connection._prefix))
         # A reply to a caller that has gone must not create a queue that nobody deletes.
         expendable = message.is_transient and message.task_id is None
         if queue := _direct_queue(exchange, routing_key):
@@ -294,6 +296,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 self._run_command(connection.revocations.add, task_ids)
             workers = command.get("destination") or []
             self._run_command(outbox.publish_command, exchange, workers, outgoing)
+        if outgoing.unique is not None:
+            final_results.revoke_if_merged(self, message, outgoing.unique)
 
     def _on_unroutable_task(self, exchange: str, routing_key: str) -> None:
         """Raise if the task's queue may have lost its binding. Otherwise drop it, as AMQP does."""

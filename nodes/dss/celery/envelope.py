@@ -16,10 +16,16 @@ import kombu
 from kombu.utils import json
 
 from dss.base.limits import DELAY_MS_MAX, HEADER_CHARS_MAX, MESSAGE_PRIORITY_MAX
-from dss.client.queues.new_messages import id_text
+from dss.client.queues.task_options import UniqueSend, id_text, unique_id_text, warn_not_unique
 
 KEY_HEADER: Final = "dss_key"
 """The task header that holds the key. Celery copies headers to a retry, but not properties."""
+_SEND_ID: Final = "dss_send_id"
+"""The property that holds the generated deduplication id of a message without a `dedup_id`."""
+_NEVER_MERGED: Final = (
+    "callbacks", "chord", "errbacks", "group", "replaced_task_nesting", "retries", "taskset",
+)  # fmt: skip
+"""The fields of a retry, and of a task that other tasks wait for."""
 
 
 class Envelope(NamedTuple):
@@ -57,37 +63,43 @@ class Outgoing(NamedTuple):
     stubs: dict[str, bytes]
     """For a large message, the stub that each queue may have received. A retry reuses it."""
     key: str | None = None
-    unique_id: str | None = None
+    unique: UniqueSend | None = None
+    shares_dedup_id: bool = False
+    """True if the sender chose `dedup_id`, so that a message with another key may have it too."""
 
     @property
     def options(self) -> dict[str, Any]:
         """The keyword arguments of `Queue.send`."""
         return {
             "at": self.at, "ttl": self.ttl, "priority": self.priority, "dedup_id": self.dedup_id,
-            "headers": self.headers, "key": self.key, "unique_id": self.unique_id,
+            "headers": self.headers, "key": self.key,
         }  # fmt: skip
 
 
-def encode(envelope: Envelope) -> Outgoing:
+def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
     """Encode a message, and derive its delay, TTL, priority, key and ids."""
     # kombu passes the same properties when it retries a publish, so the retry keeps its id. The id
     # is not sent along, or a consumer that republishes the message would have it dropped.
-    dedup_id = envelope.properties.setdefault("dedup_id", uuid4().hex)
+    dedup_id = envelope.properties.get("dedup_id")
+    is_shared = dedup_id is not None
+    may_be_resent = is_shared or _SEND_ID in envelope.properties
+    if dedup_id is None:
+        dedup_id = envelope.properties.setdefault(_SEND_ID, uuid4().hex)
     # Celery passes unknown options on as properties. RabbitMQ ignores those, so applications may
     # pass objects that have no JSON form.
     properties = {
         name: value
         for name, value in envelope.properties.items()
-        if name not in ("dedup_id", "unique_id") and _has_json_form(value)
+        if name not in ("dedup_id", _SEND_ID) and _has_json_form(value)
     }
     key = id_text(properties.get("key")) or id_text(properties.get("MessageGroupId"))
     if key is None:
         key = id_text(envelope.headers.get(KEY_HEADER))
     else:
         envelope = envelope._replace(headers={**envelope.headers, KEY_HEADER: key})
-    unique_id = id_text(envelope.properties.get("unique_id"))
-    if unique_id is not None and not _may_merge(envelope):
-        unique_id = None
+    unique, unique_id = None, unique_id_text(properties.get("unique_id"))
+    if may_merge and unique_id is not None and (task := _independent_task(envelope)):
+        unique = UniqueSend(task, unique_id, may_be_resent=may_be_resent)
     head = json.dumps(envelope._replace(properties=properties)[:-1])
     priority = min(max(int(properties.get("priority") or 0), 0), MESSAGE_PRIORITY_MAX)
     at = ttl = headers = None
@@ -99,27 +111,35 @@ def encode(envelope: Envelope) -> Outgoing:
         ttl = message_ttl(int(properties["expiration"]) / 1_000)
     body = b"%b\n%b" % (head.encode(), envelope.body)
     return Outgoing(
-        body, at, ttl, priority, dedup_id, headers, envelope.task_id, {}, key, unique_id
+        body, at, ttl, priority, dedup_id, headers, envelope.task_id, {}, key, unique, is_shared
     )
 
 
-def _may_merge(envelope: Envelope) -> bool:
-    """Return False for a retry, and for a task that other tasks wait for."""
-    if envelope.task_id is None:
-        return True
-    if any(map(envelope.headers.get, ("retries", "group", "replaced_task_nesting"))):
-        return False
-    match kombu.Message(accept={envelope.content_type}, **envelope._asdict()).decode():
-        case [_, _, dict(workflow)]:
-            return not any(workflow.values())
-    return True
+def _independent_task(envelope: Envelope) -> str | None:
+    """Return the name of a task that may be merged, or None for any other message."""
+    try:
+        body = kombu.Message(accept={envelope.content_type}, **envelope._asdict()).decode()
+    except Exception:  # A serializer can raise anything, as when only workers can decrypt.
+        body = None
+    match body:
+        case [_, _, dict(workflow)] if "task" in envelope.headers:
+            fields = {**envelope.headers, **workflow}
+        case {"task": _, "id": _, "args": _}:  # Celery's protocol 1
+            fields = body
+        case _:
+            warn_not_unique(f"the sender cannot decode a task from {envelope.content_type!r:.100}")
+            return None
+    # The last step of a chain has an empty list of further steps.
+    if fields.get("chain") is not None or any(map(fields.get, _NEVER_MERGED)):
+        return None
+    return str(fields["task"])
 
 
 def _has_json_form(value: object) -> bool:
     if not isinstance(value, str | int | None):
         try:
             json.dumps(value)
-        except TypeError:
+        except (TypeError, ValueError, RecursionError):
             return False
     return True
 

@@ -38,7 +38,6 @@ from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import check_unknown_retries
 from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, retry_during_outage
-from dss.client.queues.new_messages import id_text
 from dss.client.queues.poison import Isolation
 from dss.client.queues.queue import Queue
 from dss.client.queues.settings import (
@@ -48,6 +47,7 @@ from dss.client.queues.settings import (
     warn_if_missing,
 )
 from dss.client.queues.subscription import Subscription
+from dss.client.queues.task_options import UniqueSend, id_text, unique_id_text
 from dss.dramatiq.consumer import DssConsumer, Received, Redelivery
 
 UNFINISHED_STATES: Final = ("ready", "leased", "delayed", "behind")
@@ -211,7 +211,7 @@ class DssBroker(Broker):
         finishing: Received | None = getattr(self._thread, "finishing", None)
         if finishing is None:
             may_merge = not any(map(message.options.get, _NEVER_MERGED))
-            unique_id = id_text(message.options.get("unique_id")) if may_merge else None
+            unique_id = unique_id_text(message.options.get("unique_id")) if may_merge else None
             self._send(message, delay_s, FULL_S, unique_id)
         elif (message.message_id, message.queue_name) == (
             finishing.message_id,
@@ -287,11 +287,13 @@ class DssBroker(Broker):
         dedup_id = os.urandom(16).hex()  # makes it safe to retry after a lost response
         in_worker = isinstance(threading.current_thread(), WorkerThread)
         deadline_s = clock_s() + full_s
+        key = id_text(message.options.get("key"))
+        unique = None if unique_id is None else UniqueSend(message.actor_name, unique_id)
 
-        async def send(queue: Queue) -> str:
+        async def send(queue: Queue, key: str | None = key) -> str:
             attempt = partial(
-                queue.send, body, key=id_text(message.options.get("key")), delay=delay_s,
-                headers=headers, dedup_id=dedup_id, unique_id=unique_id,
+                Queue.send if unique is None else unique.send, queue, body, key=key, delay=delay_s,
+                headers=headers, dedup_id=dedup_id,
             )  # fmt: skip
             while in_worker:
                 try:
@@ -303,7 +305,15 @@ class DssBroker(Broker):
                 await asyncio.sleep(OUTAGE_S)
             return await attempt()
 
-        self.ask(message.queue_name, send, direct=True)
+        try:
+            self.ask(message.queue_name, send, direct=True)
+        except TooLarge:
+            if key is None:
+                raise
+            # The key counts towards the size limit, and must not fail a message that fits alone.
+            self.ask(message.queue_name, partial(send, key=None), direct=True)
+        if unique is not None and unique.match and not unique.may_be_resent:
+            unique.log_merge()
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 5_000) -> Consumer:
         """Return a consumer of the queue. It yields None after `timeout` ms without a message."""

@@ -26,6 +26,7 @@ def patches() -> Iterator[Patch]:
     """Yield a wrapper for each public method of a queue, and those that add the trace headers."""
     special: dict[str, Wrap] = {
         "send": _send(lambda span, message_id: span.set_attribute(MESSAGE_ID, message_id)),
+        "_send": _send(lambda span, response: span.set_attribute(MESSAGE_ID, response["id"])),
         "send_many": _send(_describe_results),
         "receive": _receive,
         "extend": _call("extend", None, _describe_results),

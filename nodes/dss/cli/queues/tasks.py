@@ -9,6 +9,7 @@ import sys
 import time
 from typing import Any, Final
 
+from dss.base import celery_results
 from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_MAX
@@ -30,15 +31,15 @@ OVERDUE_S: Final = 60.0
 """A schedule is overdue once its next run is this late."""
 _MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
 _RUNNING: Final = "a worker has received it. Wait for the task to end, or stop that worker"
-_NOT_NOTIFIED: Final = {
-    "celery": "Celery is not notified, so the task's result stays PENDING, and its chain or chord "
-    "never finishes",
+_CAVEATS: Final = {
+    "celery": "the rest of the task's chain or chord does not run, and in a result backend other "
+    "than dss:// its result stays PENDING",
     "dramatiq": "Dramatiq is not notified, so a caller that waits for the result times out",
 }
 
 
 def cancel(args: argparse.Namespace) -> int:
-    """Delete a waiting task, and make a `Worker` or Django task's result a failure."""
+    """Delete a waiting task, and store a final result for the callers that wait for it."""
     message = _find(args)
     try:
         QueueClient(args).request("POST", args.queue, "/withdraw", {"id": message["id"]})
@@ -49,8 +50,8 @@ def cancel(args: argparse.Namespace) -> int:
     task = message.get("task")
     what = f"task {task['name']} (message {message['id']})" if task else f"message {message['id']}"
     Output(args.json).show({"id": message["id"], "task": task}, f"cancelled {what}")
-    warning = task and (_NOT_NOTIFIED.get(task["framework"]) or _store_failure(args, message))
-    if warning:
+    warnings = (_notify_callers(args, message), _CAVEATS.get(task["framework"])) if task else ()
+    for warning in filter(None, warnings):
         print(escape_controls(f"warning: {warning}"), file=sys.stderr)
     return 0
 
@@ -82,18 +83,51 @@ def _find(args: argparse.Namespace) -> Item:
     )
 
 
-def _store_failure(args: argparse.Namespace, message: Item) -> str:
-    """Store the outcome for which callers wait, unless there is one. Return a warning or ""."""
+def _store_failure(args: argparse.Namespace, message: Item) -> None:
+    """Store the outcome of a `Worker` or Django task, unless it has one."""
     from dss.client.worker.results import result_key
 
     key = result_key(message.get("source", args.queue), message["id"])
     outcome = json.dumps({"finished_s": time.time(), "error": "it was cancelled"}).encode()
+    _put(args, key, outcome, {"Content-Type": "application/json", "If-None-Match": "*"})
+
+
+def _store_revoked(args: argparse.Namespace, message: Item) -> None:
+    """Replace the state of a Celery task, such as RETRY, unless the task has succeeded."""
+    from dss.client.cache.values import fitting_key
+
+    task_id, queue = message["task"]["id"], message.get("source", args.queue)
+    key = fitting_key(celery_results.result_key(queue, message.get("headers") or {}, task_id))
+    if not celery_results.is_success(_get(args, key)):
+        headers = {"Content-Type": "application/octet-stream"}
+        _put(args, key, celery_results.cancelled(task_id), headers)
+
+
+def _get(args: argparse.Namespace, key: str) -> bytes:
+    try:
+        return http_client(args).request("cache", "GET", "/v1/cache:value" + query(key=key)).body
+    except Problem as problem:
+        if problem.status != 404:
+            raise
+        return b""
+
+
+def _put(args: argparse.Namespace, key: str, result: bytes, headers: dict[str, str]) -> None:
     path = "/v1/cache:value" + query(key=key, ttl_ms=CANCELLED_TTL_MS)
-    headers = {"Content-Type": "application/json", "If-None-Match": "*"}
+    http_client(args).request("cache", "PUT", path, raw=result, headers=headers)
+
+
+def _notify_callers(args: argparse.Namespace, message: Item) -> str:
+    """Store the result for which callers wait, if DSS can. Return a warning or ""."""
+    task = message["task"]
+    is_celery = task["framework"] == "celery"
+    if task["framework"] == "dramatiq" or (is_celery and "id" not in task):
+        return ""
+    store = _store_revoked if is_celery else _store_failure
     deadline_s = time.monotonic() + NOTIFY_S
     while True:
         try:
-            http_client(args).request("cache", "PUT", path, raw=outcome, headers=headers)
+            store(args, message)
         except CliError as error:
             status = error.status if isinstance(error, Problem) else 503
             if status == 412:

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from hashlib import sha256
 from typing import Any, Final
-from uuid import UUID
 
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, DEDUP_ID_CHARS_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.client.checks import Duration, check_seconds
 from dss.client.json_text import json_text
 
@@ -99,18 +97,6 @@ def message_arguments(
         # The request is encoded later, and the caller may change its dict in the meantime.
         args["headers"] = headers.copy() if type(headers) is dict else headers
     return args
-
-
-def id_text(option: object) -> str | None:
-    """Return a Celery or Dramatiq task's `key` or `unique_id`, such as a row's id, as a string.
-
-    The application may have its own option of that name, which must not make the send fail. Other
-    types are therefore ignored, and a long text is replaced by its hash.
-    """
-    text = str(option) if isinstance(option, str | int | UUID) else ""
-    if len(text) > DEDUP_ID_CHARS_MAX:
-        return sha256(text.encode(errors="surrogatepass")).hexdigest()
-    return text or None
 
 
 def listed(messages: Iterable[NewMessage | Any]) -> list[NewMessage | Any]:

@@ -106,6 +106,10 @@ class Queue:
             args.update(more)
         return str((await self._channel.call("send", args))[1]["id"])
 
+    async def _send(self, body: Any, **options: Any) -> Any:
+        """Send one message like `send`, and return the whole response."""
+        return await self._call("send", message_arguments(body, **options))
+
     async def send_many(
         self, messages: Iterable[NewMessage | Any], *, check: bool = True
     ) -> list[Result]:

@@ -97,6 +97,11 @@ LOCK: Final[Mapping[str, Operation]] = {
 _QUEUE: Final = "/v1/queues/{queue}"
 
 
+def _mark_resent(body: Any) -> Any:
+    """Note that a message which is reported as a duplicate may have matched its first attempt."""
+    return {**body, "resent": True} if body.get("duplicate") else body
+
+
 def _accept_stale_receipts(body: Any) -> Any:
     """Count stale receipts as successes in the response to a retried ack, nack, release or reject.
 
@@ -115,7 +120,9 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "queue.change": Operation("PATCH", _QUEUE, idempotent=True, codec=http_codecs.SETTINGS),
     "queue.list": Operation("GET", "/v1/queues", idempotent=True),
     "queue.get": Operation("GET", _QUEUE, idempotent=True),
-    "send": Operation("POST", _QUEUE + "/messages", codec=http_codecs.MESSAGE),
+    "send": Operation(
+        "POST", _QUEUE + "/messages", codec=http_codecs.MESSAGE, adjust_retried=_mark_resent
+    ),
     # Messages in a lost response are redelivered after their visibility timeout.
     "receive": Operation("POST", _QUEUE + "/receive", idempotent=True),
     "ack": Operation(

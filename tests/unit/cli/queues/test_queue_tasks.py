@@ -15,6 +15,7 @@ import pytest
 from queue_servers import Setting, run_with_queue_servers
 from queue_stats import counts
 
+from dss.base.celery_results import PREFIX_HEADER, result_key
 from dss.celery.envelope import Envelope, encode
 from dss.cli.main import main
 from dss.client import Client, Reject, Worker, connect
@@ -40,8 +41,10 @@ def with_dss(
 
 
 def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
-    capsys: pytest.CaptureFixture[str],
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("dss.cli.queues.tasks.NOTIFY_S", 0)  # This cluster has no cache.
+
     async def scenario(dss: Dss, client: Client) -> None:
         queue = client.queue("celery")
         await queue.create()
@@ -59,6 +62,11 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
         assert (left["task"]["id"], "body_base64" in left) == ("id-10", True)
 
     with_dss(capsys, scenario)
+
+
+@pytest.mark.parametrize(("prefix", "key"), [("shop/eu_", "shop/eu_task/1"), ("b/", "shop/task/1")])
+def test_celery_result_key__stays_in_the_queues_namespace(prefix, key):
+    assert result_key("shop/celery", {PREFIX_HEADER: prefix}, "1") == key
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dss.base.limits import DEDUP_ID_CHARS_MAX
-from dss.client.queues.new_messages import id_text
+from dss.client.queues.task_options import id_text
 
 
 def test_long_texts__fit_the_limit_and_stay_distinct():

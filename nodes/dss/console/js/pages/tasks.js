@@ -13,10 +13,10 @@ const NOT_SHOWN = "Not shown, because the message is large or not JSON";
 const CANCELLED_TTL_MS = 86400000;
 const NOTIFY_MS = 15000;
 const NOTIFY_BACKOFF_MS = 500;
-const NOT_NOTIFIED = {
+const CAVEATS = {
   celery:
-    "Celery is not notified: the result stays PENDING, and a chain or chord never finishes. " +
-    "To have the task recorded as REVOKED, use “celery control revoke” instead.",
+    "The rest of its chain or chord does not run, and in a result backend other than dss:// " +
+    "its result stays PENDING.",
   dramatiq: "Dramatiq is not notified, so a caller that waits for the result times out.",
 };
 
@@ -42,24 +42,64 @@ export function taskFacts(task) {
   ];
 }
 
-/** Stores the outcome of client/worker/results.py for which callers wait, unless there is one. */
-async function storeFailure(key) {
+/** The outcome of a cancelled task in the format of client/worker/results.py. */
+function workerOutcome(queue, id) {
+  return {
+    key: `dss/results/${queue}/${id}`,
+    type: "application/json",
+    keeps: () => true,
+    value: () => ({ finished_s: Date.now() / 1000, error: "it was cancelled" }),
+  };
+}
+
+/** The same for a Celery task, by the rules of base/celery_results.py. */
+function celeryOutcome(queue, id, headers) {
+  const namespace = `${queue.split("/")[0]}/`;
+  const prefix = headers?.["dss-result-prefix"];
+  return {
+    key: `${prefix?.startsWith(namespace) ? prefix : namespace}task/${id}`,
+    type: "application/octet-stream",
+    keeps: (stored) => stored.slice(0, 40).includes("SUCCESS") || stored.startsWith("\0"),
+    value: () => ({
+      dss_cancelled: true,
+      status: "REVOKED",
+      result: {
+        exc_type: "TaskRevokedError",
+        exc_module: "celery.exceptions",
+        exc_message: ["cancelled"],
+      },
+      traceback: null,
+      children: [],
+      date_done: new Date().toISOString(),
+      task_id: id,
+    }),
+  };
+}
+
+function outcomeOf(queue, { id, task, headers }) {
+  if (!task?.id || task.framework === "dramatiq") return null;
+  if (task.framework === "celery") return celeryOutcome(queue, task.id, headers);
+  return workerOutcome(queue, id);
+}
+
+/** Stores the outcome for which callers wait, unless the stored one must be kept. */
+async function storeFailure({ key, type, keeps, value }) {
   const stored = await cache.raw("cache:value", { key, peek: true }).catch((error) => {
     if (error.code !== "not_found") throw error;
   });
-  if (stored) return;
-  const value = JSON.stringify({ finished_s: Date.now() / 1000, error: "it was cancelled" });
-  const item = { key, value, content_type: "application/json", ttl_ms: CANCELLED_TTL_MS };
+  if (stored && keeps(await stored.text())) return;
+  const text = JSON.stringify(value());
+  const item = { key, value: text, content_type: type, ttl_ms: CANCELLED_TTL_MS };
   const [result] = (await cache.post("cache:set", { items: [item] })).results;
   if (!result.ok) throw new Error(result.message);
 }
 
 /** Retries through a cache failover, because a message cannot be cancelled a second time. */
-async function notifyCallers(key) {
+async function notifyCallers(outcome) {
   const deadline = performance.now() + NOTIFY_MS;
   while (true) {
     try {
-      return await storeFailure(key);
+      return await storeFailure(outcome);
     } catch (error) {
       const isFinal = error.status >= 400 && error.status < 500 && error.status !== 429;
       if (isFinal || performance.now() >= deadline) throw error;
@@ -69,19 +109,20 @@ async function notifyCallers(key) {
 }
 
 /** A button that deletes a message which no consumer has leased. */
-export function Cancel({ queue, message: { id, task, source } }) {
-  const key = `dss/results/${source ?? queue.name}/${id}`;
+export function Cancel({ queue, message }) {
+  const { id, task, source } = message;
+  const outcome = outcomeOf(source ?? queue.name, message);
+  const key = outcome?.key;
   const allows = useScope();
-  const hasResult = task && !NOT_NOTIFIED[task.framework];
-  const notifies = hasResult && allows("cache.read", key) && allows("cache.write", key);
+  const notifies = outcome && allows("cache.read", key) && allows("cache.write", key);
   const what = task ? `task ${shorten(task.name, 80)} (message ${id})` : `message ${id}`;
   const result = notifies
     ? "A caller that waits for its result gets a failure."
     : `This token cannot write ${key}, so a caller that waits for the result times out.`;
-  const effect = hasResult ? result : (NOT_NOTIFIED[task?.framework] ?? "");
+  const effect = [outcome && result, CAVEATS[task?.framework]].filter(Boolean).join(" ");
   async function run() {
     await queues.post(`${queue.route}/withdraw`, { id });
-    const failure = notifies && (await notifyCallers(key).catch((error) => error));
+    const failure = notifies && (await notifyCallers(outcome).catch((error) => error));
     return `Cancelled ${what}${failure ? `, but could not notify callers: ${failure.message}` : ""}`;
   }
   const confirm = {

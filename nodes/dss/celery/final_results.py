@@ -1,0 +1,107 @@
+"""Gives a final result to the tasks that no worker receives, so that `get()` does not hang."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from contextlib import suppress
+from typing import Any, Final
+
+import kombu
+from celery import states
+from celery._state import _get_active_apps, get_current_app
+from celery.app.task import Context
+from celery.backends.base import DisabledBackend
+from celery.backends.rpc import RPCBackend
+from celery.exceptions import TaskRevokedError
+
+from dss.base import celery_results
+from dss.base.errors import DssError
+from dss.base.limits import HEADER_CHARS_MAX
+from dss.celery.backend import Backend
+from dss.celery.bindings import OPTIONAL_S
+from dss.celery.envelope import Envelope
+from dss.client.queues.queue import Queue
+from dss.client.queues.task_options import UniqueSend
+
+MERGED_REASON: Final = "merged into a waiting task with the same name and unique_id"
+QUEUED_MAX: Final = 1_000
+"""How many ids of its own unique tasks a process remembers."""
+
+_queued: Final[deque[int]] = deque(maxlen=QUEUED_MAX)
+"""The hashes of those ids. They identify a task that has left its queue since the merge."""
+
+_log = logging.getLogger("dss.client")
+
+
+def result_headers(task: Envelope, queue_prefix: str) -> dict[str, str]:
+    """Return the message headers with which `dss queue cancel` finds a task's result."""
+    backend = _backend_of(task)
+    if isinstance(backend, Backend):
+        prefix = backend._result_prefix
+        if prefix != celery_results.default_prefix(queue_prefix):
+            return {celery_results.PREFIX_HEADER: prefix[:HEADER_CHARS_MAX]}
+    return {}
+
+
+def revoke_if_merged(channel: Any, task: Envelope, sent: UniqueSend) -> None:
+    """Record a task as revoked if it was merged into a task with another id.
+
+    The matching message has the same task id after a lost response, or if the application chooses
+    its ids. That task will run, so its caller must keep waiting.
+    """
+    task_id = str(task.task_id or task.properties.get("correlation_id"))
+    if sent.is_stored:
+        _queued.append(hash(task_id))
+    if sent.is_stored or sent.match is None:
+        return
+    if (waiting_id := channel._run(_task_id_of, *sent.match)) is not None:
+        may_run = waiting_id == task_id
+    else:
+        may_run = sent.may_be_resent or hash(task_id) in _queued
+    if not (may_run and sent.may_be_resent):
+        sent.log_merge()
+    if not may_run:
+        try:
+            _store_revoked(channel, task, task_id)
+        except Exception as error:  # The send has succeeded, and a backend can raise anything.
+            _log.warning("the result of the merged task %s stays PENDING: %r", task_id, error)
+
+
+async def _task_id_of(queue: Queue, message_id: str) -> str | None:
+    """Return the id of a message's task, or None if the message is gone or cannot be read."""
+    with suppress(DssError, TimeoutError, LookupError):
+        async with asyncio.timeout(OPTIONAL_S):
+            page = await queue._call("peek", {"id": message_id, "body_bytes_max": 0})
+            return str(page["items"][0]["task"]["id"])
+    return None
+
+
+def _store_revoked(channel: Any, task: Envelope, task_id: str) -> None:
+    backend, error = _backend_of(task), TaskRevokedError(MERGED_REASON)
+    request = Context({**task.properties, **task.headers})
+    if isinstance(backend, Backend):
+        backend._add_revoked(task_id, error, request)
+    elif isinstance(backend, RPCBackend):
+        # `store_result` would wait for a second producer, which a busy pool may never have.
+        kombu.Producer(channel).publish(
+            backend._to_result(task_id, states.REVOKED, error, None, request),
+            routing_key=request.reply_to, correlation_id=task_id, serializer=backend.serializer,
+            delivery_mode=backend.delivery_mode,
+        )  # fmt: skip
+    elif backend is not None and backend.get_state(task_id) == states.PENDING:
+        backend.store_result(task_id, error, states.REVOKED, request=request)
+
+
+def _backend_of(task: Envelope) -> Any:
+    """Return the result backend of the application that sends a task, or None without a result.
+
+    kombu does not pass the application along, but Celery's default `reply_to` identifies it.
+    """
+    if task.headers.get("ignore_result"):
+        return None
+    reply_to = task.properties.get("reply_to")
+    senders = (app for app in list(_get_active_apps()) if "amqp" in vars(app))
+    app = next((app for app in senders if app.thread_oid == reply_to), None) or get_current_app()
+    return None if isinstance(app.backend, DisabledBackend) else app.backend

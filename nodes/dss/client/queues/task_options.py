@@ -1,0 +1,105 @@
+"""The send options `key` and `unique_id` of Celery and Dramatiq.
+
+Both frameworks accept options of any name, so an application may use these two as labels of its
+own. No value may therefore fail a send, or merge tasks that have different names.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import lru_cache
+from hashlib import sha256
+from typing import Any, Final
+from uuid import UUID
+
+from dss.base.errors import DssError, Invalid, TooLarge
+from dss.base.limits import DEDUP_ID_CHARS_MAX
+from dss.client.queues.queue import Queue
+
+LOGGED_MAX: Final = 1_024
+"""How many warnings a process remembers, so that it logs each of them only once."""
+
+_log = logging.getLogger("dss.client")
+
+
+def id_text(option: object) -> str | None:
+    """Return a string, integer or UUID as a text that the nodes accept. Ignore other types."""
+    text = str(option) if isinstance(option, str | int | UUID) else ""
+    if len(text) > DEDUP_ID_CHARS_MAX or text.encode(errors="ignore").decode() != text:
+        return _digest(text)
+    return text or None
+
+
+def unique_id_text(option: object) -> str | None:
+    """Do as `id_text`, but ignore a boolean, which is a flag and identifies nothing."""
+    return None if isinstance(option, bool) else id_text(option)
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode(errors="surrogatepass")).hexdigest()
+
+
+class UniqueSend:
+    """Sends one task that has a unique id, and records the outcome over all attempts and queues.
+
+    Attributes:
+        is_stored: True if a queue has added the task.
+        match: the queue and the id of a message that a node returned instead of adding the task.
+        may_be_resent: True if the queue may know the send's `dedup_id`, as after a lost response.
+            The nodes report that like a merge, although `match` may then be the task itself.
+    """
+
+    def __init__(self, task: str, unique_id: str, *, may_be_resent: bool = False) -> None:
+        self._task = task
+        self._id = _digest(f"{len(task)} {task}{unique_id}")
+        self.is_stored = False
+        self.match: tuple[Queue, str] | None = None
+        self.may_be_resent = may_be_resent
+
+    async def send(self, queue: Queue, body: bytes, **options: Any) -> str:
+        """Do as `Queue.send`. If the queue refuses the unique id, send the task without it."""
+        try:
+            response = await queue._send(body, unique_id=self._id, **options)
+        except DssError as error:
+            self.may_be_resent |= error.status >= 500
+            if (reason := _refusal_reason(error)) is None:
+                raise
+        else:
+            self.may_be_resent |= "resent" in response
+            if response.get("duplicate"):
+                self.match = queue, response["id"]
+            else:
+                self.is_stored = True
+            return str(response["id"])
+        message_id = await queue.send(body, **options)
+        self.is_stored = True
+        warn_not_unique(f"queue {queue.name!r} {reason}")
+        return message_id
+
+    def log_merge(self) -> None:
+        """Log the first merge of each task, in case the application did not intend it."""
+        _warn_once(
+            f"task {self._task!r:.200} was merged into a waiting task with the same name and "
+            "unique_id, and will not run separately. If unique_id is an option of your own, rename "
+            "it. Further merges of this task are not logged"
+        )
+
+
+def _refusal_reason(error: DssError) -> str | None:
+    """Return why a queue has refused a unique id, or None if the error has another cause."""
+    if isinstance(error, Invalid) and error.extra.get("field") == "unique_id":
+        return "has several partitions"
+    # A leader of an older release reports the forwarded command as invalid.
+    if error.code == "feature_level" or error.status == Invalid.status:
+        return "is below feature level 5"
+    return "limits the size of a message" if isinstance(error, TooLarge) else None
+
+
+def warn_not_unique(reason: str) -> None:
+    """Log once for each reason that tasks are sent without their unique id."""
+    _warn_once(f"unique_id is not enforced, and tasks are sent without merging, because {reason}")
+
+
+@lru_cache(LOGGED_MAX)
+def _warn_once(text: str) -> None:
+    _log.warning("%s", text)
