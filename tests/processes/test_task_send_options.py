@@ -204,6 +204,7 @@ def test_serializer_that_the_sender_cannot_decode__sends_and_warns_once(lab, cap
     assert (ready(lab), caplog.text.count("cannot decode")) == (2, 1)
 
 
+@slow
 def test_kombu_messages_and_values_without_json_form__are_never_merged(lab):
     cycle = []
     cycle.append(cycle)
@@ -261,7 +262,7 @@ def test_merged_task__is_revoked(lab, settings):
         merged.get(TIMEOUT_S)
 
 
-@pytest.mark.parametrize("is_consumed", [False, True])
+@pytest.mark.parametrize("is_consumed", [pytest.param(False, marks=slow), True])
 @pytest.mark.parametrize("cause", ["merge", "same task id", "SDK retry", "kombu retry"])
 def test_duplicate_response__revokes_only_a_task_that_will_not_run(
     lab, monkeypatch, cause, is_consumed
@@ -297,6 +298,7 @@ def test_duplicate_response__revokes_only_a_task_that_will_not_run(
     assert result.state == ("REVOKED" if cause == "merge" else "PENDING")
 
 
+@slow
 def test_merge_during_a_cache_outage__does_not_fail_the_send(lab, monkeypatch, caplog):
     def refuse(*_, **__):
         raise Unavailable("no cache node responds")
