@@ -47,15 +47,18 @@ def pytest_xdist_auto_num_workers() -> int:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Assign all tests that start real node processes to the same pytest-xdist worker.
+    """Decide which of the tests that start real node processes share a pytest-xdist worker.
 
-    Those tests then share one cluster, and two clusters never compete for the CPU cores.
+    The modules that use the shared cluster do, so that it starts once. So do the slow tests, which
+    measure time and must not compete with another cluster. Other modules may run on any worker.
     """
+    sharing = {item.path for item in items if "shared_cluster" in item.fixturenames}
     for item in items:
         if PROCESSES in item.path.parents:
             item.add_marker(pytest.mark.processes)
         if item.get_closest_marker("processes"):
-            item.add_marker(pytest.mark.xdist_group("processes"))
+            is_serial = item.path in sharing or item.get_closest_marker("slow")
+            item.add_marker(pytest.mark.xdist_group("processes" if is_serial else item.path.stem))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -7,6 +7,10 @@ from collections import defaultdict
 from functools import cache
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.xdist_group("layout")  # only one worker then parses the files
+
 TESTS = Path(__file__).parent
 ROOT = TESTS.parent
 HELPERS = TESTS / "helpers"

@@ -122,9 +122,10 @@ def test_shards__each_has_the_smoke_tests_and_every_other_test_is_in_one(tmp_pat
         "import pytest\n"
         "@pytest.mark.smoke\ndef test_always(): pass\n"
         "@pytest.mark.smoke\ndef test_of_another_suite(): pass\n"
-        "@pytest.mark.parametrize('n', range(3))\ndef test_row(n): pass\n"
+        "@pytest.mark.smoke(first_only=True)\n"
+        "@pytest.mark.parametrize('n', range(4))\ndef test_row(n): pass\n"
     )
-    for shard, rows in {"smoke": [], "1/2": [0, 2], "2/2": [1]}.items():
+    for shard, rows in {"smoke": [0], "1/2": [0, 1, 3], "2/2": [0, 2]}.items():
         ran = outcomes(tmp_path, "-k", "not another", f"--shard={shard}")
         assert list(ran) == ["test_always", *(f"test_row[{row}]" for row in rows)]
 

@@ -47,6 +47,7 @@ def assert_no_failures(cluster: Cluster, role: str, fuzzer: Fuzzer) -> None:
     wait_until("every node is ready afterwards", cluster.all_ready, 60)
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("role", SHARES)

@@ -147,12 +147,15 @@ class World:
         assert group.leader is not None
         group.index += 1
         results: list[tuple[int, Any]] = []
+        # The check scans the whole state, so it rotates among the identical replicas.
+        checked = list(group.machines)[group.index % len(group.machines)]
         for node_id, machine in group.machines.items():
             payload = join_items(
                 len(commands), [machine.codec.encode_item(1, command) for command in commands]
             )
             applied = machine.apply(group.index, self.now_ms(), machine.codec.decode(payload))
-            machine.check_invariants()
+            if node_id == checked:
+                machine.check_invariants()
             if self.spills and number != META_GROUP and machine.can_spill:
                 group.spilled |= machine.payloads.copy()
                 machine.payloads.evict(machine.payloads.newest)

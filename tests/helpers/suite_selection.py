@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from typing import Any
 
 import pytest
@@ -26,6 +26,15 @@ def _parse_shard(text: str) -> slice:
     if not match or not 1 <= int(match[1]) <= int(match[2]):
         raise pytest.UsageError(f"--shard must be smoke, or K/N with K from 1 to N, not {text!r}")
     return slice(int(match[1]) - 1, None, int(match[2]))
+
+
+def _without_smoke(items: list[pytest.Item]) -> Iterator[pytest.Item]:
+    seen = set()
+    for item in items:
+        mark, function = item.get_closest_marker("smoke"), (item.path, item.originalname)
+        if mark is None or (mark.kwargs.get("first_only") and function in seen):
+            yield item
+        seen.add(function)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -50,7 +59,7 @@ def pytest_collection_modifyitems(
     config.stash[COLLECTED] = list(items)
     yield
     if shard := config.getoption("shard"):
-        others = [item for item in items if not item.get_closest_marker("smoke")]
+        others = list(_without_smoke(items))
         omitted = set(others) - set(others[_parse_shard(shard)])
         config.hook.pytest_deselected(items=list(omitted))
         items[:] = [item for item in items if item not in omitted]

@@ -247,6 +247,7 @@ def routes_of(cluster, role):
     }
 
 
+@pytest.mark.smoke
 def test_table__lists_exactly_the_routes_of_the_nodes(guarded):
     served = set().union(*(routes_of(guarded, role) for role in NODE_ROLES))
     assert served == {line.partition("?")[0] for line in (*ROUTES, *PUBLIC)}
@@ -269,6 +270,7 @@ async def try_route(http, base, line):
                     yield f"{line} on {name} with {token}: {response.status}, expected {wanted}"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("role", NODE_ROLES)
 def test_every_route__allows_exactly_the_documented_tokens(guarded, role):
     base, served = guarded.url(f"{role}-1"), routes_of(guarded, role)
@@ -299,6 +301,7 @@ def test_console_proxy__gives_a_token_no_more_than_the_destination_does(guarded)
     assert run(main(), 300) == []
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("role", "path"), list(zip(NODE_ROLES, STREAMS, strict=True)))
 def test_every_stream_operation__allows_exactly_the_documented_tokens(guarded, role, path):
     async def try_stream(http, token):

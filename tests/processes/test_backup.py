@@ -197,6 +197,7 @@ def test_restored_cluster_loses_disks__nodes_recover_from_leaders_not_from_the_b
     new.until(lambda: not list(new.data_dir.glob("*/restore*")), "the restore files are removed")
 
 
+@pytest.mark.smoke
 def test_one_backup_restored_twice__only_on_empty_nodes_and_with_larger_tokens(
     old: SourceBackup, make: Make
 ) -> None:

@@ -90,6 +90,7 @@ def test_cache_outage__is_reported_and_retention_keeps_the_last_complete_backup(
     assert "lacks cache values" in dss("restore", "--from", partial["location"], "--check").stderr
 
 
+@pytest.mark.smoke
 def test_restore__holds_the_queues_until_the_values_are_back_and_happens_once(backups, tmp_path):
     with cluster_at(tmp_path / "new", (3, 1, 2)) as nodes:
         leader = start_without_cache(nodes, backups[0])

@@ -80,6 +80,7 @@ def test_process_keeps_stalling__status_names_it_until_it_recovers(start):
     nodes.until(lambda: report not in nodes.problems("lock-1"), "the report ends")
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.parametrize("usual_ms", [0, 20], ids=["on the event loop", "in a thread"])
 def test_hung_disk__the_node_gives_way_then_recovers_or_exits(start, usual_ms):
     nodes = start((3, 0, 0))

@@ -79,6 +79,7 @@ def pause(cluster: CacheNodes, name: str, url: str) -> int:
         time.sleep(0.1)
 
 
+@pytest.mark.smoke(first_only=True)
 def test_nodes_killed_and_paused__keys_fail_over_and_no_read_is_stale(
     caches: CacheNodes,
 ) -> None:

@@ -98,6 +98,7 @@ def test_read_modify_write__stays_on_the_default_node(start, many):
         assert stats(nodes, "cache-2")["writes"] == before
 
 
+@pytest.mark.slow
 def test_home_restarts_gracefully__no_write_fails_and_routing_resumes(start):
     nodes, stop = start(), threading.Event()
 
@@ -119,6 +120,7 @@ def test_home_restarts_gracefully__no_write_fails_and_routing_resumes(start):
         writer.result()
 
 
+@pytest.mark.slow
 def test_home_hangs__writes_after_the_failover_avoid_it(start):
     nodes = start()
     with sync.connect(nodes.url("cache-1")) as client:
@@ -135,6 +137,7 @@ def test_home_hangs__writes_after_the_failover_avoid_it(start):
             nodes.send(["cache-2"], signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_only_the_clients_path_to_the_home_is_silent__later_writes_avoid_it(start, request):
     proxy = FaultProxy()
     request.addfinalizer(proxy.stop)
@@ -155,6 +158,7 @@ def test_only_the_clients_path_to_the_home_is_silent__later_writes_avoid_it(star
             client.cache.set(KEY, "value")  # On the silent path, this would be Indeterminate.
 
 
+@pytest.mark.slow
 def test_advertised_address_belongs_to_another_cluster__gets_no_write(start):
     other = start("other")
 

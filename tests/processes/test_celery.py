@@ -26,6 +26,7 @@ def lab(cluster, tmp_path):
     made.close()
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.parametrize(
     "pool", ["prefork", *(pytest.param(name, marks=slow) for name in ("threads", "gevent", "solo"))]
 )

@@ -76,6 +76,7 @@ def ping(lab):
     return lab.app.control.ping(["worker0@test"], timeout=10)
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.parametrize(
     ("pool", "roles"),
     [("prefork", "queue"), ("prefork", "lock queue cache"), ("threads", "cache"),

@@ -59,6 +59,7 @@ def test_windows__commands_that_need_a_node_point_to_docker_and_wsl(command: str
     assert "WSL" in errors
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 def test_macos__dss_up_runs_every_role_and_keeps_its_data(tmp_path: Path) -> None:
     # Every Python process that `dss up` starts imports this module first.

@@ -152,6 +152,7 @@ def test_response_never_reaches_the_worker__the_task_keeps_its_only_attempt(site
     assert site.runs() == {"a": 1}
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.parametrize("attempts", [1, 2])
 @pytest.mark.parametrize("kind", [*KINDS, "async"])
 def test_task_keeps_killing_its_worker__only_it_is_dead_lettered_and_it_fails(site, attempts):

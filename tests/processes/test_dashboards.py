@@ -269,6 +269,7 @@ def assert_data(prometheus, queries):
         pytest.fail("no data for:\n" + "\n".join(sorted(missing)))
 
 
+@pytest.mark.smoke
 def test_panels__every_query_returns_data_with_the_labels_of_its_legend(monitor):
     queries = [(panel["title"], interpolated(each["expr"])) for panel, each in targets(monitor)]
     assert_data(monitor.prometheus, queries)
@@ -308,6 +309,7 @@ def test_variables__list_the_values_and_filter_the_panels(monitor):
                 assert f"${name}" not in target["expr"] or labels.get(name, value) == value
 
 
+@pytest.mark.smoke
 def test_alerts__every_expression_returns_data_without_its_thresholds(monitor):
     def unfiltered(expr):
         return re.sub(r" (==|[<>]=?) ", r" \1 bool ", expr).replace(" unless ", " or ")

@@ -41,6 +41,7 @@ def source(pytestconfig: pytest.Config) -> Path:
     return folder / name / "tests"
 
 
+@pytest.mark.smoke
 def test_djangos_own_tests__pass(cluster: Cluster, source: Path) -> None:
     for module in TEST_MODULES:
         shutil.copy(module, source / module.stem / "dss.py")

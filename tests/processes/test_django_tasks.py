@@ -231,6 +231,7 @@ def python_with(package):
     return python
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["django_tasks", "django.tasks"])
 def test_site__enqueues_tasks_and_reads_their_results(project, package):

@@ -71,6 +71,7 @@ def test_healthy_cluster__reported_immediately(cluster: Cluster) -> None:
     assert not done.stderr
 
 
+@pytest.mark.smoke
 def test_queue_and_cache_node_paused__both_are_named(cluster):
     paused = [cluster.pid(name) for name in ("queue-2", "cache-1")]
     for pid in paused:

@@ -64,6 +64,7 @@ def test_forked_holder__is_shown_with_its_own_pid_and_broken_only_by_its_token(c
     assert (standby["campaign"], standby["process"].endswith(f":{os.getpid()}")) == (True, True)
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 @pytest.mark.parametrize("released", ["b578516"], indirect=True)
 def test_rolling_upgrade__elections_work_and_no_node_ignores_the_token(released, tmp_path, request):

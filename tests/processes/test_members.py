@@ -56,6 +56,7 @@ def write(url: str, name: str) -> int:
     return request("POST", f"{url}/v1/locks/{name}/acquire", body).status
 
 
+@pytest.mark.smoke
 def test_lost_disk__node_is_replaced_and_counts_toward_quorum_again(trio: Cluster) -> None:
     leader = trio.lock_leader()
     victim = next(name for name in trio.names("lock") if name != leader)

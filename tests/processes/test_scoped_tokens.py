@@ -70,6 +70,7 @@ def write_tokens(cluster, entries):
     wait_until("the reload", lambda: logs(cluster).count("AUTH_TOKENS: reloaded") >= reloads, 60)
 
 
+@pytest.mark.smoke
 def test_sdk__works_with_the_documented_actions_and_is_never_denied(guarded):
     async def main():
         token = secret_of("app")

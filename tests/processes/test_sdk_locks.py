@@ -138,6 +138,7 @@ def node_of(cluster: Cluster, client: dss.client.Client) -> str:
     return next(name for name in cluster.names("lock") if cluster.url(name) == endpoint)
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_connected_node_fails__holder_and_waiters_fail_over(

@@ -177,6 +177,7 @@ def test_one_role_is_not_ready__the_server_is_unhealthy_and_the_others_serve(ser
         assert serve.process.wait(60) == 0
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 def test_kill_9_under_load__loses_no_acknowledged_write(serve: Serve) -> None:
     sent, stored, tokens, numbers = [], [], [], itertools.count()

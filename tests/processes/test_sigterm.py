@@ -103,6 +103,7 @@ def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         made.stop()
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.parametrize("round_number", range(3))
 def test_leader_is_terminated_under_load__no_request_fails(
     trio: Cluster, round_number: int

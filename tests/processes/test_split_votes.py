@@ -93,6 +93,7 @@ def lock_nodes(tmp_path: Path) -> Iterator[Callable[[str], LockNodes]]:
         nodes.stop(signal.SIGKILL)
 
 
+@pytest.mark.smoke
 def test_split_vote__no_leader_until_one_candidate_backs_off(
     lock_nodes: Callable[[str], LockNodes],
 ) -> None:

@@ -196,6 +196,7 @@ def test_tls_is_turned_on_and_off_by_rolling_restarts__no_call_fails(start):
     assert "TLS" not in cluster.status_text()
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 def test_ca_and_cluster_secret_are_replaced_under_load__no_call_fails_and_no_link_drops(start):
     cluster = start((3, 3, 2), "require")

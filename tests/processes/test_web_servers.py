@@ -77,6 +77,7 @@ def serving(command: list[str], cluster: Cluster, folder: Path) -> Iterator[Call
     assert "never closed" not in log.read_text()
 
 
+@pytest.mark.smoke
 def test_uwsgi_forks_after_the_client_was_used__each_worker_connects_by_itself(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -91,6 +92,7 @@ def test_uwsgi_forks_after_the_client_was_used__each_worker_connects_by_itself(
     assert sorted(page["count"] for page in pages) == list(range(1, 21))
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.parametrize("preload", [False, True], ids=["plain", "preload"])
 def test_gunicorn_with_gevent__orm_works_and_waits_do_not_block_other_requests(
     preload: bool, cluster: Cluster, tmp_path: Path

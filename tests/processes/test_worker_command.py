@@ -135,6 +135,7 @@ def test_max_memory__only_a_process_above_it_is_replaced(cluster, tmp_path):
     assert first == leaking != after
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.slow
 @both_kinds
 def test_timeout__kills_and_retries_the_task_and_costs_others_no_attempt(cluster, tmp_path, kind):

@@ -20,7 +20,7 @@ RECORDED = recorded_seeds()
 CLEAN_RUNS = sorted({(world_of(bug), seed) for bug, seed in RECORDED.items()}, key=str)
 
 
-@pytest.mark.parametrize("seed", slow_after(3, range(1001, 1013)))
+@pytest.mark.parametrize("seed", slow_after(1, range(1001, 1013)))
 def test_a_seed__keeps_every_invariant_and_converges(seed: int):
     simulation = Simulation(seed, seconds=SECONDS)
     simulation.run()
@@ -53,7 +53,7 @@ def test_the_same_seed_twice__gives_the_same_trace():
     assert hashes[0] != hashes[2]
 
 
-@pytest.mark.parametrize("scenario", ["old", "new", "rolling"])
+@pytest.mark.parametrize("scenario", slow_after(1, ["rolling", "old", "new"]))
 def test_each_upgrade_scenario__ends_at_the_expected_level(scenario: str):
     simulation = Simulation(1013, seconds=SECONDS)
     simulation.upgrades.scenario = scenario
@@ -66,7 +66,7 @@ def test_each_upgrade_scenario__ends_at_the_expected_level(scenario: str):
     assert simulation.upgrades.level == (old_level if scenario == "old" else FEATURE_LEVEL)
 
 
-@pytest.mark.parametrize("bug", slow_after(6, sorted(RECORDED)))
+@pytest.mark.parametrize("bug", slow_after(2, sorted(RECORDED)))
 def test_a_planted_bug__is_found(bug: str):
     assert search(bug)
 

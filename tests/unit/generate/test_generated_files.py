@@ -7,7 +7,6 @@ import json
 import re
 import shutil
 import subprocess
-import sys
 import tomllib
 from functools import cache
 from pathlib import Path
@@ -28,6 +27,8 @@ from tools.generate.render_compose import render_compose
 from tools.generate.render_env import render_configuration_page, render_env
 from tools.generate.render_limits import reasons, render_limits_page
 from tools.generate.render_metrics import node_metrics, operator_metrics
+
+pytestmark = pytest.mark.xdist_group("generated")  # only one worker then generates the files
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = DSSCluster()
@@ -60,12 +61,14 @@ def node_environments(cluster: DSSCluster = CLUSTER) -> dict[str, dict[str, str]
 
 
 def test_generated_files__in_the_repository_are_not_stale() -> None:
+    """Another process wrote them, so this also shows that the hash seed does not matter."""
     assert stale_files(ROOT, files()) == []
 
 
 def test_generate__writes_then_check_is_clean_then_finds_a_change(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("tools.generate.main.generated_files", lambda cluster: files())
     assert main(["--root", str(tmp_path)]) == 2
     (tmp_path / "pyproject.toml").touch()
     assert main(["--check", "--root", str(tmp_path)]) == 1
@@ -80,18 +83,6 @@ def test_generate__writes_then_check_is_clean_then_finds_a_change(
 def test_every_generated_file__has_a_generated_notice() -> None:
     for path, text in files().items():
         assert "enerated by `make generate`" in text[:700], path
-
-
-def test_generated_files__same_text_in_another_process() -> None:
-    program = (
-        "import json; from tools.generate.main import *;"
-        "print(json.dumps(generated_files(DSSCluster())))"
-    )
-    result = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, check=True, text=True,
-        env={"PYTHONHASHSEED": "7"}, cwd=ROOT,
-    )  # fmt: skip
-    assert json.loads(result.stdout) == files()
 
 
 def test_env_example__has_no_problem_and_every_variable() -> None:

@@ -65,6 +65,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.smoke
 @pytest.mark.slow
 @pytest.mark.parametrize("python", [sys.executable, "python3.14"], ids=["current", "3.14"])
 @pytest.mark.parametrize("outcome", ["connected", "failed"])

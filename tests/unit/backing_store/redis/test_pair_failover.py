@@ -36,6 +36,7 @@ def test_primary_and_its_disk_lost__no_write_is_lost_and_no_key_revived(tmp_path
     run(main())
 
 
+@pytest.mark.smoke(first_only=True)
 @slow
 @pytest.mark.parametrize("fault", ["restart", "restart_empty", "hang"])
 @pytest.mark.parametrize("victim", [0, 1], ids=["primary", "standby"])

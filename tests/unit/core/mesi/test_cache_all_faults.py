@@ -73,8 +73,8 @@ def test_planted_bug__a_replaced_home_that_keeps_serving_is_found(
     monkeypatch.setattr(OwnershipLease, "on_replaced", OwnershipLease._send_heartbeat)
 
     def search() -> None:
-        # seed 37 finds it today; the rest allow for changes to the code
-        for seed in range(37, 200):
+        # seed 59 finds it today; the rest allow for changes to the code
+        for seed in range(59, 200):
             simulate_all_faults(seed)
 
     with pytest.raises(AssertionError, match="keys stay unreadable"):

@@ -391,7 +391,7 @@ def test_eviction__notifies_the_home_and_stays_within_capacity() -> None:
     made.check_invariants()
 
 
-@pytest.mark.parametrize("size", [10, 1_000])
+@pytest.mark.parametrize("size", [10, pytest.param(1_000, marks=pytest.mark.slow)])
 def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: int) -> None:
     node = home_node(capacity_bytes=100_000_000)
     node.step([fx.SlotsAcquired({0: 0})], 0)

@@ -283,7 +283,7 @@ def test_no_size__invalid_with_an_example(given: Any) -> None:
 
 
 @pytest.mark.parametrize("first", slow_after(1, range(0, SEEDS, BATCH)))
-@pytest.mark.parametrize("stops", [0, 0.004])
+@pytest.mark.parametrize("stops", slow_after(1, [0.004, 0]))
 def test_random_faults__no_client_reads_a_stale_value(first: int, stops: float) -> None:
     hits = 0
     for seed in range(first, first + BATCH):

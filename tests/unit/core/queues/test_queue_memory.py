@@ -8,6 +8,7 @@ from array import array
 import pytest
 from allocations import traced_allocations
 from machine_bench import Bench, spill
+from marks import slow_after
 from msgspec.structs import replace
 
 from dss.core.machine import join_items
@@ -85,7 +86,7 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("level", [3, 4, 5])
+@pytest.mark.parametrize("level", slow_after(1, [5, 4, 3]))
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(
@@ -103,7 +104,7 @@ def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(
 
 
 @pytest.mark.parametrize("fate", ["leased", "retried", "dead", "half dead", "moved"])
-@pytest.mark.parametrize("kind", ["plain", "all options"])
+@pytest.mark.parametrize("kind", slow_after(1, ["all options", "plain"]))
 def test_estimate_of_spilled_messages__covers_any_later_state(allocated, kind, fate):
     """Only a send can be refused, so the memory that it reserves must last until the ack."""
     machine = machine_with(dead_letter_queue="failed" if fate == "moved" else None)
@@ -241,7 +242,7 @@ def test_partition_limits__apply_only_below_level_4(monkeypatch, limit, level, a
     )
 
 
-@pytest.mark.parametrize("per_key", [1, 2, 100])
+@pytest.mark.parametrize("per_key", slow_after(1, [1, 2, 100]))
 @pytest.mark.parametrize("unique", [False, True])
 def test_estimate_of_a_fair_queue__covers_keys_ids_and_later_buckets(allocated, per_key, unique):
     def message(at):

@@ -74,6 +74,7 @@ async def test_there_and_back_while_the_operator_crashes__keeps_the_data(writes)
     assert (lab.status["redis"], lab.nodes.outages) == (ONE, 0)
 
 
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.slow
 @pytest.mark.parametrize("rounds", range(1, 12))
 @pytest.mark.parametrize(("start", "other"), [(ONE, TWO), (TWO, ONE)])
