@@ -8,6 +8,7 @@ import pytest
 from controlled_clock import controlled_clock, external_server
 from waiting import run
 
+from dss.backing_store import open_store
 from dss.client.clock import clock_s, now_s
 
 
@@ -65,6 +66,21 @@ def test_loop_never_idle__timers_still_fire():
 
     with pytest.raises(TimeoutError):
         run(scenario(), 0.01)
+
+
+def test_sqlite_store__computing_takes_no_time_and_a_sleep_takes_real_time(tmp_path):
+    async def scenario():
+        store = open_store(f"sqlite://{tmp_path}/memory.db", "test")
+        await store.start()
+        try:
+            assert await computing_takes_s() < 0.001
+            started = time.time()
+            await asyncio.sleep(0.1)
+            assert time.time() - started > 0.09
+        finally:
+            await store.stop()
+
+    run(scenario())
 
 
 def test_external_server__time_passes_while_computing():

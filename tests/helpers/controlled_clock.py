@@ -45,6 +45,12 @@ A jump straight to the next timer could overtake bytes that the kernel has not d
 """
 ITERATION_S: Final = 0.000_02
 """The virtual duration of a loop iteration, so that timers also fire on a loop that never idles."""
+STORE_THREAD: Final = "memory-sqlite"
+"""The name of a SQLite backing store's thread, which only works on the event loop's requests.
+
+Time stays virtual beside it, or a stalled loop would let the cache nodes' leases expire. But it
+runs no faster than real time, because the thread may be busy, and TTLs follow the wall clock.
+"""
 
 _real_ns = time.clock_gettime_ns
 _real_sleep = time.sleep
@@ -78,13 +84,16 @@ class Clock:
         self.idle_threads = set(threading.enumerate())
         """The threads that may exist while the test clock runs on virtual time.
 
-        Any other thread makes the clock follow real time. An executor thread makes the clock follow
-        real time only while that thread runs a job.
+        Any other thread, except STORE_THREAD, makes the clock follow real time. An executor thread
+        does so only while that thread runs a job.
         """
 
     def loop_is_alone(self) -> bool:
         others_work = _external_servers or self.executor_jobs
-        return not others_work and self.idle_threads.issuperset(threading.enumerate())
+        return not others_work and self.other_threads() <= {STORE_THREAD}
+
+    def other_threads(self) -> set[str]:
+        return {each.name for each in threading.enumerate() if each not in self.idle_threads}
 
     def advance(self, seconds: float = 0, *, virtual: bool | None = None) -> int:
         """Advance the clock by `seconds`, and return the new time in nanoseconds.
@@ -135,9 +144,10 @@ def _selector_class(clock: Clock) -> type[selectors.BaseSelector]:
             clock.advance(ITERATION_S * virtual, virtual=virtual)
             if not virtual or timeout == 0:
                 return super().select(timeout)
-            events = super().select(IDLE_S)
+            step_s = min(timeout or IDLE_STEP_S, IDLE_STEP_S)
+            events = super().select(step_s if clock.other_threads() else IDLE_S)
             if not events:
-                clock.advance(min(timeout or IDLE_STEP_S, IDLE_STEP_S))
+                clock.advance(step_s)
             return events
 
         def close(self) -> None:
