@@ -49,6 +49,7 @@ help:
 	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
 	@echo "make sim-long      simulate the queues and the cache with 2,000 seeds each"
 	@echo "make zoo           check that the simulator finds every deliberately injected bug"
+	@echo "make mutants       measure how many of 150 sampled bugs the tests notice; needs Linux"
 	@echo "make fuzz          send 20,000 requests generated from the OpenAPI document"
 	@echo "make faults        test real nodes under network, process and disk faults"
 	@echo "make soak          look for resource leaks under a light load, for 30 minutes"
@@ -170,6 +171,12 @@ sim-long: $(VENV)/.installed-dev
 
 zoo: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation.zoo $(ARGS)
+
+# ARGS='--seed 2 --count 100' draws another sample.
+.PHONY: mutants
+mutants:
+	$(INSTALL) load dev mutants
+	$(BIN)/python -m tools.mutants $(ARGS)
 
 bench: $(VENV)/.installed-bench
 	$(BIN)/python -m benchmarks $(ARGS)
