@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import shutil
 import signal
 import sys
 import tempfile
 import time
 import tomllib
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -88,7 +90,7 @@ class Area:
         with sandbox.patched(probed):
             cases = sandbox.run(files, {})
         if not cases:
-            sys.exit(f"cannot run {' '.join(files)}:\n{(sandbox.folder / 'output').read_text()}")
+            sys.exit(f"cannot run {' '.join(files)}:\n{sandbox.output()}")
         return cases
 
     def test(self, mutant: Mutant, budget_s: float, *, unit_only: bool) -> Result:
@@ -153,6 +155,8 @@ def report(results: Sequence[Result]) -> None:
 
 def main() -> None:
     options = parse_arguments()
+    if not all(map(shutil.which, ("ip", "setpriv", "unshare"))):
+        sys.exit("make mutants needs Linux, with ip, setpriv and unshare on the PATH")
     for path in options.exclude:
         if not path.is_file():
             sys.exit(f"--exclude: {path} is not a file. Results are in {OUTPUT}/seed-N.jsonl")
@@ -163,8 +167,11 @@ def main() -> None:
     ledger = OUTPUT / f"seed-{options.seed}.jsonl"
     ledger.touch()
     try:
-        with tempfile.TemporaryDirectory(prefix="dss-", ignore_cleanup_errors=True) as folder:
-            report(run(options, Sandbox(ROOT, Path(folder)), ledger))
+        with (
+            tempfile.TemporaryDirectory(prefix="dss-", ignore_cleanup_errors=True) as folder,
+            closing(Sandbox(ROOT, Path(folder))) as sandbox,
+        ):
+            report(run(options, sandbox, ledger))
     except KeyboardInterrupt:
         sys.exit("interrupted: run the same command to resume")
     print(f"the results are in {ledger.relative_to(ROOT)}")

@@ -23,7 +23,7 @@ OPERATORS: Final = {
 def mutants_of(area: str, path: str, source: str) -> Iterator[Mutant]:
     tree, lines = ast.parse(source), source.splitlines(keepends=True)
     inner_first, skipped = list(statements(tree))[::-1], list(exempt(tree))
-    wrapper = MetadataWrapper(cst.parse_module(source))
+    wrapper = MetadataWrapper(cst.parse_module(source), unsafe_skip_copy=True)
     occurrences: Counter[str] = Counter()
     for node, span in wrapper.resolve(PositionProvider).items():
         for replacement in _replacements(node):
@@ -50,6 +50,8 @@ def _replacements(node: cst.CSTNode) -> Iterator[cst.CSTNode]:
     if isinstance(node, cst.BinaryOperation) and isinstance(node.operator, cst.Divide):
         return  # Most of these join paths, where any other operator raises a TypeError.
     for node_type, name, operator in mutation_operators:
+        if name == "operator" and not hasattr(node, "operator"):
+            continue  # mutmut's own check for this is slow.
         if name in OPERATORS and isinstance(node, node_type):
             yield from operator(node)
     # mutmut has no operator for a forgotten call or check.

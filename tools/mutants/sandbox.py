@@ -14,7 +14,7 @@ import sysconfig
 import time
 import venv
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -25,10 +25,10 @@ from tools.mutants import probes
 ISOLATE: Final = (
     "setpriv", "--pdeathsig=KILL",
     "unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child",
-    # The shell stays as process 1, to reap orphans. The limit stops a mutant that fills the memory.
+    # The limit stops a mutant that fills the memory.
     "sh", "-c", 'ip link set lo up && ulimit -d 8000000 && "$@"; exit $?', "sh",
 )  # fmt: skip
-PYTEST: Final = ("-m", "pytest", "--tb=line", "-p", "xdist.plugin", "-p", "tools.mutants.plugin")
+PYTEST: Final = ("--tb=line", "-p", "xdist.plugin", "-p", "tools.mutants.plugin")
 TIMEOUT_S: Final = 300.0
 """The limit for collection, and for a test whose duration is unknown."""
 EXIT_TIMEOUT_S: Final = 10.0
@@ -72,6 +72,27 @@ class Sandbox:
         (packages / "sandbox.pth").write_text("".join(f"{path}\n" for path in paths))
         (packages / "mutant_probes.py").write_text(probes.MODULE.format(path=f"{folder}/reached"))
         self.reset_probes(1)
+        self._server = self._start_server()
+
+    def _start_server(self) -> subprocess.Popen[bytes]:
+        (scratch := self.folder / "tmp").mkdir()
+        env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(scratch)}
+        for name in ("PYTHONDONTWRITEBYTECODE", "PYTHONPATH", "PYTEST_ADDOPTS"):
+            env.pop(name, None)
+        command = [*ISOLATE, f"{self.folder}/venv/bin/python", "-um", "tools.mutants.fork_server"]
+        with (self.folder / "output").open("a") as output:
+            return subprocess.Popen(
+                command, bufsize=0, cwd=self.tree, env=env, start_new_session=True,
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=output,
+            )  # fmt: skip
+
+    def close(self) -> None:
+        with self._server:
+            self._server.kill()
+
+    def output(self) -> str:
+        """Return the end of pytest's output."""
+        return (self.folder / "output").read_text(errors="replace")[-3_000:]
 
     def reset_probes(self, modules: int) -> None:
         (self.folder / "reached").write_bytes(bytes(modules * probes.LINES_MAX))
@@ -111,32 +132,26 @@ class Sandbox:
         scratch = self.folder / "tmp"
         shutil.rmtree(scratch, ignore_errors=True)
         scratch.mkdir(exist_ok=True)
-        env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(scratch)}
-        for name in ("PYTHONDONTWRITEBYTECODE", "PYTHONPATH", "PYTEST_ADDOPTS"):
-            env.pop(name, None)
-        command = [*ISOLATE, f"{self.folder}/venv/bin/python", *PYTEST, *arguments]
         (self.folder / "journal").write_text("")
-        with (
-            (self.folder / "output").open("w") as output,
-            subprocess.Popen(
-                command, cwd=self.tree, env=env, start_new_session=True,
-                stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-            ) as process,
-        ):  # fmt: skip
-            try:
-                return self._follow(process, timeouts_s)
-            finally:
-                process.kill()
+        (self.folder / "ended").unlink(missing_ok=True)
+        requests, responses = self._server.stdin, self._server.stdout
+        assert requests is not None
+        assert responses is not None
+        with suppress(BrokenPipeError):
+            requests.write(msgspec.json.encode([*PYTEST, *arguments]) + b"\n")
+            cases = self._follow(timeouts_s)
+            requests.write(b"\n")
+            if responses.readline():
+                return cases
+        raise SystemExit(f"the sandbox has failed. It needs user namespaces:\n{self.output()}")
 
-    def _follow(
-        self, process: subprocess.Popen[bytes], timeouts_s: Mapping[str, float]
-    ) -> list[Case]:
+    def _follow(self, timeouts_s: Mapping[str, float]) -> list[Case]:
         cases: dict[str, Case] = {}
         deadline, partial, is_running = time.monotonic() + TIMEOUT_S, "", True
         with (self.folder / "journal").open() as journal:
             while is_running and time.monotonic() < deadline:
                 time.sleep(0.02)
-                is_running = process.poll() is None
+                is_running = self._server.poll() is None and not (self.folder / "ended").exists()
                 *lines, partial = (partial + journal.read()).split("\n")
                 for line in lines:
                     case = msgspec.json.decode(line, type=Case)
