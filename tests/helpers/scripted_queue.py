@@ -1,0 +1,61 @@
+"""A stand-in for the SDK's `Queue`, which records requests and fails them on demand."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from functools import partialmethod
+
+from dss.client.queues.batches import Result
+from dss.client.queues.messages import Message
+
+
+def message(receipt, **fields):
+    defaults = dict.fromkeys(Message.__struct_fields__) | {"tries": 1, "deliveries": 1, "token": 1}
+    return Message(**defaults | {"id": f"id-{receipt}", "receipt": receipt} | fields)
+
+
+class ScriptedQueue:
+    """Responds to each request after `delay_s`.
+
+    Attributes:
+        ready: the messages for the next receive.
+        errors: maps (operation, receipt) to the errors of its next requests.
+        requests: maps each operation to the receipts of each of its requests.
+        options: maps each operation to the options of its last request.
+    """
+
+    def __init__(self, name="jobs"):
+        self.name, self.ready, self.delay_s = name, [], 0
+        self.errors, self.requests, self.options = {}, defaultdict(list), {}
+
+    async def receive(self, max, **options):
+        return await self._take("receive", options)
+
+    async def _receive(self, args, wait, visibility):
+        return await self._take("provisional", args)
+
+    async def _take(self, op, options):
+        await self._settle(op, [""], **options)
+        messages, self.ready = self.ready, []
+        return messages
+
+    async def _settle(self, op, items, check=True, **options):
+        receipts = [getattr(item, "receipt", item) for item in items]
+        self.requests[op].append(sorted(receipts))
+        self.options[op] = options
+        await asyncio.sleep(self.delay_s)
+        errors = [(self.errors.get((op, receipt)) or [None]).pop(0) for receipt in receipts]
+        if check and any(errors):
+            raise next(filter(None, errors))
+        return list(map(Result, items, errors))
+
+    async def _request(self, op, *items, **options):
+        return await self._settle(op, items, **options)
+
+    ack = partialmethod(_request, "ack")
+    nack = partialmethod(_request, "nack")
+    reject = partialmethod(_request, "reject")
+    extend = partialmethod(_request, "extend")
+    release = partialmethod(_request, "release")
+    _release = partialmethod(_request, "interrupt")
