@@ -110,3 +110,13 @@ def test_node_of_another_cluster__its_payloads_are_refused(nodes):
     nodes[0].response_headers["DSS-Cluster-Id"] = "other"
     with pytest.raises(CliError, match="is not in cluster 'c'"):
         fetcher.payloads(GROUP, 0, 9)
+
+
+def test_leader_changes_before_the_export__the_state_comes_from_the_new_one(nodes):
+    old, new = nodes
+    fetcher = StateFetcher(HttpClient([old.url, new.url]), 60)
+    old.replies, new.replies[STATUS] = {".*": STOPPING}, status("leader")
+    assert fetcher.state(GROUP)[1] == b"state"
+    new.response_headers["DSS-Cluster-Id"] = "other"
+    with pytest.raises(CliError, match="is not in cluster 'c'"):
+        fetcher.state(GROUP)

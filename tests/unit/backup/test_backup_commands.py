@@ -1,0 +1,260 @@
+"""`dss backup` and `dss restore` from end to end, with a scripted node."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from pathlib import Path
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+from backup_states import States
+from fake_node import Node, dss
+
+from dss.backup import archive
+from dss.backup.locations import Folder, open_location
+from dss.base.errors import (
+    EXIT_CONFIG,
+    EXIT_FAILED,
+    EXIT_TRY_AGAIN,
+    ConfigProblem,
+    CorruptData,
+    Invalid,
+    NotFound,
+    StorageFailed,
+)
+from dss.base.limits import MIB
+from dss.cli.backup import commands
+from dss.cli.main import main
+from dss.config.nodes import NodeConfig, NodeSpec
+from dss.local import restore as local_restore
+from dss.storage import files
+from dss.storage.cache_files import CACHE_SEED_NAME, SavedValue
+from dss.storage.seed import SEED_NAME
+
+MEMBERS, KEYS, STATE = (
+    "GET /v1/raft/members",
+    "GET /v1/cache:keys.*",
+    "GET /v1/raft/groups/1/state.*",
+)
+DENIED = 403, {"code": "forbidden", "detail": "denied"}
+
+
+@pytest.fixture(autouse=True)
+def syncs(monkeypatch):
+    """Record the inodes that are synced, without waiting for the disk."""
+    inodes = []
+    for name in ("_sync", "_datasync"):
+        monkeypatch.setattr(files, name, lambda fd: inodes.append(os.fstat(fd).st_ino))
+    return inodes
+
+
+def members(disk):
+    return 200, {"groups": [{"members": [{"incarnation": disk}]}]}
+
+
+def set_roles(node, *roles):
+    nodes = [{"id": role, "role": role, "url": node.url} for role in roles]
+    node.replies["GET /v1/cluster"] = 200, {"cluster_id": "c", "nodes": nodes}
+
+
+@pytest.fixture
+def node():
+    def state(group):
+        part, data = states.state(group)
+        node.response_headers = {
+            "DSS-Cluster-Id": "c", "DSS-SHA256": part.sha256, "DSS-Index": "2", "DSS-Log-Ms": "5",
+        }  # fmt: skip
+        return 200, data
+
+    def export(body):
+        return 200, msgspec.msgpack.encode([SavedValue(k, b"v", "", 0, 0) for k in body["keys"]])
+
+    states = States()
+    leaders = [{"group_id": group, "role": "leader"} for group in states.machines]
+    node = Node({
+        "GET /v1/raft/status": (200, {"groups": leaders}),
+        MEMBERS: members("disk"),
+        KEYS: (200, {"keys": ["celery/revoked/1", "app/a"], "next": None}),
+        "POST /v1/cache:export": export,
+        **{f"GET /v1/raft/groups/{g}/state.*": lambda _, g=g: state(g) for g in states.machines},
+    })  # fmt: skip
+    set_roles(node, "lock", "queue", "cache")
+    yield node
+    node.shutdown()
+    node.server_close()
+
+
+@pytest.fixture
+def back_up(node, tmp_path, capsys):
+    def command(*options, exit_code=0):
+        to = str(tmp_path / "backups")
+        assert dss(node, "backup", "--to", to, "--wait", "0", *options) == exit_code
+        return capsys.readouterr()
+
+    return command
+
+
+def test_backup__reports_its_contents_and_what_retention_deleted(node, back_up):
+    handler = signal.getsignal(signal.SIGTERM)
+    first = json.loads(back_up("--json", "--cache-prefix", "app/").out)
+    expected = {"messages": 3, "cache_keys": 2, "cache_error": None, "retention_error": None}
+    assert first.items() >= expected.items()
+    out, err = back_up("--keep", "1")
+    assert (out.endswith(f"UTC, cache keys 1\ndeleted {first['name']}\n"), err) == (True, "")
+    assert not Path(first["location"]).exists()
+    node.replies[MEMBERS] = members("new disk")
+    assert "the last backup of a previous cluster" in back_up("--keep", "1").err
+    node.replies[MEMBERS] = DENIED
+    assert "retention cannot tell" in back_up("--keep", "1").err
+    set_roles(node, "lock", "queue")
+    out, err = back_up()
+    assert (out.endswith("UTC\n"), err) == (True, "")
+    assert signal.getsignal(signal.SIGTERM) is handler
+
+
+def test_cache_fails__every_command_warns_and_the_last_complete_backup_stays(node, back_up, capsys):
+    back_up()
+    node.replies[KEYS] = DENIED
+    out, err = back_up("--keep", "1", "--json")
+    report = json.loads(out)
+    assert ("denied" in report["cache_error"], report["deleted"]) == (True, [])
+    assert "lacks cache values" in err
+    assert main(["restore", "--check", "--from", report["location"]]) == 0
+    out, err = capsys.readouterr()
+    assert out.startswith("verified: queues 1, messages 3")
+    assert "lacks cache values" in err
+
+
+def test_retention_fails__the_command_fails_but_reports_the_backup(back_up, monkeypatch):
+    monkeypatch.setattr(commands, "prune", Mock(side_effect=StorageFailed("read-only")))
+    out, _ = back_up("--keep", "1", "--json", exit_code=EXIT_FAILED)
+    assert json.loads(out.splitlines()[0])["retention_error"] == "read-only"
+
+
+def test_state_cannot_be_read__the_error_says_why_and_whether_to_retry(node, back_up, tmp_path):
+    for reply, exit_code, words in [
+        ((200, b"other"), EXIT_FAILED, "checksum mismatch"),
+        (DENIED, EXIT_FAILED, "denied"),
+        ((404, {}), EXIT_TRY_AGAIN, "a release without backups?\n"),
+        *[((n, {"detail": "busy"}), EXIT_TRY_AGAIN, "group 1: busy") for n in (429, 502, 503, 504)],
+    ]:
+        node.replies[STATE] = reply
+        assert words in back_up(exit_code=exit_code).err
+    node.replies["GET /v1/raft/status"] = DENIED
+    assert f"No response from {node.url}" in back_up(exit_code=EXIT_TRY_AGAIN).err
+    assert list(tmp_path.glob("backups/*")) == []
+
+
+def test_local_restore__resumes_but_never_overwrites_a_cluster(
+    back_up, tmp_path, capsys, monkeypatch
+):
+    source, data = back_up().out.split()[0], tmp_path / "data"
+    command = [
+        "restore",
+        "--from",
+        source,
+        f"--data-dir={data}",
+        "--lock=1",
+        "--queue=1",
+        "--cache=1",
+    ]
+    assert main(command) == EXIT_CONFIG
+    assert "with --node and PARTITIONS=1" in capsys.readouterr().err
+
+    cluster, replace = local_restore.cluster_of(1, 1, 1), msgspec.structs.replace
+    cluster = replace(cluster, queue=replace(cluster.queue, partitions=1))
+    monkeypatch.setattr(local_restore, "cluster_of", lambda *counts: cluster)
+    partition = Path(source) / archive.read_manifest(Folder(Path(source))).parts[-1].file
+    hidden = partition.rename(tmp_path / "hidden")
+    assert main(command) != 0
+    hidden.rename(partition)
+    assert main(command) == 0
+    out = capsys.readouterr().out
+    assert "restored: queues 1" in out
+    assert "Or, in one process" in out
+    assert sorted(path.parent.name for path in data.glob(f"*/{SEED_NAME}")) == ["lock-1", "queue-1"]
+    assert [path.parent.name for path in data.glob(f"*/{CACHE_SEED_NAME}")] == ["lock-1"]
+    assert main(command) == EXIT_CONFIG
+    assert "already holds a cluster" in capsys.readouterr().err
+
+
+def test_progress__prints_the_total_every_few_seconds(fake_clock, capsys):
+    report = commands._progress("copied")
+    for size in (MIB, 2 * MIB - 1, MIB):
+        fake_clock.advance(0.6 * commands.PROGRESS_EVERY_S)
+        report(size)
+    assert capsys.readouterr().err == "copied 2 MiB so far\n"
+
+
+def test_cache_files__are_limited_in_bytes_and_keys_and_count_as_progress(tmp_path, monkeypatch):
+    monkeypatch.setattr(archive, "BACKUP_CACHE_FILE_BYTES", 4)
+    monkeypatch.setattr(archive, "BATCH_ITEMS_MAX", 3)
+    values = [SavedValue("key", bytes(size), "", 0, 0) for size in (2, 2, 3, 0, 0, 1)]
+    folder, copied, verified = Folder(tmp_path), [], []
+    backup = archive.create_backup(folder, "c", States(), cache=values, progress=copied.append)
+    archive.verify(folder.child(backup.name), verified.append)
+    assert [part.keys for part in backup.cache] == [2, 3, 1]
+    assert (sum(copied), sum(verified), backup.floor) == (backup.size, backup.size, 0)
+    with pytest.raises(NotFound, match=f"such as {tmp_path}/{backup.name}"):
+        archive.read_manifest(folder)
+
+
+def test_folder__writes_privately_and_durably_over_a_leftover(tmp_path, syncs):
+    path = tmp_path / "a/b"
+    Folder(path).write("file", b"first")
+    assert syncs == [each.stat().st_ino for each in (tmp_path, path.parent, path / "file", path)]
+    assert path.stat().st_mode & 0o777 == 0o700
+    (path / "file.tmp").write_bytes(b"a longer leftover")
+    Folder(path).write("file", b"")
+    assert Folder(path).file_sizes() == {"file": 0}
+    (tmp_path / "link").symlink_to(path)
+    with pytest.raises(StorageFailed, match=r"a: Is a directory \(as uid"):
+        Folder(tmp_path).write("a", b"")
+    assert (Folder(tmp_path).list_folders(), Folder(tmp_path).file_sizes()) == (["a"], {})
+    Folder(path).remove(["missing", "file"])
+    assert not path.exists()
+
+
+@pytest.mark.parametrize("text", ["", "gs://bucket", "s3://"])
+def test_location_is_neither_a_folder_nor_a_bucket__is_refused(text):
+    with pytest.raises(Invalid, match="s3://bucket/prefix"):
+        open_location(text, {})
+
+
+def test_manifest__counts_all_partitions_and_refuses_unusable_states(monkeypatch):
+    contents, data = archive._Contents(), States().state(16)[1]
+    for _ in range(2):
+        contents.add(16, data)
+    assert contents.messages == 6
+    with pytest.raises(CorruptData, match="not a snapshot of the lock group"):
+        contents.add(1, b"other")
+    monkeypatch.setattr(archive, "FEATURE_LEVEL", 2)
+    with pytest.raises(ConfigProblem, match="use the same release"):
+        contents.add(16, data)
+
+
+@pytest.mark.parametrize(
+    ("tls", "scheme", "ca"), [("allow", "http", None), ("require", "https", "ca")]
+)
+def test_backup_is_gone__a_node_starts_empty_only_if_a_peer_is_ready(
+    tmp_path, monkeypatch, tls, scheme, ca
+):
+    peers = tuple(NodeSpec(name, name, 1, 2) for name in "ab")
+    config = NodeConfig(
+        node_id="a",
+        role="lock",
+        data_dir=str(tmp_path),
+        raft_peers=peers,
+        tls=tls,
+        tls_ca_file="ca",
+    )
+    monkeypatch.setattr(commands, "HttpClient", client := Mock())
+    client.return_value.get_from.side_effect = [None, "ready"]
+    open_source = Mock(side_effect=NotFound("gone"))
+    with pytest.raises(NotFound):
+        commands.restore_node(open_source, config)
+    assert "starting empty" in commands.restore_node(open_source, config)
+    client.assert_called_with([f"{scheme}://b:1"], ca_file=ca)

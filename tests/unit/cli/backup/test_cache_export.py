@@ -1,0 +1,79 @@
+"""How `dss backup` downloads cache values from slow, failing and older nodes."""
+
+from __future__ import annotations
+
+import json
+import time
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from dss.base.errors import Unavailable
+from dss.cli.backup.cache_export import CacheFetcher
+from dss.cli.common.http import CliError, Problem, Response
+from dss.storage.cache_files import SavedValue
+
+REVOKED, CHUNK = "celery/revoked/1", f"celery/message/{'0' * 32}/1"
+
+
+@pytest.fixture(autouse=True)
+def skip_sleeps(fake_clock):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "sleep", fake_clock.advance)
+        yield
+
+
+def page(*keys, next=None):
+    return Response(200, {}, json.dumps({"keys": keys, "next": next}).encode(), "")
+
+
+def values(*keys):
+    saved = [key and SavedValue(key, b"v", "", 0, 0) for key in keys]
+    return Response(200, {}, msgspec.msgpack.encode(saved), "")
+
+
+def problem(status, code=""):
+    return Problem(status, {"code": code}, "node")
+
+
+def fetch(*responses, wait_s=60):
+    client = Mock(request=Mock(side_effect=responses))
+    return CacheFetcher(client, ["app/"], wait_s), client.request
+
+
+def test_export__follows_pages_and_partial_responses_for_the_chosen_keys():
+    first = page("app/gone", "app/a", "other", REVOKED, next="x")
+    fetcher, request = fetch(
+        first, values(None, "app/a"), values(REVOKED), page(CHUNK), values(CHUNK)
+    )
+    assert [each.key for each in fetcher] == ["app/a", REVOKED, CHUNK]
+    requested = [call.args[3]["keys"] for call in request.call_args_list if call.args[3]]
+    assert requested == [["app/gone", "app/a", REVOKED], [REVOKED], [CHUNK]]
+
+
+@pytest.mark.parametrize(
+    ("error", "attempts"), [(problem(403), 1), (problem(429), 3), (CliError("unreachable"), 3)]
+)
+def test_request_fails__only_an_outage_is_retried_and_only_for_the_wait(error, attempts):
+    fetcher, request = fetch(page(REVOKED), *[error] * 9, wait_s=1)
+    with pytest.raises(Unavailable, match=str(error)):
+        list(fetcher)
+    assert request.call_count == 1 + attempts
+
+
+@pytest.mark.parametrize(("status", "ttl", "ttl_ms"), [(404, {}, 0), (405, {"DSS-TTL-Ms": "7"}, 7)])
+def test_older_node__supplies_control_state_but_no_other_keys(status, ttl, ttl_ms):
+    value = Response(200, {"Content-Type": "a/b"} | ttl, b"v", "")
+    responses = page("app/a", CHUNK, REVOKED), problem(status), problem(404, "not_found"), value
+    found = iter(fetch(*responses)[0])
+    saved = next(found)
+    assert saved == SavedValue(REVOKED, b"v", "a/b", ttl_ms, int(saved.saved_unix_ms))
+    assert saved.saved_unix_ms == pytest.approx(time.time() * 1_000, abs=60_000)
+    with pytest.raises(Unavailable, match="needs newer cache nodes"):
+        next(found)
+
+
+def test_older_node_refuses_a_read__the_key_does_not_count_as_missing():
+    with pytest.raises(Unavailable, match="403"):
+        list(fetch(page(REVOKED), problem(404), problem(403))[0])
