@@ -20,6 +20,7 @@ OUTSIDE_DSS = {
     "docs": ROOT / "docs",
     "launcher": ROOT / "tools/cluster",
     "generate": ROOT / "tools/generate",
+    "mutants": ROOT / "tools/mutants",
 }
 
 
