@@ -16,7 +16,7 @@ import dramatiq
 import pytest
 from celery import chain, chord, group
 from celery.exceptions import TaskRevokedError
-from celery_lab import TIMEOUT_S, Lab
+from celery_lab import TIMEOUT_S, Lab, url_of
 from cluster_process import environment
 from dramatiq.middleware import CurrentMessage, Pipelines, Retries
 from kombu import serialization
@@ -325,6 +325,25 @@ def test_cancelled_task__is_revoked_unless_it_has_succeeded(lab, is_customized):
     assert (new.state, retried.state, done.state) == ("REVOKED", "REVOKED", "SUCCESS")
     with pytest.raises(TaskRevokedError, match="cancelled"):
         new.get(TIMEOUT_S)
+
+
+@slow
+@pytest.mark.parametrize("backend", ["rpc://", "file://{folder}", "{dss}"])
+def test_cancelled_task__is_revoked_by_a_worker_in_any_other_backend(lab, backend):
+    elsewhere = url_of(lab.cluster, f"{lab.namespace}-results")
+    lab.settings["result_backend"] = backend.format(folder=lab.folder, dss=elsewhere)
+    waiting, done, reused = (lab.task("add", 1, 2).apply_async(countdown=3_600) for _ in range(3))
+    if is_readable := backend != "rpc://":
+        lab.app.backend.mark_as_done(done.id, 3)
+    for result in (done, reused, waiting):
+        cancel(lab, result.id)
+    lab.task("add", 3, 4).apply_async(task_id=reused.id)
+    lab.worker(pool="solo")
+    lab.wait_until_empty()
+    assert (reused.state, done.state) == ("SUCCESS", "SUCCESS" if is_readable else "REVOKED")
+    with pytest.raises(TaskRevokedError, match="cancelled"):
+        waiting.get(TIMEOUT_S)
+    assert lab.queue().stats()["dead"] == 0
 
 
 @slow

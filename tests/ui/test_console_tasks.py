@@ -12,6 +12,7 @@ from celery import Celery
 from celery.exceptions import TaskRevokedError
 from console_page import HTML, TOKENS, expect
 
+from dss.base.celery_results import notice
 from dss.client.sync import Reject, TaskFailed, Worker
 
 pytestmark = pytest.mark.ui
@@ -81,6 +82,22 @@ def test_cancelled_celery_retry__is_revoked(console, client, cluster, monkeypatc
         with pytest.raises(TaskRevokedError, match="cancelled"):
             sent.get(30)
     client.queue("undo/celery").delete()
+
+
+def test_cancelled_celery_task_with_another_backend__queues_the_notice_of_the_cli(
+    console, client, cluster, monkeypatch
+):
+    monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
+    monkeypatch.setenv("DSS_TOKEN", TOKENS["client"])
+    with Celery(broker="dss:///note", backend="cache+memory://", set_as_current=False) as app:
+        app.conf.broker_transport = "dss.celery:Transport"
+        sent = app.send_task("shop.remind", countdown=3_600)
+    console.open("queues/note%2Fcelery?tab=messages")
+    console.confirm("Cancel task")
+    queue, expected = client.queue("note/celery"), notice(sent.id, "")
+    [message] = queue.receive(wait=20)
+    assert (message.body, message.headers) == (expected["body"], expected["headers"])
+    queue.delete()
 
 
 def test_celery_task_behind_a_backlog__is_found_by_continuing_the_search(

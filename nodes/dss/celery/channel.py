@@ -22,6 +22,7 @@ from kombu.common import oid_from
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.transport import base
 
+from dss.base.celery_results import NOTICE_HEADER
 from dss.base.errors import DssError, NotFound
 from dss.base.limits import QUEUE_EXPIRES_MS_MIN
 from dss.base.names import is_direct_queue
@@ -267,7 +268,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         # Merging a chord's body would lose the chord's results.
         outgoing = encode(message._replace(delivery_info=route), may_merge=scope is None)
         if outgoing.headers is not None:
-            outgoing.headers.update(final_results.result_headers(message, connection._prefix))
+            outgoing.headers.update(final_results.result_headers(message, connection._cluster))
         # A reply to a caller that has gone must not create a queue that nobody deletes.
         expendable = message.is_transient and message.task_id is None
         if queue := _direct_queue(exchange, routing_key):
@@ -341,6 +342,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             message = self._message(delivery)
             if delivery.reason == LOST_REASON:
                 fail_lost_task(delivery.message, message.reject)
+                return
+            if runs_tasks and NOTICE_HEADER in delivery.message.headers:
+                final_results.revoke_cancelled(delivery.message, message.ack)
                 return
             self._has_delivered = True
             callback(message)

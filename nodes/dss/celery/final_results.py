@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -20,8 +21,11 @@ from dss.base import celery_results
 from dss.base.errors import DssError
 from dss.base.limits import HEADER_CHARS_MAX
 from dss.celery.backend import Backend
+from dss.celery.backlog import Backlog
 from dss.celery.bindings import OPTIONAL_S
 from dss.celery.envelope import Envelope
+from dss.celery.settings import Cluster
+from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
 from dss.client.queues.task_options import UniqueSend
 
@@ -35,14 +39,37 @@ _queued: Final[deque[int]] = deque(maxlen=QUEUED_MAX)
 _log = logging.getLogger("dss.client")
 
 
-def result_headers(task: Envelope, queue_prefix: str) -> dict[str, str]:
+def result_headers(task: Envelope, broker: Cluster) -> dict[str, str]:
     """Return the message headers with which `dss queue cancel` finds a task's result."""
-    backend = _backend_of(task)
-    if isinstance(backend, Backend):
+    backend, default = _backend_of(task), celery_results.default_prefix(broker.prefix)
+    if backend is None:
+        return {}
+    if isinstance(backend, Backend) and backend._cluster.endpoints == broker.endpoints:
         prefix = backend._result_prefix
-        if prefix != celery_results.default_prefix(queue_prefix):
+        if prefix == default:
+            return {}
+        if prefix.startswith(default):
             return {celery_results.PREFIX_HEADER: prefix[:HEADER_CHARS_MAX]}
-    return {}
+    reply_to = task.properties.get("reply_to") if isinstance(backend, RPCBackend) else None
+    return {celery_results.REPLY_TO_HEADER: str(reply_to or "")[:HEADER_CHARS_MAX]}
+
+
+def revoke_cancelled(notice: Message, acknowledge: Callable[[], Any]) -> None:
+    """In a worker's main loop, store the result of a cancelled task, and then acknowledge."""
+    if (backlog := Backlog.current()) is None:
+        return  # The worker is stopping, and releases the notice.
+    task_id = notice.headers[celery_results.NOTICE_HEADER]
+    reply_to = notice.headers.get(celery_results.REPLY_TO_HEADER)
+    request = Context(id=task_id, correlation_id=task_id, reply_to=reply_to)
+
+    def store() -> None:
+        backend = backlog.app.backend
+        if isinstance(backend, RPCBackend) or backend.get_state(task_id) != states.SUCCESS:
+            backend.mark_as_revoked(task_id, "cancelled", request=request)
+
+    backlog.write(task_id, store)
+    if not backlog.hold(task_id, acknowledge):
+        acknowledge()
 
 
 def revoke_if_merged(channel: Any, task: Envelope, sent: UniqueSend) -> None:

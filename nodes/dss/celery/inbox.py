@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal
 
+from dss.base.celery_results import NOTICE_HEADER
 from dss.base.errors import DssError
 from dss.celery.envelope import Envelope, decode
 from dss.celery.large_messages import LOST_REASON, LargeMessages
@@ -86,7 +87,7 @@ class Delivery:
     consumer: Consumer
     subscription: Subscription
     message: Message
-    envelope: Envelope
+    envelope: Envelope = field(default_factory=lambda: Envelope(None, None, {}, {}, {}, b""))
     revoked: bool = False
     reason: str = ""
     """The reason for the dead letter, if it is known."""
@@ -298,6 +299,8 @@ class Inbox:
     async def _decode(self, consumer: Consumer, message: Message) -> Delivery | None:
         """Return the delivery of a message, or else reject or postpone the message."""
         subscription = self._subscription_of(consumer)
+        if consumer.runs_tasks and NOTICE_HEADER in message.headers:
+            return Delivery(consumer, subscription, message)
         try:
             data = await self._large.load(message) if is_reference(message.data) else message.data
             if data is not None:
@@ -310,8 +313,7 @@ class Inbox:
             subscription.spawn(subscription.reject_foreign(message, "Celery", str(error)))
         else:
             if consumer.runs_tasks:  # Celery's thread stores the task's failure.
-                empty = Envelope(None, None, {}, {}, {}, b"")
-                return Delivery(consumer, subscription, message, empty, reason=LOST_REASON)
+                return Delivery(consumer, subscription, message, reason=LOST_REASON)
             subscription.fail("reject", message, reason=LOST_REASON)
         return None
 

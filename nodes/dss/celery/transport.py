@@ -50,6 +50,7 @@ class Connection:
         self.dss = cluster.client()
         self.channels: set[Channel] = set()
         self.exchange_types: dict[str, str] = {}
+        self._cluster = cluster
         self._prefix = cluster.prefix
         self._pid = os.getpid()
         self._closed = False

@@ -32,8 +32,7 @@ OVERDUE_S: Final = 60.0
 _MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
 _RUNNING: Final = "a worker has received it. Wait for the task to end, or stop that worker"
 _CAVEATS: Final = {
-    "celery": "the rest of the task's chain or chord does not run, and in a result backend other "
-    "than dss:// its result stays PENDING",
+    "celery": "the rest of the task's chain or chord does not run",
     "dramatiq": "Dramatiq is not notified, so a caller that waits for the result times out",
 }
 
@@ -97,10 +96,15 @@ def _store_revoked(args: argparse.Namespace, message: Item) -> None:
     from dss.client.cache.values import fitting_key
 
     task_id, queue = message["task"]["id"], message.get("source", args.queue)
-    key = fitting_key(celery_results.result_key(queue, message.get("headers") or {}, task_id))
+    headers = message.get("headers") or {}
+    if (reply_to := headers.get(celery_results.REPLY_TO_HEADER)) is not None:
+        notice = celery_results.notice(task_id, reply_to)
+        QueueClient(args).request("POST", queue, "/messages", notice)
+        return
+    key = fitting_key(celery_results.result_key(queue, headers, task_id))
     if not celery_results.is_success(_get(args, key)):
-        headers = {"Content-Type": "application/octet-stream"}
-        _put(args, key, celery_results.cancelled(task_id), headers)
+        result = celery_results.cancelled(task_id)
+        _put(args, key, result, {"Content-Type": "application/octet-stream"})
 
 
 def _get(args: argparse.Namespace, key: str) -> bytes:

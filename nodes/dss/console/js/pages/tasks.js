@@ -1,7 +1,7 @@
 // Shows and cancels the tasks that the queue nodes recognize in messages.
 
 import { Action } from "../actions.js";
-import { cache, queues } from "../api.js";
+import { cache, path, queues } from "../api.js";
 import { useScope } from "../cluster.js";
 import { shorten, withoutOverrides } from "../format.js";
 import { html } from "../preact.js";
@@ -13,10 +13,9 @@ const NOT_SHOWN = "Not shown, because the message is large or not JSON";
 const CANCELLED_TTL_MS = 86400000;
 const NOTIFY_MS = 15000;
 const NOTIFY_BACKOFF_MS = 500;
+const PRIORITY_MAX = 9;
 const CAVEATS = {
-  celery:
-    "The rest of its chain or chord does not run, and in a result backend other than dss:// " +
-    "its result stays PENDING.",
+  celery: "The rest of its chain or chord does not run.",
   dramatiq: "Dramatiq is not notified, so a caller that waits for the result times out.",
 };
 
@@ -76,10 +75,22 @@ function celeryOutcome(queue, id, headers) {
   };
 }
 
-function outcomeOf(queue, { id, task, headers }) {
+/** Returns how to notify a task's callers, and the scopes that this needs on a queue or key. */
+function notifierOf(queue, { id, task, headers }) {
   if (!task?.id || task.framework === "dramatiq") return null;
-  if (task.framework === "celery") return celeryOutcome(queue, task.id, headers);
-  return workerOutcome(queue, id);
+  const isCelery = task.framework === "celery";
+  if (isCelery && headers?.["dss-reply-to"] != null) {
+    const notice = {
+      body: "a Celery worker records the result of a cancelled task",
+      headers: { "dss-cancelled-task": task.id, "dss-reply-to": headers["dss-reply-to"] },
+      priority: PRIORITY_MAX,
+    };
+    const notify = () => queues.post(path`queues/${queue}/messages`, notice);
+    return { target: queue, scopes: ["queue.send"], notify };
+  }
+  const outcome = isCelery ? celeryOutcome(queue, task.id, headers) : workerOutcome(queue, id);
+  const notify = () => storeFailure(outcome);
+  return { target: outcome.key, scopes: ["cache.read", "cache.write"], notify };
 }
 
 /** Stores the outcome for which callers wait, unless the stored one must be kept. */
@@ -94,12 +105,12 @@ async function storeFailure({ key, type, keeps, value }) {
   if (!result.ok) throw new Error(result.message);
 }
 
-/** Retries through a cache failover, because a message cannot be cancelled a second time. */
-async function notifyCallers(outcome) {
+/** Retries through a failover, because a message cannot be cancelled a second time. */
+async function notifyCallers({ notify }) {
   const deadline = performance.now() + NOTIFY_MS;
   while (true) {
     try {
-      return await storeFailure(outcome);
+      return await notify();
     } catch (error) {
       const isFinal = error.status >= 400 && error.status < 500 && error.status !== 429;
       if (isFinal || performance.now() >= deadline) throw error;
@@ -111,18 +122,18 @@ async function notifyCallers(outcome) {
 /** A button that deletes a message which no consumer has leased. */
 export function Cancel({ queue, message }) {
   const { id, task, source } = message;
-  const outcome = outcomeOf(source ?? queue.name, message);
-  const key = outcome?.key;
+  const notifier = notifierOf(source ?? queue.name, message);
+  const target = notifier?.target;
   const allows = useScope();
-  const notifies = outcome && allows("cache.read", key) && allows("cache.write", key);
+  const notifies = notifier?.scopes.every((scope) => allows(scope, target));
   const what = task ? `task ${shorten(task.name, 80)} (message ${id})` : `message ${id}`;
   const result = notifies
     ? "A caller that waits for its result gets a failure."
-    : `This token cannot write ${key}, so a caller that waits for the result times out.`;
-  const effect = [outcome && result, CAVEATS[task?.framework]].filter(Boolean).join(" ");
+    : `This token cannot write ${target}, so a caller that waits for the result times out.`;
+  const effect = [notifier && result, CAVEATS[task?.framework]].filter(Boolean).join(" ");
   async function run() {
     await queues.post(`${queue.route}/withdraw`, { id });
-    const failure = notifies && (await notifyCallers(outcome).catch((error) => error));
+    const failure = notifies && (await notifyCallers(notifier).catch((error) => error));
     return `Cancelled ${what}${failure ? `, but could not notify callers: ${failure.message}` : ""}`;
   }
   const confirm = {
