@@ -90,6 +90,13 @@ def test_every_suite_of_the_makefile__runs_nightly():
     assert suites.difference(*make_arguments("nightly")) == covered_by_others
 
 
+def test_nightly_kubernetes__sets_every_variable_that_a_test_requires():
+    sources = "".join(file.read_text() for file in (ROOT / "tests/kube").rglob("*.py"))
+    required = set(re.findall(r'require_env\(\s*"(\w+)"', sources))
+    script = (ROOT / ".github/kind-cluster").read_text()
+    assert required == set(re.findall(r"(E2E_\w+)=", script))
+
+
 def test_release__waits_for_the_nightly_suites():
     jobs = workflow("release")["jobs"]
     assert jobs[jobs["build"]["needs"]]["uses"] == "./.github/workflows/nightly.yml"

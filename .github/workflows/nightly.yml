@@ -67,6 +67,9 @@ jobs:
   kubernetes:
     runs-on: ubuntu-latest # has Docker, kind, Helm and kubectl
     timeout-minutes: 300
+    env:
+      KUBECONFIG: ${{ github.workspace }}/build/kubeconfig
+      TEST_NO_SKIPS: 1
     steps:
       - uses: actions/checkout@v4
         with:
@@ -75,10 +78,6 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - name: Start a cluster that has the images
-        run: |
-          kind create cluster --config .github/kind.yaml
-          kubectl patch storageclass standard -p '{"allowVolumeExpansion": true}'
-          make images
-          kind load docker-image dss-{node,operator}:"$(make -s version)"
+      - run: .github/kind-cluster up >> "$GITHUB_ENV"
       - run: make e2e-kube-full
+        shell: sudo --preserve-env --preserve-env=PATH bash -e {0}

@@ -94,6 +94,11 @@ class Kubectl:
         text = self("get", *args, "--ignore-not-found", "-o", "json")
         return json.loads(text) if text.strip() else None
 
+    def machines(self) -> list[Object]:
+        """Return the Nodes, except those that are reserved for the control plane."""
+        reserved = {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}
+        return [one for one in self.items("nodes") if reserved not in one["spec"].get("taints", ())]
+
     def items(self, *args: str) -> list[Object]:
         found: list[Object] = self.get(*args)["items"]
         return found

@@ -20,7 +20,7 @@ REDIS_DOWN = ("DssStoreServerDown", "redis-1")
 
 @pytest.fixture
 def machines(kubectl):
-    names = [node["metadata"]["name"] for node in kubectl.items("nodes")]
+    names = [node["metadata"]["name"] for node in kubectl.machines()]
     yield names
     kubectl("uncordon", *names)
 

@@ -238,7 +238,7 @@ def test_node_port_services__reachable_with_the_sdk_and_reverted_without_a_resta
 
 
 def test_placement_per_role__followed_and_a_shared_machine_is_reported(kubectl, namespace):
-    machines = [each["metadata"]["labels"][HOSTNAME] for each in kubectl.items("nodes")]
+    machines = [each["metadata"]["labels"][HOSTNAME] for each in kubectl.machines()]
     if len(machines) < 3:
         pytest.skip("needs three machines")
     apart = {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": HOSTNAME}]}

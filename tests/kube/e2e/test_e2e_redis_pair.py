@@ -31,9 +31,7 @@ FOLDER = "/dev/shm"
 def namespace(kubectl, operator):
     """Remove the machines' zone labels for the test, and uncordon the machines afterwards."""
     zone = "topology.kubernetes.io/zone"
-    zones = {
-        n["metadata"]["name"]: n["metadata"]["labels"].get(zone) for n in kubectl.items("nodes")
-    }
+    zones = {n["metadata"]["name"]: n["metadata"]["labels"].get(zone) for n in kubectl.machines()}
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
     kubectl("label", "nodes", "--all", f"{zone}-")
@@ -65,7 +63,7 @@ def released(kubectl, operator):
 
 
 def machines(kubectl):
-    return [node["metadata"]["name"] for node in kubectl.items("nodes")]
+    return [node["metadata"]["name"] for node in kubectl.machines()]
 
 
 def uids(cluster):

@@ -269,7 +269,7 @@ def test_member_unreachable__uncertain_and_no_action(
     unreachable: Cluster, kubectl: Kubectl
 ) -> None:
     wait_until("the operator sees it", lambda: stuck(unreachable))
-    nodes = [node["metadata"]["name"] for node in kubectl.items("nodes")]
+    nodes = [node["metadata"]["name"] for node in kubectl.machines()]
     kubectl("cordon", *nodes)
     try:
         kubectl("-n", NAMESPACE, "delete", "pod", "unreachable-lock-3", "--wait=true")
