@@ -28,6 +28,10 @@ _URL_PASSWORD: Final = re.compile(
     r"(://[^\s/:\[]{0,128}:)(?!TOKEN@|\d{1,5}[/,;'\"])(?:(?!://)\S)+(?=@)"
 )
 """Matches a URL's password, but neither a port nor the placeholder of a usage message."""
+_MISPLACED: Final = re.compile(
+    r"([?&](?:access_token|token|password|secret)=|://:)(?!\d+\b|TOKEN@)[^\s&@'\",]+"
+)
+"""Matches a credential in a URL's query, or one without its `@`, but no port or fencing token."""
 _SESSION_ID: Final = re.compile(
     r"(sessions\.cache(?:d_db)?+)\w{8,}"
     r"|(session(?:(?!session)[\w.-]){0,40}?(?:[:/]|%3A|%2F)?)[a-z0-9]{32}\b"
@@ -48,6 +52,8 @@ def redact(text: str) -> str:
     """Mask the passwords of URLs, and session ids."""
     if "@" in text:
         text = _URL_PASSWORD.sub(rf"\1{MASK}", text)
+    if "://" in text:
+        text = _MISPLACED.sub(rf"\1{MASK}", text)
     if "session" in text:
         text = _SESSION_ID.sub(rf"\1\2{MASK}", text)
     return text

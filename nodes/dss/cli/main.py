@@ -8,6 +8,7 @@ import importlib
 import io
 import json
 import os
+import re
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, TextIO
@@ -173,6 +174,8 @@ def _has_undecoded_bytes(word: str) -> bool:
 
 def _unknown_arguments_message(args: argparse.Namespace, unknown: Sequence[str]) -> str:
     words = " ".join(unknown)
+    if option := re.search(r"--[\w-]*(token|password|secret)\b", words):
+        return f"unrecognized arguments: {option[0]}. To authenticate, set DSS_TOKEN"
     if (
         args.run == "dss.cli.locks.commands:run"
         and not args.command_line

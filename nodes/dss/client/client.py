@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 
 from dss.base.bearer import authorization, require_single_line
 from dss.base.client_identity import default_name, identity_headers
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Invalid
 from dss.base.limits import SESSION_TTL_MS_DEFAULT
-from dss.base.redaction import scrubbed
+from dss.base.redaction import redact_url, scrubbed
 from dss.base.trust import client_context
 from dss.client.affinity import Affinity, caller
 from dss.client.cache.cache import Cache
@@ -273,6 +273,11 @@ def connect(
     near_bytes = size_of(near_cache)
     tls = client_context(ca_file)
     urls = endpoints_of(endpoints, tls=tls is not None)
+    if "Authorization" in sent and all("@" in url.split("/")[2] for url in urls):
+        raise Invalid(
+            f"endpoint {redact_url(urls[0])} has a login, which cannot be sent together with a "
+            "token. Remove the login, and pass the token as `token` or in DSS_TOKEN"
+        )
     return Connection(urls, sent, name or default_name(), limits, caller(), near_bytes, tls)
 
 

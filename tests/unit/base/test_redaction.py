@@ -45,6 +45,8 @@ def captured(call):
         "PUT /v1/cache/django%3A%3A%3A1%3Adjango.contrib.sessions.cached_db{}?ttl_ms=5",
         "django:::1:shop.sessions.custom{}",
         "POST /v1/sessions/{}/keepalive",
+        "endpoint http://a:1?token={}&db=1 is not a node, nor is 'redis://b?x=1&password={}'",
+        "no node at http://:{} (refused)",
     ],
 )
 def test_errors_and_node_logs_mask_only_the_secret(text):
@@ -59,6 +61,8 @@ def test_errors_and_node_logs_mask_only_the_secret(text):
         "http://node:8001/v1/cache/ann@example.com",
         "expected redis://[:password@]host or dss://:TOKEN@HOST:PORT",
         "session 0123abcd… has ended",
+        "http://:8001 has no host",
+        "GET /v1/locks/a?token=42",
         "django.contrib.sessions.cached_db",
         f"django:sessions:sessions:1:page.{'a' * 32}",
     ],
@@ -141,6 +145,20 @@ def test_reprs_have_no_secret():
         error_of(400, f"Bad request. Authorization: Bearer {SECRET}"),
     ]
     assert SECRET not in repr(holders)
+
+
+@pytest.mark.parametrize("words", [["--token", SECRET], [f"--password={SECRET}"]])
+def test_the_command_line_does_not_print_the_value_of_an_unknown_credential_option(words, capsys):
+    with pytest.raises(SystemExit):
+        main(["status", *words])
+    printed = "".join(capsys.readouterr())
+    assert "DSS_TOKEN" in printed
+    assert SECRET not in printed
+
+
+def test_a_login_in_an_endpoint_together_with_a_token_is_refused():
+    with pytest.raises(Invalid, match="Remove the login"):
+        sync.connect(f"http://:{SECRET}@127.0.0.1:{free_port()}", token="other")
 
 
 @pytest.mark.parametrize("scheme", ["http://", "redis://", ""])
