@@ -70,7 +70,7 @@ class Progress:
             print(f"\r\x1b[K{f'  {now - self._began:.0f} s  {status}'[:width]}", end="", flush=True)
         elif now - self._last_line_s >= PROGRESS_INTERVAL_S:
             self._last_line_s = now
-            print(f"  {now - self._began:.0f} s  {status}", flush=True)
+            print(f"  {now - self._began:.0f} s  {status:.100}", flush=True)
 
     def end(self) -> float:
         """Clear the progress line, and return the elapsed time in seconds."""
