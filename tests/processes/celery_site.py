@@ -6,6 +6,7 @@ import signal
 import time
 
 from celery import Celery, signals
+from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Reject
 
 import dss.celery  # noqa: F401 - registers dss://
@@ -24,6 +25,9 @@ def create_app(settings):
     @app.task(name="add", shared=False)
     def add(x, y):
         return x + y
+
+    if url := settings.get("add_backend"):
+        add.backend = FilesystemBackend(url, app=app)
 
     @app.task(name="total", shared=False)
     def total(numbers):

@@ -22,6 +22,7 @@ from dramatiq.middleware import CurrentMessage, Pipelines, Retries
 from kombu import serialization
 from kombu.utils import json
 from node_processes import NodeProcesses
+from waiting import wait_until
 
 from dss.base.errors import Indeterminate, TooLarge, Unavailable
 from dss.base.limits import BODY_BYTES_MAX
@@ -347,11 +348,54 @@ def test_cancelled_task__is_revoked_by_a_worker_in_any_other_backend(lab, backen
 
 
 @slow
-@pytest.mark.parametrize("workflow", ["chain", "chord"])
-def test_cancelled_first_task__ends_the_wait_for_its_workflow(lab, workflow):
-    first, last = lab.task("add", 1, 2, task_id="first"), lab.task("total")
-    head = first if workflow == "chain" else group(first, lab.task("add", 3, 4), app=lab.app)
-    result = (head | last).delay()
-    cancel(lab, "first")
+def test_cancellation_during_an_outage_of_the_backend__is_recorded_afterwards(lab):
+    results, away = lab.folder / "results", lab.folder / "away"
+    results.mkdir()
+    lab.settings["result_backend"] = f"file://{results}"
+    worker = lab.worker(pool="solo")
+    waiting = lab.task("add", 1, 2).apply_async(countdown=3_600)
+    results.rename(away)
+    cancel(lab, waiting.id)
+    wait_until("the write fails", lambda: "was not stored" in lab.logs[worker].read_text())
+    away.rename(results)
     with pytest.raises(TaskRevokedError):
-        result.get(10)
+        waiting.get(TIMEOUT_S)
+
+
+@slow
+def test_task_with_its_own_backend_in_an_ordered_queue__gets_final_results(lab):
+    lab.settings["add_backend"] = f"file://{lab.folder}"
+    lab.queue().create(ordered=True)
+    first, merged = (lab.task("add", 1, 2).apply_async(unique_id="x") for _ in range(2))
+    cancel(lab, first.id)
+    lab.worker(pool="solo")
+    lab.wait_until_empty()
+    assert (first.state, merged.state) == ("REVOKED", "REVOKED")
+
+
+@slow
+@pytest.mark.parametrize("compression", [None, "gzip"])
+def test_cancelled_task__ends_the_last_results_of_any_workflow(lab, compression):
+    """Each workflow is a task inside one or two of the shapes."""
+    lab.settings["task_compression"] = compression
+
+    def other():
+        return lab.task("add", 1, 2, immutable=True)
+
+    shapes = [
+        lambda inner: chain(inner, other(), app=lab.app),
+        lambda inner: chain(inner, group(other(), other(), app=lab.app), app=lab.app),
+        lambda inner: chord([inner, other()], lab.task("total"), app=lab.app),
+    ]
+    last_ids = {}
+    for (at, outer), (inner_at, inner) in product(
+        enumerate(shapes), enumerate([*shapes, lambda task: task])
+    ):
+        name = f"shape-{at}-around-{inner_at}"
+        result = outer(inner(lab.task("add", 1, 2, task_id=name))).delay()
+        last_ids[name] = getattr(result, "results", [result])[-1].id
+        cancel(lab, name)
+    lab.worker(pool="solo")
+    lab.wait_until_empty()
+    ends = {name: lab.app.AsyncResult(task_id).state for name, task_id in last_ids.items()}
+    assert [name for name, state in ends.items() if state not in ("REVOKED", "FAILURE")] == []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from base64 import b64encode
 from contextlib import contextmanager
 
 import pytest
@@ -89,12 +90,16 @@ def test_cancelled_celery_task_with_another_backend__queues_the_notice_of_the_cl
 ):
     monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
     monkeypatch.setenv("DSS_TOKEN", TOKENS["client"])
+    queue = client.queue("note/celery")
+    queue.create(ordered=True)
     with Celery(broker="dss:///note", backend="cache+memory://", set_as_current=False) as app:
         app.conf.broker_transport = "dss.celery:Transport"
-        sent = app.send_task("shop.remind", countdown=3_600)
+        app.send_task("shop.remind", ("x" * 20_000,), link=app.signature("shop.log"))
+    [peeked] = client.run(lambda dss: dss.queue(queue.name)._call("peek", {}))["items"]
+    expected = notice(peeked | {"body_base64": b64encode(peeked["body_bytes"]).decode()})
     console.open("queues/note%2Fcelery?tab=messages")
     console.confirm("Cancel task")
-    queue, expected = client.queue("note/celery"), notice(sent.id, "")
+    expect(console.page.get_by_text("Cancelled task shop.remind")).to_be_visible()
     [message] = queue.receive(wait=20)
     assert (message.body, message.headers) == (expected["body"], expected["headers"])
     queue.delete()

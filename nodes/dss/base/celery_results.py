@@ -1,7 +1,7 @@
 """The result of a cancelled Celery task, which is stored without the task's application.
 
-Only a worker can reach a result backend outside the queue's namespace. For such a task, the
-cancellation queues a notice, from which a worker stores the result.
+Only a worker can reach a result backend outside the queue's namespace, or decode a workflow. For
+such a task, the cancellation queues a notice, from which a worker stores the results.
 
 The console has the same rules in `console/js/pages/tasks.js`.
 """
@@ -19,6 +19,12 @@ PREFIX_HEADER: Final = "dss-result-prefix"
 """The message header with the start of the result's cache key, if that is not the default."""
 REPLY_TO_HEADER: Final = "dss-reply-to"
 """Marks a task whose result only a worker can store. The value is its `rpc://` queue, if any."""
+WORKFLOW_HEADER: Final = "dss-workflow"
+"""Marks a task that may have successors."""
+NOTICE_MESSAGE_BYTES_MAX: Final = 700_000
+"""The largest cancelled message that a notice includes. In Base64, it still fits into a queue."""
+NOTICE_TTL_MS: Final = 7 * 86_400_000
+"""How long workers retry a notice whose results they cannot store."""
 NOTICE_HEADER: Final = "dss-cancelled-task"
 """The header of a notice that has the cancelled task's id."""
 CANCELLED_START: Final = b'{"dss_cancelled":'
@@ -42,12 +48,16 @@ def is_success(stored: bytes) -> bool:
     return b"SUCCESS" in stored[:40] or stored.startswith(b"\0")
 
 
-def notice(task_id: str, reply_to: str) -> dict[str, Any]:
-    """Return the request that sends a notice."""
+def notice(message: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the request that sends the notice for a peeked message, if it needs one."""
+    task, headers = message["task"], message.get("headers") or {}
+    if REPLY_TO_HEADER not in headers and WORKFLOW_HEADER not in headers:
+        return None
     return {
-        "body": "a Celery worker records the result of a cancelled task",
-        "headers": {NOTICE_HEADER: task_id, REPLY_TO_HEADER: reply_to},
+        "body": {"cancelled": task["name"], "message": message.get("body_base64", "")},
+        "headers": {NOTICE_HEADER: task["id"], REPLY_TO_HEADER: headers.get(REPLY_TO_HEADER, "")},
         "priority": MESSAGE_PRIORITY_MAX,
+        "ttl_ms": NOTICE_TTL_MS,
     }
 
 

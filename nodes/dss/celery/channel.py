@@ -26,7 +26,7 @@ from dss.base.celery_results import NOTICE_HEADER
 from dss.base.errors import DssError, NotFound
 from dss.base.limits import QUEUE_EXPIRES_MS_MIN
 from dss.base.names import is_direct_queue
-from dss.celery import at_exit, final_results, ignored_options
+from dss.celery import at_exit, cancellations, final_results, ignored_options
 from dss.celery.bindings import Binding
 from dss.celery.envelope import Envelope, encode, message_ttl
 from dss.celery.inbox import Consumer, Delivery, Outcome, Window
@@ -344,7 +344,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 fail_lost_task(delivery.message, message.reject)
                 return
             if runs_tasks and NOTICE_HEADER in delivery.message.headers:
-                final_results.revoke_cancelled(delivery.message, message.ack)
+                cancellations.record(delivery.message, partial(self._settle, message.delivery_tag))
                 return
             self._has_delivered = True
             callback(message)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,11 +20,9 @@ from dss.base import celery_results
 from dss.base.errors import DssError
 from dss.base.limits import HEADER_CHARS_MAX
 from dss.celery.backend import Backend
-from dss.celery.backlog import Backlog
 from dss.celery.bindings import OPTIONAL_S
 from dss.celery.envelope import Envelope
 from dss.celery.settings import Cluster
-from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
 from dss.client.queues.task_options import UniqueSend
 
@@ -41,9 +38,18 @@ _log = logging.getLogger("dss.client")
 
 def result_headers(task: Envelope, broker: Cluster) -> dict[str, str]:
     """Return the message headers with which `dss queue cancel` finds a task's result."""
-    backend, default = _backend_of(task), celery_results.default_prefix(broker.prefix)
-    if backend is None:
+    # A serialized signature has this field in every format, unless the body is compressed.
+    in_workflow = b"subtask_type" in task.body or bool(task.headers.get("compression"))
+    if task.headers.get("ignore_result") and not in_workflow:
         return {}
+    if (backend := _backend_of(task)) is None:
+        return {}
+    headers = _backend_headers(backend, task, broker)
+    return headers | {celery_results.WORKFLOW_HEADER: ""} if in_workflow else headers
+
+
+def _backend_headers(backend: Any, task: Envelope, broker: Cluster) -> dict[str, str]:
+    default = celery_results.default_prefix(broker.prefix)
     if isinstance(backend, Backend) and backend._cluster.endpoints == broker.endpoints:
         prefix = backend._result_prefix
         if prefix == default:
@@ -52,24 +58,6 @@ def result_headers(task: Envelope, broker: Cluster) -> dict[str, str]:
             return {celery_results.PREFIX_HEADER: prefix[:HEADER_CHARS_MAX]}
     reply_to = task.properties.get("reply_to") if isinstance(backend, RPCBackend) else None
     return {celery_results.REPLY_TO_HEADER: str(reply_to or "")[:HEADER_CHARS_MAX]}
-
-
-def revoke_cancelled(notice: Message, acknowledge: Callable[[], Any]) -> None:
-    """In a worker's main loop, store the result of a cancelled task, and then acknowledge."""
-    if (backlog := Backlog.current()) is None:
-        return  # The worker is stopping, and releases the notice.
-    task_id = notice.headers[celery_results.NOTICE_HEADER]
-    reply_to = notice.headers.get(celery_results.REPLY_TO_HEADER)
-    request = Context(id=task_id, correlation_id=task_id, reply_to=reply_to)
-
-    def store() -> None:
-        backend = backlog.app.backend
-        if isinstance(backend, RPCBackend) or backend.get_state(task_id) != states.SUCCESS:
-            backend.mark_as_revoked(task_id, "cancelled", request=request)
-
-    backlog.write(task_id, store)
-    if not backlog.hold(task_id, acknowledge):
-        acknowledge()
 
 
 def revoke_if_merged(channel: Any, task: Envelope, sent: UniqueSend) -> None:
@@ -89,7 +77,7 @@ def revoke_if_merged(channel: Any, task: Envelope, sent: UniqueSend) -> None:
         may_run = sent.may_be_resent or hash(task_id) in _queued
     if not (may_run and sent.may_be_resent):
         sent.log_merge()
-    if not may_run:
+    if not (may_run or task.headers.get("ignore_result")):
         try:
             _store_revoked(channel, task, task_id)
         except Exception as error:  # The send has succeeded, and a backend can raise anything.
@@ -122,13 +110,17 @@ def _store_revoked(channel: Any, task: Envelope, task_id: str) -> None:
 
 
 def _backend_of(task: Envelope) -> Any:
-    """Return the result backend of the application that sends a task, or None without a result.
+    """Return the result backend that a task has in the application that sends it, if any.
 
     kombu does not pass the application along, but Celery's default `reply_to` identifies it.
     """
-    if task.headers.get("ignore_result"):
-        return None
     reply_to = task.properties.get("reply_to")
     senders = (app for app in list(_get_active_apps()) if "amqp" in vars(app))
     app = next((app for app in senders if app.thread_oid == reply_to), None) or get_current_app()
-    return None if isinstance(app.backend, DisabledBackend) else app.backend
+    return task_backend(app, task.headers.get("task"))
+
+
+def task_backend(app: Any, name: str | None) -> Any:
+    """Return a task's own result backend, or else its application's, or None."""
+    backend = app._tasks.get(name, app).backend  # `app.tasks` would finalize the application.
+    return None if isinstance(backend, DisabledBackend) else backend

@@ -30,10 +30,11 @@ from typing import Final, Literal
 from dss.base.celery_results import NOTICE_HEADER
 from dss.base.errors import DssError
 from dss.celery.envelope import Envelope, decode
-from dss.celery.large_messages import LOST_REASON, LargeMessages
+from dss.celery.large_messages import LOST_REASON, RETRY_S, LargeMessages
 from dss.celery.outbox import Queues
 from dss.celery.revocations import Revocations
 from dss.client.cache.large_values import is_reference
+from dss.client.queues.deferrals import postpone
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import Isolation
@@ -46,10 +47,11 @@ EXCESS_S: Final = 0.5
 LINGER_S: Final = 0.01
 """The longest time for which an acknowledgement waits for the next receive."""
 
-Outcome = Literal["ack", "nack", "reject", "release"]
+Outcome = Literal["ack", "nack", "reject", "release", "postpone"]
 
 _REASONS: Final = {
     "nack": "the Celery worker requeued it",
+    "postpone": "the Celery worker's result backend has failed",
     "reject": "the Celery worker rejected it; the worker's log has the cause",
 }
 
@@ -191,6 +193,9 @@ class Inbox:
                 subscription.spawn(self._large.acknowledge(subscription, message))
             elif outcome == "ack":
                 subscription.ack(message)
+            elif outcome == "postpone":
+                reason = _REASONS[outcome]
+                subscription.spawn(postpone(subscription.leases, message, RETRY_S, reason))
             elif outcome == "release":
                 releases[subscription].append(message)
             else:

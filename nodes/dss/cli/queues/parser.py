@@ -61,7 +61,7 @@ _COMMANDS = {
     "withdraw": ("commands:withdraw", "delete messages by id, unless they are leased", ""),
     "cancel": ("tasks:cancel", "cancel a task that is not running",
                "The result of a Worker or Django task becomes a failure, and that of a Celery task "
-               "in the dss:// result backend becomes REVOKED. Dramatiq is not notified."),
+               "becomes REVOKED. Dramatiq is not notified."),
     "schedules": ("tasks:schedules", "list the schedules of Worker and Django tasks",
                   "A schedule is overdue if no worker has sent its next run."),
     "purge": ("admin:purge", "delete all messages that are not leased",

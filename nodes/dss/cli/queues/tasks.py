@@ -7,11 +7,13 @@ import json
 import re
 import sys
 import time
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 from dss.base import celery_results
 from dss.base.control_keys import SCHEDULES_PREFIX
-from dss.base.errors import EXIT_FAILED
+from dss.base.errors import EXIT_FAILED, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_MAX
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, Problem, query
@@ -31,15 +33,17 @@ OVERDUE_S: Final = 60.0
 """A schedule is overdue once its next run is this late."""
 _MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
 _RUNNING: Final = "a worker has received it. Wait for the task to end, or stop that worker"
-_CAVEATS: Final = {
-    "celery": "the rest of the task's chain or chord does not run",
-    "dramatiq": "Dramatiq is not notified, so a caller that waits for the result times out",
-}
+_WORKFLOW_ENDS: Final = "the rest of the task's chain or chord does not run"
+_DRAMATIQ: Final = "Dramatiq is not notified, so a caller that waits for the result times out"
 
 
 def cancel(args: argparse.Namespace) -> int:
     """Delete a waiting task, and store a final result for the callers that wait for it."""
     message = _find(args)
+    if celery_results.WORKFLOW_HEADER in (message.get("headers") or {}):
+        size = str(celery_results.NOTICE_MESSAGE_BYTES_MAX)
+        page = read_page(args, "/messages", 1, None, id=message["id"], body_bytes_max=size)
+        message = next(iter(page["items"]), message)
     try:
         QueueClient(args).request("POST", args.queue, "/withdraw", {"id": message["id"]})
     except Problem as problem:
@@ -49,8 +53,7 @@ def cancel(args: argparse.Namespace) -> int:
     task = message.get("task")
     what = f"task {task['name']} (message {message['id']})" if task else f"message {message['id']}"
     Output(args.json).show({"id": message["id"], "task": task}, f"cancelled {what}")
-    warnings = (_notify_callers(args, message), _CAVEATS.get(task["framework"])) if task else ()
-    for warning in filter(None, warnings):
+    for warning in filter(None, _notify_callers(args, message) if task else ()):
         print(escape_controls(f"warning: {warning}"), file=sys.stderr)
     return 0
 
@@ -97,10 +100,6 @@ def _store_revoked(args: argparse.Namespace, message: Item) -> None:
 
     task_id, queue = message["task"]["id"], message.get("source", args.queue)
     headers = message.get("headers") or {}
-    if (reply_to := headers.get(celery_results.REPLY_TO_HEADER)) is not None:
-        notice = celery_results.notice(task_id, reply_to)
-        QueueClient(args).request("POST", queue, "/messages", notice)
-        return
     key = fitting_key(celery_results.result_key(queue, headers, task_id))
     if not celery_results.is_success(_get(args, key)):
         result = celery_results.cancelled(task_id)
@@ -121,17 +120,38 @@ def _put(args: argparse.Namespace, key: str, result: bytes, headers: dict[str, s
     http_client(args).request("cache", "PUT", path, raw=result, headers=headers)
 
 
-def _notify_callers(args: argparse.Namespace, message: Item) -> str:
-    """Store the result for which callers wait, if DSS can. Return a warning or ""."""
-    task = message["task"]
-    is_celery = task["framework"] == "celery"
-    if task["framework"] == "dramatiq" or (is_celery and "id" not in task):
-        return ""
-    store = _store_revoked if is_celery else _store_failure
+def _send_notice(args: argparse.Namespace, message: Item) -> None:
+    if notice := celery_results.notice(message):
+        client, queue = QueueClient(args), message.get("source", args.queue)
+        try:
+            client.request("POST", queue, "/messages", notice)
+        except Problem as problem:
+            if problem.status != Invalid.status:  # An ordered queue refuses priorities.
+                raise
+            client.request("POST", queue, "/messages", notice | {"priority": 0})
+
+
+def _notify_callers(args: argparse.Namespace, message: Item) -> Iterator[str]:
+    """Store the results for which callers wait, if DSS can. Yield each step's warning or ""."""
+    task, headers = message["task"], message.get("headers") or {}
+    if task["framework"] == "dramatiq":
+        yield _DRAMATIQ
+    elif task["framework"] != "celery":
+        yield _retry(partial(_store_failure, args, message))
+    elif "id" in task:
+        yield _retry(partial(_send_notice, args, message))
+        if celery_results.REPLY_TO_HEADER not in headers:
+            yield _retry(partial(_store_revoked, args, message))
+        if celery_results.WORKFLOW_HEADER in headers:
+            yield _WORKFLOW_ENDS
+
+
+def _retry(notify: Callable[[], None]) -> str:
+    """Retry through a failover. Return a warning or ""."""
     deadline_s = time.monotonic() + NOTIFY_S
     while True:
         try:
-            store(args, message)
+            notify()
         except CliError as error:
             status = error.status if isinstance(error, Problem) else 503
             if status == 412:

@@ -55,7 +55,7 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
         _, out, _ = await dss("peek", "celery", "--state", "delayed")
         assert out.splitlines()[1].split()[-3:] == ["id-10", r"remind\u001b[2J", "(4711,)"]
         code, out, err = await dss("cancel", "celery", "id-1")
-        assert (code, "cancelled task remind" in out, "does not run" in err) == (0, True, True)
+        assert (code, "cancelled task remind" in out, "chain" in err) == (0, True, False)
         code, _, err = await dss("cancel", "celery", "id-1")
         assert (code, "it may have ended" in err) == (1, True)
         [left] = json.loads((await dss("peek", "celery", "--json"))[1])["items"]

@@ -14,6 +14,8 @@ const CANCELLED_TTL_MS = 86400000;
 const NOTIFY_MS = 15000;
 const NOTIFY_BACKOFF_MS = 500;
 const PRIORITY_MAX = 9;
+const NOTICE_MESSAGE_BYTES_MAX = 700000;
+const NOTICE_TTL_MS = 7 * 86400000;
 const CAVEATS = {
   celery: "The rest of its chain or chord does not run.",
   dramatiq: "Dramatiq is not notified, so a caller that waits for the result times out.",
@@ -75,22 +77,42 @@ function celeryOutcome(queue, id, headers) {
   };
 }
 
-/** Returns how to notify a task's callers, and the scopes that this needs on a queue or key. */
-function notifierOf(queue, { id, task, headers }) {
-  if (!task?.id || task.framework === "dramatiq") return null;
-  const isCelery = task.framework === "celery";
-  if (isCelery && headers?.["dss-reply-to"] != null) {
-    const notice = {
-      body: "a Celery worker records the result of a cancelled task",
-      headers: { "dss-cancelled-task": task.id, "dss-reply-to": headers["dss-reply-to"] },
-      priority: PRIORITY_MAX,
-    };
-    const notify = () => queues.post(path`queues/${queue}/messages`, notice);
-    return { target: queue, scopes: ["queue.send"], notify };
-  }
-  const outcome = isCelery ? celeryOutcome(queue, task.id, headers) : workerOutcome(queue, id);
-  const notify = () => storeFailure(outcome);
-  return { target: outcome.key, scopes: ["cache.read", "cache.write"], notify };
+/** Queues the notice from which a Celery worker stores the results. */
+async function sendNotice(queue, { task, headers, body_base64 }) {
+  const send = (priority) =>
+    queues.post(path`queues/${queue}/messages`, {
+      body: { cancelled: task.name, message: body_base64 ?? "" },
+      headers: { "dss-cancelled-task": task.id, "dss-reply-to": headers["dss-reply-to"] ?? "" },
+      priority,
+      ttl_ms: NOTICE_TTL_MS,
+    });
+  await send(PRIORITY_MAX).catch((error) => {
+    if (error.status !== 422) throw error;
+    return send(0); // An ordered queue refuses priorities.
+  });
+}
+
+/** Returns the steps that notify a task's callers, with their scopes on a queue or a key. */
+function notifiersOf(queue, { id, task, headers }) {
+  if (!task?.id || task.framework === "dramatiq") return [];
+  const store = (outcome) => ({
+    target: outcome.key,
+    scopes: ["cache.read", "cache.write"],
+    notify: () => storeFailure(outcome),
+  });
+  if (task.framework !== "celery") return [store(workerOutcome(queue, id))];
+  const notify = (message) => sendNotice(queue, message);
+  const notice = { target: queue, scopes: ["queue.send"], notify };
+  if (headers?.["dss-reply-to"] != null) return [notice];
+  const result = store(celeryOutcome(queue, task.id, headers));
+  return headers?.["dss-workflow"] == null ? [result] : [result, notice];
+}
+
+/** Returns the message with its body, if a notice needs that. */
+async function withWorkflow(queue, message) {
+  if (message.headers?.["dss-workflow"] == null) return { ...message, body_base64: "" };
+  const query = { id: message.id, body_bytes_max: NOTICE_MESSAGE_BYTES_MAX };
+  return (await queues.get(`${queue.route}/messages`, query)).items[0] ?? message;
 }
 
 /** Stores the outcome for which callers wait, unless the stored one must be kept. */
@@ -106,11 +128,11 @@ async function storeFailure({ key, type, keeps, value }) {
 }
 
 /** Retries through a failover, because a message cannot be cancelled a second time. */
-async function notifyCallers({ notify }) {
+async function notifyCallers({ notify }, message) {
   const deadline = performance.now() + NOTIFY_MS;
   while (true) {
     try {
-      return await notify();
+      return await notify(message);
     } catch (error) {
       const isFinal = error.status >= 400 && error.status < 500 && error.status !== 429;
       if (isFinal || performance.now() >= deadline) throw error;
@@ -122,18 +144,20 @@ async function notifyCallers({ notify }) {
 /** A button that deletes a message which no consumer has leased. */
 export function Cancel({ queue, message }) {
   const { id, task, source } = message;
-  const notifier = notifierOf(source ?? queue.name, message);
-  const target = notifier?.target;
+  const notifiers = notifiersOf(source ?? queue.name, message);
   const allows = useScope();
-  const notifies = notifier?.scopes.every((scope) => allows(scope, target));
+  const isAllowed = ({ scopes, target }) => scopes.every((scope) => allows(scope, target));
+  const denied = notifiers.find((one) => !isAllowed(one));
   const what = task ? `task ${shorten(task.name, 80)} (message ${id})` : `message ${id}`;
-  const result = notifies
-    ? "A caller that waits for its result gets a failure."
-    : `This token cannot write ${target}, so a caller that waits for the result times out.`;
-  const effect = [notifier && result, CAVEATS[task?.framework]].filter(Boolean).join(" ");
+  const result = denied
+    ? `This token cannot write ${denied.target}, so a caller that waits for the result times out.`
+    : "A caller that waits for its result gets a failure.";
+  const effect = [notifiers.length && result, CAVEATS[task?.framework]].filter(Boolean).join(" ");
   async function run() {
+    const whole = await withWorkflow(queue, message);
     await queues.post(`${queue.route}/withdraw`, { id });
-    const failure = notifies && (await notifyCallers(notifier).catch((error) => error));
+    const steps = notifiers.filter(isAllowed).map((one) => notifyCallers(one, whole));
+    const failure = (await Promise.allSettled(steps)).find((step) => step.reason)?.reason;
     return `Cancelled ${what}${failure ? `, but could not notify callers: ${failure.message}` : ""}`;
   }
   const confirm = {

@@ -1,0 +1,74 @@
+"""Stores results in a worker that receives a cancellation's notice (base/celery_results.py)."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import kombu
+from celery import states
+from celery.app.task import Context
+from celery.backends.rpc import RPCBackend
+
+from dss.base.celery_results import NOTICE_HEADER, REPLY_TO_HEADER
+from dss.celery.backlog import Backlog
+from dss.celery.envelope import decode
+from dss.celery.final_results import task_backend
+from dss.celery.inbox import Outcome
+from dss.client.queues.messages import Message
+
+
+def record(notice: Message, settle: Callable[[Outcome], None]) -> None:
+    """Mark a cancelled task and its successors as revoked, and then settle the notice."""
+    if (backlog := Backlog.current()) is None:
+        return  # The worker is stopping, and releases the notice.
+    task_id = notice.headers[NOTICE_HEADER]
+    outcome: Outcome = "postpone"
+
+    def store() -> None:
+        nonlocal outcome
+        app, reply_to = backlog.app, notice.headers.get(REPLY_TO_HEADER)
+        if _revoke(app, notice.body["cancelled"], task_id, reply_to):
+            for successor_id, name in _successors(app, notice.body["message"]).items():
+                _revoke(app, name, successor_id, reply_to)
+        outcome = "ack"
+
+    backlog.write(task_id, store)
+    if not backlog.hold(task_id, lambda: settle(outcome)):
+        settle(outcome)
+
+
+def _revoke(app: Any, name: str, task_id: str, reply_to: str | None) -> bool:
+    """Store a task's result. Return False instead if an earlier delivery has succeeded."""
+    if (backend := task_backend(app, name)) is not None:
+        if not isinstance(backend, RPCBackend) and backend.get_state(task_id) == states.SUCCESS:
+            return False
+        request = Context(id=task_id, task=name, correlation_id=task_id, reply_to=reply_to)
+        backend.mark_as_revoked(task_id, "cancelled", request=request)
+    return True
+
+
+def _successors(app: Any, message_base64: str) -> dict[str, str]:
+    """Return the ids and names of the tasks that would have run after a message's task."""
+    with suppress(Exception):  # The message may be missing, and a serializer can raise anything.
+        envelope = decode(b64decode(message_base64))
+        accept = kombu.serialization.prepare_accept_content(app.conf.accept_content)
+        _, _, workflow = kombu.Message(accept=accept, **envelope._asdict()).decode()
+        return dict(_tasks_in([workflow.get(part) for part in ("callbacks", "chain", "chord")]))
+    return {}
+
+
+def _tasks_in(canvas: Any) -> Iterator[tuple[str, str]]:
+    """Yield the id and name of each task in a signature, or in a list of signatures."""
+    if isinstance(canvas, dict):
+        options = canvas.get("options") or {}
+        if canvas.get("subtask_type"):
+            yield from _tasks_in(map(canvas["kwargs"].get, ("tasks", "header", "body")))
+        elif task_id := options.get("task_id"):
+            yield task_id, canvas["task"]
+        yield from _tasks_in(map(options.get, ("link", "chain", "chord")))
+    else:
+        for signature in canvas or ():
+            yield from _tasks_in(signature)
