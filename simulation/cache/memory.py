@@ -7,6 +7,7 @@ checker explores. Each operation takes such a tuple and returns a new one.
 from __future__ import annotations
 
 import sqlite3
+import weakref
 from typing import Any, Final
 
 import msgspec
@@ -48,7 +49,8 @@ class BackingStore:
     """
 
     def __init__(self) -> None:
-        self._database = sqlite3.connect(":memory:", isolation_level=None)
+        self._database = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        weakref.finalize(self, self._database.close)
         tables.prepare(self._database, "checked")
         self._done: dict[tuple[Rows, Stamp, Operation], Outcome] = {}
         self._acquired: dict[tuple[Rows, str, int, int, str], tuple[Rows, int]] = {}

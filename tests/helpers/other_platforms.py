@@ -11,6 +11,7 @@ are not affected.
 from __future__ import annotations
 
 import importlib
+import os
 import runpy
 import sys
 from typing import Any, Final, NoReturn
@@ -61,6 +62,8 @@ def remove_names(platform: str) -> None:
         for module, names in table.items():
             for name in names.split():
                 vars(importlib.import_module(module)).pop(name, None)
+    if hasattr(os, "process_cpu_count"):  # Linux's version calls `sched_getaffinity`.
+        os.process_cpu_count = os.cpu_count
     if platform == "windows":
         _remove_unix_features()
 

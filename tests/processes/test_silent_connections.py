@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import time
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -18,8 +19,12 @@ FILES = 256
 
 def status_of(port: int, path: str, body: bytes | None = None) -> int:
     request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", data=body)
-    with urllib.request.urlopen(request, timeout=30) as response:
-        return int(response.status)
+    try:
+        with urllib.request.urlopen(request, timeout=30) as response:
+            return int(response.status)
+    except urllib.error.HTTPError as error:
+        error.close()
+        raise
 
 
 def until_ready(port: int) -> None:

@@ -50,6 +50,7 @@ class SqlGuard:
         guard.create(database.cursor())
         with database:
             guard.check(database.cursor(), "orders/42", 7)
+        database.close()
     """
 
     def __init__(self, table: str = "", *, paramstyle: str = "qmark", shared: bool = False) -> None:

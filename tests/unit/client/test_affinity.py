@@ -168,7 +168,8 @@ def run_forking_program(text: str) -> list[str]:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         out, stderr = await asyncio.to_thread(program, FORK + textwrap.dedent(text), *fake.urls)
         output.extend(out.splitlines())
-        assert stderr == ""
+        # Since 3.12, Python warns about every fork of a process that has threads.
+        assert [line for line in stderr.splitlines() if "is multi-threaded" not in line] == []
 
     run_with_fake_cluster(scenario)
     return output

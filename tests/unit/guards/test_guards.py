@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -61,13 +62,14 @@ def test_memory__smaller_tokens_of_the_same_lock_are_refused() -> None:
 
 def shared_sql(path: Path) -> Callable[..., None]:
     guard = SqlGuard(paramstyle=sqlite3.paramstyle, shared=True)
-    database = sqlite3.connect(path)
+    database = sqlite3.connect(path, check_same_thread=False)  # Any thread may finalize it.
     guard.create(database.cursor())
 
     def check(name: str, token: int, mode: str = "exclusive") -> None:
         with database:
             guard.check(database.cursor(), name, token, mode)
 
+    weakref.finalize(check, database.close)
     return check
 
 

@@ -21,6 +21,6 @@ def test_deeply_nested_message__is_invalid() -> None:
     async def main() -> None:
         connection = Mock()
         with pytest.raises(Invalid, match=r"a message must be \[\[request_id, op, args\]"):
-            NoOps(connection).submit(b"\x91\x93\x01\xa1x" + 100_000 * b"\x91" + b"\x00")
+            NoOps(connection).submit(b"\x91\x93\x01\xa1x" + 1_000_000 * b"\x91" + b"\x00")
 
     asyncio.run(main())

@@ -31,6 +31,7 @@ from __future__ import annotations
 import heapq
 import random
 import sqlite3
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, get_args
@@ -94,7 +95,8 @@ class SimMemory:
     TABLES = ("slots", "floors", "lines")
 
     def __init__(self) -> None:
-        self.database = sqlite3.connect(":memory:", isolation_level=None)
+        self.database = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        weakref.finalize(self, self.database.close)
         tables.prepare(self.database, "sim")
         self.newest: dict[str, int] = {}
         """The version of each key's last write or delete."""
