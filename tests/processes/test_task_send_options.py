@@ -22,7 +22,6 @@ from dramatiq.middleware import CurrentMessage, Pipelines, Retries
 from kombu import serialization
 from kombu.utils import json
 from node_processes import NodeProcesses
-from waiting import wait_until
 
 from dss.base.errors import Indeterminate, TooLarge, Unavailable
 from dss.base.limits import BODY_BYTES_MAX
@@ -356,7 +355,7 @@ def test_cancellation_during_an_outage_of_the_backend__is_recorded_afterwards(la
     waiting = lab.task("add", 1, 2).apply_async(countdown=3_600)
     results.rename(away)
     cancel(lab, waiting.id)
-    wait_until("the write fails", lambda: "was not stored" in lab.logs[worker].read_text())
+    lab.wait_for(worker, "was not stored")
     away.rename(results)
     with pytest.raises(TaskRevokedError):
         waiting.get(TIMEOUT_S)
@@ -399,3 +398,14 @@ def test_cancelled_task__ends_the_last_results_of_any_workflow(lab, compression)
     lab.wait_until_empty()
     ends = {name: lab.app.AsyncResult(task_id).state for name, task_id in last_ids.items()}
     assert [name for name, state in ends.items() if state not in ("REVOKED", "FAILURE")] == []
+
+
+@slow
+@pytest.mark.parametrize("workflow", ["chain", "chord"])
+def test_cancelled_first_task__ends_the_wait_for_its_workflow(lab, workflow):
+    first, last = lab.task("add", 1, 2, task_id="first"), lab.task("total")
+    head = first if workflow == "chain" else group(first, lab.task("add", 3, 4), app=lab.app)
+    result = (head | last).delay()
+    cancel(lab, "first")
+    with pytest.raises(TaskRevokedError):
+        result.get(10)
