@@ -49,16 +49,16 @@ def pytest_xdist_auto_num_workers() -> int:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Decide which of the tests that start real node processes share a pytest-xdist worker.
 
-    The modules that use the shared cluster do, so that it starts once. So do the slow tests, which
-    measure time and must not compete with another cluster. Other modules may run on any worker.
+    The modules that use the shared cluster do, so that it starts once. Other modules may run on any
+    worker.
     """
     sharing = {item.path for item in items if "shared_cluster" in item.fixturenames}
     for item in items:
         if PROCESSES in item.path.parents:
             item.add_marker(pytest.mark.processes)
         if item.get_closest_marker("processes"):
-            is_serial = item.path in sharing or item.get_closest_marker("slow")
-            item.add_marker(pytest.mark.xdist_group("processes" if is_serial else item.path.stem))
+            group = "processes" if item.path in sharing else item.path.stem
+            item.add_marker(pytest.mark.xdist_group(group))
 
 
 @pytest.hookimpl(wrapper=True)
