@@ -8,8 +8,8 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 from waiting import wait_until
 
+from dss.base.names import RECORDS_QUEUE
 from dss.celery import channel
-from dss.celery.binding_records import RECORDS_QUEUE
 
 
 @pytest.fixture
@@ -51,6 +51,25 @@ def test_deletion_by_prefix__warns_of_control_state_or_spares_it(lab, caplog):
     env = {"DSS_ENDPOINTS": lab.cluster.url("cache-1")}
     assert dss(*command, "--keep-control-state", env=env).stdout == "0 deleted\n"
     assert "--keep-control-state spares them" in dss(*command, env=env).stderr
+
+
+def test_deletion_by_prefix__warns_of_a_waiting_large_task_or_spares_it(lab, caplog):
+    lab.app.send_task("note", ["x" * 2**20])
+    cache, prefix = lab.client.cache, f"{lab.namespace}/message/"
+    assert cache.delete_prefix(prefix, keep_control_state=True) == 0
+    assert cache.delete_prefix(prefix) == 3
+    assert "3 of the deleted cache keys" in caplog.text
+
+
+def test_every_queue_is_purged__the_bindings_remain(lab):
+    declare(lab, "billing")
+    assert lab.queue(RECORDS_QUEUE).purge() == 0
+    env = {"DSS_ENDPOINTS": lab.cluster.endpoints()}
+    purged = dss("queue", "purge", lab.queue(RECORDS_QUEUE).name, env=env)
+    assert (purged.returncode, "internal" in purged.stdout) == (0, True)
+    lose_cache(lab)
+    send(lab)
+    assert lengths(lab, "billing") == [1]
 
 
 @pytest.mark.parametrize("kind", ["topic", "fanout", "direct"])

@@ -44,14 +44,20 @@ def is_control_key(key: str) -> bool:
 def is_message_chunk(key: str) -> bool:
     """Return True if the key holds a part of a large Celery message.
 
-    Backups include such keys too. They are not control state, whose reserve they would use up.
+    Such keys are not control state, whose reserve they would use up.
     """
     return "message/" in key and _MESSAGE_CHUNK.search(key) is not None
+
+
+def is_needed_by_tasks(key: str) -> bool:
+    """Return True for a key that every backup includes, and that `keep_control_state` spares."""
+    return is_control_key(key) or (is_message_chunk(key) and not key.startswith(_OTHER_PREFIXES))
 
 
 def deletion_warning(count: int, option: str) -> str:
     """Return the warning that a deletion by prefix included control state."""
     return (
         f"{count:,} of the deleted cache keys held control state (revocations, chords, bindings or "
-        f"last runs), so revoked tasks may run and chords may never finish. {option} spares them"
+        "last runs) or parts of large tasks, so revoked tasks may run and others may never finish. "
+        f"{option} spares them"
     )

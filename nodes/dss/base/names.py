@@ -10,6 +10,9 @@ from typing import Final
 
 from dss.base.limits import NAME_BYTES_MAX
 
+RECORDS_QUEUE: Final = "dss.bindings"
+"""The queue in each Celery namespace whose messages record the durable bindings."""
+
 _DOT_SEGMENTS: Final = frozenset(("", ".", ".."))
 _CHARACTERS_SAFE: Final = NAME_BYTES_MAX // 4
 """A name this short cannot be longer than NAME_BYTES_MAX in UTF-8."""
@@ -30,6 +33,11 @@ def has_dot_segment(name: str) -> bool:
     """
     may_have = not name or name[0] in "./" or name[-1] == "/" or "//" in name or "/." in name
     return may_have and not _DOT_SEGMENTS.isdisjoint(name.split("/"))
+
+
+def is_internal_queue(name: str) -> bool:
+    """Return True for a queue whose messages are records of DSS, which a purge must keep."""
+    return name.endswith(RECORDS_QUEUE) and "/" in name
 
 
 def is_direct_queue(name: str) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Set
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import msgspec
 
@@ -15,8 +15,6 @@ from dss.base.errors import NotFound
 from dss.base.limits import CELERY_BINDINGS_MAX, LIST_ITEMS_MAX
 from dss.client.queues.messages import peeked_of
 from dss.client.queues.queue import Queue
-
-RECORDS_QUEUE: Final = "dss.bindings"
 
 T = TypeVar("T")
 

@@ -25,8 +25,8 @@ from celery.utils.nodenames import WORKER_DIRECT_EXCHANGE
 from kombu.transport.virtual.exchange import TopicExchange
 
 from dss.base.errors import Conflict, DssError, Forbidden, NotFound
-from dss.base.names import is_direct_queue
-from dss.celery.binding_records import RECORDS_QUEUE, Records
+from dss.base.names import RECORDS_QUEUE, is_direct_queue
+from dss.celery.binding_records import Records
 from dss.celery.settings import OUTAGE
 from dss.client.cache.values import fitting_key
 from dss.client.client import Client

@@ -242,7 +242,7 @@ class DeletePrefix(msgspec.Struct, forbid_unknown_fields=True):
     ] = ""
     """The `next` cursor of the previous page, or "" for the first page."""
     keep_control_state: bool = False
-    """Whether to spare the revocations, chords, bindings and last runs of Celery and Workers."""
+    """Whether to spare revocations, chords, bindings, last runs and the bodies of large tasks."""
 
 
 # --- responses ----------------------------------------------------------------------------

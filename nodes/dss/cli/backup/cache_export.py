@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.control_keys import is_control_key, is_message_chunk
+from dss.base.control_keys import is_needed_by_tasks
 from dss.base.errors import Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.cli.common.http import CliError, HttpClient, Problem, Response, query
@@ -34,7 +34,7 @@ class CacheFetcher:
             while after is not None:
                 page = self._request("GET", f"/v1/cache:keys{query(after=after)}").json()
                 keys = [
-                    k for k in page["keys"] if k.startswith(self._prefixes) or _is_always_saved(k)
+                    k for k in page["keys"] if k.startswith(self._prefixes) or is_needed_by_tasks(k)
                 ]
                 yield from self._values(keys)
                 after = page["next"]
@@ -58,7 +58,7 @@ class CacheFetcher:
 
     def _from_older_node(self, key: str) -> SavedValue | None:
         # A plain read hides a value's tags, and without them it could never be invalidated.
-        if not _is_always_saved(key):
+        if not is_needed_by_tasks(key):
             self._has_skipped = True
             return None
         try:
@@ -80,7 +80,3 @@ class CacheFetcher:
                 if is_final or time.monotonic() >= deadline_s:
                     raise
             time.sleep(_RETRY_DELAY_S)
-
-
-def _is_always_saved(key: str) -> bool:
-    return is_control_key(key) or is_message_chunk(key)

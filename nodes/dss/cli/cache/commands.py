@@ -12,6 +12,7 @@ from dss.base.control_keys import deletion_warning
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.names import has_dot_segment
+from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, HttpClient, query, segment
 from dss.cli.common.output import Output, duration
@@ -132,6 +133,10 @@ def delete_many(args: argparse.Namespace) -> int:
     if args.prefix is None:
         deleted = len(_batch(client, "delete", "keys", args.keys))
     else:
+        if should_ask(args):
+            which = f' that start with "{args.prefix}"' if args.prefix else ""
+            risk = ", including any that waiting tasks need (see --keep-control-state)"
+            confirm(f"delete all cache keys{which}{'' if args.keep_control_state else risk}?")
         deleted = _delete_prefix(client, args.prefix, keep_control_state=args.keep_control_state)
     Output(args.json).show({"deleted": deleted}, f"{deleted} deleted")
     return 0

@@ -6,7 +6,14 @@ import argparse
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dss.cli.common.options import add_aliases, add_command, add_group, bounded_int, seconds
+from dss.cli.common.options import (
+    add_aliases,
+    add_command,
+    add_group,
+    add_yes,
+    bounded_int,
+    seconds,
+)
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
@@ -91,7 +98,9 @@ def _add_delete_many_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--prefix", help="delete all keys that start with PREFIX; '' matches all")
     parser.add_argument(
         "--keep-control-state", action="store_true",
-        help="with --prefix, spare revocations, chords, bindings and the last runs of schedules",
+        help="with --prefix, spare revocations, chords, bindings, the last runs of schedules and "
+        "the bodies of large tasks",
     )  # fmt: skip
+    add_yes(parser)
     parser.add_argument("--tag", action="append", default=[], metavar="TAG",
                         help="invalidate all values with this tag; can be repeated")  # fmt: skip

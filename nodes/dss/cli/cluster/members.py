@@ -14,6 +14,7 @@ from typing import Any, Final
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.levels import BASE_LEVEL
 from dss.cli.cluster import rebalance
+from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, HttpClient, segment
 from dss.cli.common.output import BAD, GOOD, Output, Styled, duration
@@ -61,6 +62,8 @@ def add(args: argparse.Namespace) -> int:
 
 
 def remove(args: argparse.Namespace) -> int:
+    if should_ask(args) and not args.dry_run:
+        confirm(f"remove {args.node_id} and its replicas from the cluster?")
     client = http_client(args)
     if rebalance.is_queue_node(client, args):
         return rebalance.remove(client, args)

@@ -22,6 +22,7 @@ from dss.cli.common.options import (
     add_json,
     add_parser,
     add_wait,
+    add_yes,
     bounded_int,
     interval,
     seconds,
@@ -314,6 +315,7 @@ def _add_members(commands: Commands) -> None:
                 action="store_true",
                 help="show which replicas would move, without changing anything (queue nodes only)",
             )
+    add_yes(members.choices["remove"])
     add_aliases(members)
 
 
@@ -335,6 +337,7 @@ def _add_store(commands: Commands) -> None:
         "--force", action="store_true",
         help="promote the server even if it may lack acknowledged writes, which are then lost",
     )  # fmt: skip
+    add_yes(promote)
 
 
 def _add_partitions(commands: Commands) -> None:

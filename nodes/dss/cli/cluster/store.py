@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import MIB
+from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client
 from dss.cli.common.output import Output
 
@@ -29,12 +30,18 @@ def status(args: argparse.Namespace) -> int:
 
 def promote(args: argparse.Namespace) -> int:
     """Make a server the pair's primary."""
+    confirm_promotion(args, args.name)
     body = {"server": args.name, "force": args.force}
     response = http_client(args).request(
         "cache", "POST", "/v1/store/promote", body, wait_ms=_PROMOTE_WAIT_MS
     )
     Output(args.json).show(response.json(), f"{args.name} is the primary")
     return 0
+
+
+def confirm_promotion(args: argparse.Namespace, server: str) -> None:
+    if args.force and should_ask(args):
+        confirm(f"overwrite the other server, and lose all writes that {server} lacks?")
 
 
 def _is_serving(store: dict[str, Any]) -> bool:

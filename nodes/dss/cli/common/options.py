@@ -122,6 +122,11 @@ def add_json(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
 
+def add_yes(parser: argparse.ArgumentParser) -> None:
+    """Add the --yes option to a destructive command (confirmation.py)."""
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+
+
 def add_wait(parser: argparse.ArgumentParser, default_s: float, text: str) -> None:
     """Add the --wait option, with `text` as its help."""
     parser.add_argument("--wait", type=seconds, default=default_s, metavar="SECONDS",

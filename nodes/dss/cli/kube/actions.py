@@ -9,6 +9,7 @@ import time
 from typing import Final
 
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_USAGE
+from dss.cli.cluster.store import confirm_promotion
 from dss.cli.common.http import CliError, HttpClient, Problem
 from dss.cli.common.output import Output, escape_controls
 from dss.cli.kube.kubectl import BACKUPS, Cluster, Object, ready_condition
@@ -57,6 +58,7 @@ def replace(cluster: Cluster, args: argparse.Namespace) -> int:
 
 
 def promote(cluster: Cluster, args: argparse.Namespace) -> int:
+    confirm_promotion(args, args.server)
     ref = ClusterRef(name=cluster.name, namespace=cluster.resource["metadata"]["namespace"], uid="")
     flags = [f"--{flag}" for flag in ("force", "json") if getattr(args, flag)]
     return cluster.dss("store", "promote", service_host(ref, args.server), *flags)

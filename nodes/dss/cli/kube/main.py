@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from dss import __version__
 from dss.cli.common.http import CliError
-from dss.cli.common.options import Parser, add_json, add_parser, bounded_int, seconds
+from dss.cli.common.options import Parser, add_json, add_parser, add_yes, bounded_int, seconds
 from dss.cli.kube import actions, console, views
 from dss.cli.kube.kubectl import Cluster, Kubectl, find_cluster
 from dss.cli.main import run_command
@@ -137,6 +137,7 @@ def _add_promote(commands: Commands) -> None:
     promote.add_argument("--force", action="store_true",
                          help="promote the server even if it may lack writes, which are then "
                          "lost")  # fmt: skip
+    add_yes(promote)
 
 
 def _add_backup(commands: Commands) -> None:

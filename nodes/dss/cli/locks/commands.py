@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import LIST_ITEMS_MAX
 from dss.base.session_ids import SHORT_ID_CHARS, is_short_id
+from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client, sdk_client
 from dss.cli.common.http import CliError, Problem, query, segment
 from dss.cli.common.output import GOOD, PENDING, Output, Styled, duration
@@ -196,6 +197,8 @@ def break_(args: argparse.Namespace) -> int:
                 code="feature_level",
             ) from None
     else:
+        if should_ask(args):
+            confirm(f'take lock "{args.name}" from all its holders, which may still be working?')
         found = client.request("lock", "DELETE", path + query(reason=args.reason or None)).json()
     lines = [
         f'lock "{args.name}" was force-released from {past["holder"]}, which held it for '

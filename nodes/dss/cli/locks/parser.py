@@ -14,6 +14,7 @@ from dss.cli.common.options import (
     add_command,
     add_group,
     add_wait,
+    add_yes,
     seconds,
 )
 
@@ -75,6 +76,7 @@ def add_lock(commands: Commands) -> None:
         "repeat it for several holders (default: all current holders)",
     )  # fmt: skip
     break_.add_argument("--reason", help="text to record in the lock's history")
+    add_yes(break_)
     add_aliases(lock)
 
 

@@ -5,18 +5,23 @@ from __future__ import annotations
 import argparse
 import sys
 import time
+from collections import Counter
 from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.base.limits import LIST_ITEMS_MAX, SWEEP_WAIT_MS
+from dss.base.names import is_internal_queue
+from dss.cli.common.confirmation import can_ask, confirm, should_ask
 from dss.cli.common.http import CliError, query
 from dss.cli.common.json_bodies import dumps
-from dss.cli.common.output import Output, duration, escape_controls
+from dss.cli.common.output import Output, duration
 from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, dead_match, summary_of
 from dss.cli.queues.rates import format_setting
 
 _LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
+_PURGED_STATES: Final = ("ready", "delayed", "behind")
+_INTERNAL: Final = "this internal queue records which queues Celery's exchanges route to"
 _SOURCE_QUEUE_HEADER: Final = "dss-dead-queue"
 """The header that names the source queue of a message in a dead-letter queue."""
 _NOT_DEAD: Final = "the remaining ids are not dead letters of this queue"
@@ -169,6 +174,9 @@ def drop(args: argparse.Namespace) -> int:
             f"give ids, --contains, --cause or --source. To delete all dead letters: {purge_all}",
             EXIT_USAGE,
         )
+    if not args.id and should_ask(args):
+        conditions = " ".join(f"--{name} {value}" for name, value in selection["match"].items())
+        confirm(f'delete all dead letters of queue "{args.queue}" that match {conditions}?')
     if _drop(args, selection) < len(set(args.id)):
         raise CliError(_NOT_DEAD, EXIT_FAILED)
     return 0
@@ -185,6 +193,11 @@ def _drop(args: argparse.Namespace, selection: dict[str, Any]) -> int:
 
 def purge(args: argparse.Namespace) -> int:
     """Delete all messages that are not leased, or all dead letters with --dead."""
+    if is_internal_queue(args.queue) and not args.dead:
+        Output(args.json).show({"count": 0}, f"0 messages deleted: {_INTERNAL}")
+        return 0
+    if should_ask(args) and (held := _contents(args, ("dead",) if args.dead else _PURGED_STATES)):
+        confirm(f'delete the {held} of queue "{args.queue}"?')
     if args.dead:
         _drop(args, {"all": True})
         return 0
@@ -195,29 +208,23 @@ def purge(args: argparse.Namespace) -> int:
 
 
 def delete(args: argparse.Namespace) -> int:
-    client = QueueClient(args)
-    # A script has no terminal, or hides the question, and must not wait for an answer.
-    if not args.yes and sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
-        _confirm_deletion(client, args.queue)
-    client.request("DELETE", args.queue)
+    if can_ask(args) and (held := _contents(args, (*_LIVE_STATES, "dead"))):
+        warning = f" ({_INTERNAL})" if is_internal_queue(args.queue) else ""
+        confirm(f'delete queue "{args.queue}" with its {held}{warning}?')
+    QueueClient(args).request("DELETE", args.queue)
     Output(args.json).show({"name": args.queue}, f'queue "{args.queue}" deleted')
     return 0
 
 
-def _confirm_deletion(client: QueueClient, queue: str) -> None:
-    """Ask before a queue that is not empty is deleted. Raise CliError unless the user agrees."""
-    stats = client.request("GET", queue, "/stats").json()
-    counts = {
-        "message": sum(stats.get(state, 0) for state in _LIVE_STATES),
-        "dead letter": stats["dead"],
-    }
-    held = " and ".join(_count({"count": count}, noun) for noun, count in counts.items() if count)
-    if not held:
-        return
-    question = escape_controls(f'delete queue "{queue}" with its {held}? [y/N] ')
-    print(question, end="", file=sys.stderr, flush=True)
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise CliError(f'queue "{queue}" was not deleted', EXIT_FAILED)
+def _contents(args: argparse.Namespace, states: tuple[str, ...]) -> str:
+    """Describe the queue's messages in these states. Return "" if there certainly are none."""
+    stats = QueueClient(args).request("GET", args.queue, "/stats").json()
+    if stats.get("leaderless_partitions"):
+        return "unknown number of messages"
+    counts: Counter[str] = Counter()
+    for state in states:
+        counts["dead letter" if state == "dead" else "message"] += stats.get(state, 0)
+    return " and ".join(_count({"count": count}, noun) for noun, count in counts.items() if count)
 
 
 def _count(found: dict[str, Any], noun: str) -> str:

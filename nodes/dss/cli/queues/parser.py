@@ -19,6 +19,7 @@ from dss.cli.common.options import (
     add_aliases,
     add_command,
     add_group,
+    add_yes,
     bounded_int,
     interval,
     seconds,
@@ -264,7 +265,12 @@ def _add_admin_arguments(parsers: Parsers) -> None:
         help="show each message in full, with the traceback and worker of its last failure",
     )  # fmt: skip
     parsers["cancel"].add_argument("id", metavar="ID", help="the id of the task or of its message")
-    parsers["delete"].add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parsers["cancel"].add_argument(
+        "--by", choices=("task", "message"),
+        help="the kind of ID (default: either, but an ambiguous ID is refused)",
+    )  # fmt: skip
+    for name in ("delete", "purge", "drop"):
+        add_yes(parsers[name])
     for parser in (peek, redrive, parsers["drop"]):
         parser.add_argument("--contains", metavar="TEXT",
                             help="only dead letters whose reason contains this text")  # fmt: skip

@@ -60,22 +60,22 @@ def cancel(args: argparse.Namespace) -> int:
 
 def _find(args: argparse.Namespace) -> Item:
     """Return the message that has the given id, or whose task has."""
-    wanted = {"id" if _MESSAGE_ID.fullmatch(args.id) else "search": args.id}
-    page = read_page(args, "/messages", LIST_ITEMS_MAX, None, body_bytes_max="0", **wanted)
-    found: list[Item] = [
-        one for one in page["items"] if args.id in (one["id"], one.get("task", {}).get("id"))
-    ]
-    if len(found) > 1:
-        ids = ", ".join(one["id"] for one in found[:10])
-        raise CliError(f"several messages have this task id: cancel each of {ids}", EXIT_FAILED)
-    if found:
-        return found[0]
-    if page.get("next"):
-        search = command(args, "queue", "peek", args.queue, "--search", args.id)
+    message = None if args.by == "task" else _message_with_id(args)
+    # Only Celery and Dramatiq let a program choose a task id, which can equal a message's id.
+    is_unique = message and message.get("task", {}).get("framework") not in ("celery", "dramatiq")
+    tasks = [] if args.by == "message" or is_unique else _tasks_with_id(args)
+    if message and (others := [one for one in tasks if one["id"] != message["id"]]):
         raise CliError(
-            f"the task is not among the oldest messages. Find its message id with: {search}",
+            f"nothing was cancelled: {args.id} is the message id of {message['task']['name']}, and "
+            f"the task id of {others[0]['task']['name']}. Add --by message or --by task",
             EXIT_FAILED,
+            "ambiguous_id",
         )
+    if len(tasks) > 1:
+        ids = ", ".join(one["id"] for one in tasks[:10])
+        raise CliError(f"several messages have this task id: cancel each of {ids}", EXIT_FAILED)
+    if message or tasks:
+        return message or tasks[0]
     dead = command(args, "queue", "peek", args.queue, "--dead", "--search", args.id)
     raise CliError(
         f'queue "{args.queue}" has no waiting message or task with the id {args.id}: it may have '
@@ -83,6 +83,32 @@ def _find(args: argparse.Namespace) -> Item:
         EXIT_FAILED,
         "unknown_message",
     )
+
+
+def _message_with_id(args: argparse.Namespace) -> Item | None:
+    if not _MESSAGE_ID.fullmatch(args.id):
+        return None
+    try:
+        page = read_page(args, "/messages", 1, None, body_bytes_max="0", id=args.id)
+    except Problem as problem:
+        if problem.status != Invalid.status:  # A task id's numbers may be out of range.
+            raise
+        return None
+    return next((one for one in page["items"] if one["id"] == args.id), None)
+
+
+def _tasks_with_id(args: argparse.Namespace) -> list[Item]:
+    """Search the queue up to the first page that has the task, and return that page's matches."""
+    search = partial(read_page, args, "/messages", LIST_ITEMS_MAX, body_bytes_max="0")
+    cursor = None
+    while True:
+        page = search(cursor, search=args.id)
+        found = [one for one in page["items"] if one.get("task", {}).get("id") == args.id]
+        if found or not page.get("next"):
+            return found
+        if cursor is None:
+            print("searching a long queue for this task id (see --by)", file=sys.stderr)
+        cursor = page["next"]
 
 
 def _store_failure(args: argparse.Namespace, message: Item) -> None:

@@ -559,8 +559,8 @@ class Cache:
         """Delete every key in the cluster's cache, and return how many were deleted.
 
         Args:
-            keep_control_state: spare Celery's revocations, chords and bindings, and the last runs
-                of schedules. Otherwise a warning is logged if any of them are deleted.
+            keep_control_state: spare Celery's revocations, chords and bindings, the last runs of
+                schedules, and large tasks. Otherwise a warning is logged if any of them are deleted.
         """
         return await self.delete_prefix("", keep_control_state=keep_control_state)
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from dss.backing_store.ports import KeyPage
 from dss.base import limits
-from dss.base.control_keys import is_control_key
+from dss.base.control_keys import is_needed_by_tasks
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import DELETE, TAG_KEY_PREFIX
 from dss.services.cache import tags
@@ -50,10 +50,10 @@ async def delete_prefix(
     result = DeletedPage(0, None)
 
     async def delete(page: KeyPage) -> str:
-        names = [n for n in page.names if not (keep_control_state and is_control_key(n.key))]
+        names = [n for n in page.names if not (keep_control_state and is_needed_by_tasks(n.key))]
         deleted = await _delete_page(service, KeyPage(names, ""))
         result.deleted += len(deleted)
-        result.control_keys_deleted += sum(map(is_control_key, deleted))
+        result.control_keys_deleted += sum(map(is_needed_by_tasks, deleted))
         return page.after
 
     if not after:

@@ -126,4 +126,4 @@ class DeletedPage(msgspec.Struct, omit_defaults=True):
     next: str | None
     """The cursor to pass as `after` to delete the next page, or null if no keys remain."""
     control_keys_deleted: int = 0
-    """How many of the deleted keys held revocations, chords, bindings or last runs. Absent if 0."""
+    """How many of the deleted keys `keep_control_state` would have spared. Absent if 0."""

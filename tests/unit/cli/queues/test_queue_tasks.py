@@ -64,6 +64,37 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
     with_dss(capsys, scenario)
 
 
+@pytest.mark.parametrize("by", ["task", "message"])
+def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys, monkeypatch, by):
+    monkeypatch.setattr("dss.cli.queues.tasks.NOTIFY_S", 0)
+    monkeypatch.setattr("dss.services.queues.admin.peek.SEARCH_MESSAGES_MAX", 2)
+    monkeypatch.setattr("dss.services.queues.admin.peek.SEARCH_BATCH", 2)
+    monkeypatch.setattr("dss.cli.queues.peek.SEARCH_REQUESTS_MAX", 1)
+
+    async def scenario(dss, client):
+        async def send(name, task_id):
+            headers = {"task": name, "id": task_id}
+            sent = encode(Envelope("application/json", "utf-8", headers, {}, {}, b"[]"))
+            return await queue.send(sent.body, headers=sent.headers)
+
+        queue = client.queue("celery")
+        await queue.create()
+        ambiguous = await send("message", "a")
+        unambiguous = ["4711-2026", f"1-{10**30}", "0-0", "b"]
+        for task_id in unambiguous:
+            await send("other", task_id)
+        unambiguous.append(await send("other", "c"))
+        await send("task", ambiguous)
+        code, _, err = await dss("cancel", "celery", ambiguous)
+        assert (code, "--by task" in err, len(await queue.peek())) == (1, True, 7)
+        for each in reversed(unambiguous):
+            assert "cancelled task other" in (await dss("cancel", "celery", each))[1]
+        assert f"cancelled task {by}" in (await dss("cancel", "celery", ambiguous, "--by", by))[1]
+        assert (await dss("cancel", "celery", ambiguous, "--by", by))[0] == 1
+
+    with_dss(capsys, scenario)
+
+
 @pytest.mark.parametrize(("prefix", "key"), [("shop/eu_", "shop/eu_task/1"), ("b/", "shop/task/1")])
 def test_celery_result_key__stays_in_the_queues_namespace(prefix, key):
     assert result_key("shop/celery", {PREFIX_HEADER: prefix}, "1") == key

@@ -51,15 +51,14 @@ function deleteKey(key) {
 }
 
 async function deletePrefix(prefix, showProgress) {
-  let [count, control, after] = [0, 0, ""];
+  let [count, after] = [0, ""];
   do {
-    const page = await cache.post("cache:delete-prefix", { prefix, after });
+    const request = { prefix, after, keep_control_state: true };
+    const page = await cache.post("cache:delete-prefix", request);
     [count, after] = [count + page.deleted, page.next];
-    control += page.control_keys_deleted ?? 0;
     showProgress(`Deleted ${plural(count, "key")} so far…`);
   } while (after);
-  const lost = control ? `, ${number(control)} with control state: revoked tasks may run` : "";
-  return `Deleted ${plural(count, "key")}${lost}`;
+  return `Deleted ${plural(count, "key")}`;
 }
 
 const PAIR_STATES = {
@@ -119,7 +118,7 @@ export function CachePage({ parameters: { prefix, cursor } }) {
   const poll = usePoll(() => loadKeys(prefix, cursor), [prefix, cursor], STORE_POLL_MS);
   const confirm = {
     title: `Delete all keys that start with “${prefix}”?`,
-    text: "This includes the keys on other pages. The values are deleted from the backing store too.",
+    text: "This includes the keys on other pages. The values are deleted from the backing store too. Keys that waiting tasks need are kept.",
   };
   const actions = html`
     <${Search} label="Search by prefix" parameter="prefix" value=${prefix} />

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import RemoteError
+from dss.base.names import is_internal_queue
 from dss.core.queues.commands import BulkResult, DropDead, Purge, Redrive, Withdraw, Withdrawn
 from dss.core.queues.receipts import parse_id
 from dss.core.queues.search import Filter
@@ -66,6 +67,8 @@ class Management:
     async def purge(self, queue: str) -> int:
         """Delete all messages that are not leased, and return their number."""
         await self._touch(queue)
+        if is_internal_queue(queue):  # An error would stop a script that purges every queue.
+            return 0
         return await self._run_on_all(lambda through: Purge(queue, through))
 
     async def redrive(self, queue: str, letters: Selection, to: str | None) -> int:

@@ -1,0 +1,78 @@
+"""A destructive command asks on a terminal, and never makes a script wait."""
+
+import io
+import sys
+
+import pytest
+from fake_node import dss
+
+STREAMS = ("stdin", "stdout", "stderr")
+QUESTIONS = {
+    "queue purge jobs": '3 messages of queue "jobs"?',
+    "queue purge jobs --dead": '5 dead letters of queue "jobs"?',
+    "queue drop jobs --contains timeout": "--contains timeout",
+    "cache delete-many --prefix=": "all cache keys, including",
+    "cache rm --prefix a/ --keep-control-state": 'start with "a/"?',
+    "lock break orders": '"orders" from all its holders',
+    "members remove lock-2": "remove lock-2",
+    "store promote redis-2 --force": "writes that redis-2 lacks",
+}
+
+
+@pytest.fixture
+def run(serve, monkeypatch, capsys):
+    """Return a function that runs a command, and returns its question and whether it wrote."""
+    nodes = [{"id": "lock-2", "role": "lock", "url": "http://127.0.0.1:1"}]
+    node = serve({
+        "GET /v1/queues/jobs/stats": (200, {"ready": 1, "delayed": 2, "leased": 9, "dead": 5}),
+        "GET /v1/queues/idle/stats": (200, {"ready": 0, "leased": 9, "dead": 0}),
+        "GET /v1/queues/lost/stats": (200, {"ready": 0, "dead": 0, "leaderless_partitions": 1}),
+        "GET .*": (200, {"nodes": [one | {"node_id": "queue-1"} for one in nodes], "groups": []}),
+        ".*": (403, {"code": "forbidden", "detail": "denied"}),
+    })  # fmt: skip
+
+    def command(line, answer="", terminals=STREAMS):
+        node.requests.clear()
+        monkeypatch.setattr(sys, "stdin", io.StringIO(answer))
+        for name in STREAMS:
+            monkeypatch.setattr(getattr(sys, name), "isatty", lambda name=name: name in terminals)
+        assert dss(node, *line.split()) != 0
+        question = capsys.readouterr().err.rpartition("[y/N]")[0]
+        return question, any(not request.startswith("GET") for request, _ in node.requests)
+
+    return command
+
+
+@pytest.mark.parametrize("line", QUESTIONS)
+def test_on_a_terminal__only_yes_lets_the_command_write(run, line):
+    for answer, agrees in {"": False, "\n": False, "no\n": False, " Y\r\n": True}.items():
+        question, has_written = run(line, answer)
+        assert QUESTIONS[line] in question
+        assert has_written == agrees
+
+
+@pytest.mark.parametrize("line", QUESTIONS)
+def test_in_a_script__nothing_is_asked(run, line):
+    for redirected in STREAMS:
+        assert run(line, terminals=set(STREAMS) - {redirected}) == ("", True)
+    assert run(f"{line} --yes") == run(f"{line} --json") == ("", True)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "queue purge idle",
+        "queue drop jobs 0-1",
+        "cache delete-many a b",
+        "lock break orders --token 7",
+        "store promote redis-2",
+    ],
+)
+def test_command_that_names_all_it_deletes__does_not_ask(run, line):
+    assert run(line) == ("", True)
+
+
+@pytest.mark.parametrize("verb", ["purge", "delete"])
+def test_counts_are_unknown__the_queue_does_not_count_as_empty(run, verb):
+    question, has_written = run(f"queue {verb} lost")
+    assert ("unknown number" in question, has_written) == (True, False)
