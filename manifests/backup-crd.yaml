@@ -229,6 +229,18 @@ spec:
                   name main stands for the pod's own container.
                 x-kubernetes-preserve-unknown-fields: true
                 default: {}
+              include:
+                type: array
+                x-kubernetes-list-type: atomic
+                maxItems: 3
+                items:
+                  type: string
+                  enum:
+                  - cache
+                  - results
+                  - sessions
+                description: Also save the task results, Django's sessions, or the whole cache.
+                default: []
             required:
             - cluster
             - to

@@ -512,6 +512,7 @@ class Node:
         }
         bootstrap = Bootstrap(self.config, host, links, machines, self._seeding)
         metadata = MetadataService(host, links, self.config)
+        metadata.partitions_of = bootstrap.partitions_of
         self._nodes = metadata.nodes
         lock_bytes = self._shared.lock_bytes if self._shared else 0
         locks = LockService(host, links, entries_max=lock_bytes // limits.LOCK_ENTRY_BYTES)

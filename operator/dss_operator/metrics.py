@@ -88,6 +88,12 @@ class Metrics:
             "Unix time after which a scheduled DSSBackup is overdue.",
             ["namespace", "cluster", "backup"], registry=self.registry,
         )  # fmt: skip
+        self.backup_incomplete = Gauge(
+            "dss_operator_backup_incomplete",
+            "1 if the last successful backup of a DSSBackup lacks cache values.",
+            ["namespace", "cluster", "backup"], registry=self.registry,
+        )  # fmt: skip
+        self._backup_gauges = (self.backup_success, self.backup_due, self.backup_incomplete)
         self._cluster_gauges = (
             self.stuck, self.ready, self.lock_nodes, self.member_ready, self.machine_unresponsive,
             self.shared_machine,
@@ -119,7 +125,7 @@ class Metrics:
     def forget_all(self) -> None:
         """Remove the gauges of all clusters and backups, because another replica reports them."""
         self._series.clear()
-        for gauge in (*self._cluster_gauges, self.backup_success, self.backup_due):
+        for gauge in (*self._cluster_gauges, *self._backup_gauges):
             gauge.clear()
 
     def forget(self, namespace: str, cluster: str) -> None:
@@ -130,5 +136,5 @@ class Metrics:
         self.decisions.remove_by_labels({"namespace": namespace, "cluster": cluster})
 
     def forget_backup(self, namespace: str, backup: str) -> None:
-        for gauge in (self.backup_success, self.backup_due):
+        for gauge in self._backup_gauges:
             gauge.remove_by_labels({"namespace": namespace, "backup": backup})

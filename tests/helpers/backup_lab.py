@@ -48,9 +48,9 @@ class BackupLab:
     def status(self) -> Object:
         return self.api.objects.get(("dssbackups", NS, self.name), {}).get("status", {})
 
-    def metric(self, name: str) -> float | None:
+    def metric(self, name: str, unit: str = "_timestamp_seconds") -> float | None:
         labels = {"namespace": NS, "cluster": "demo", "backup": self.name}
-        name = f"dss_operator_backup_{name}_timestamp_seconds"
+        name = f"dss_operator_backup_{name}{unit}"
         return self.lab.metrics.registry.get_sample_value(name, labels)
 
     def fire(self, job: str) -> Object:

@@ -386,8 +386,11 @@ def test_cache_fills_the_disk__queues_and_deletes_still_work(serve: Serve) -> No
 
 @pytest.mark.slow
 def test_backup__restores_into_a_replicated_cluster_and_into_a_new_server(serve, tmp_path) -> None:
-    serve.start()
+    serve.start(PARTITIONS="40", CLUSTER_ID="shop")
     with sync.connect(serve.url) as client:
+        client.queue("everywhere").create(partitions=40)
+        for number in range(100):
+            client.queue("everywhere").send(number, key=str(number))
         client.queue("jobs").create(max_deliveries=3)
         for number in range(50):
             client.queue("jobs").send(number)
@@ -395,13 +398,14 @@ def test_backup__restores_into_a_replicated_cluster_and_into_a_new_server(serve,
         with client.lock("orders") as held:
             old_token = held.token
     where = (f"--endpoints={serve.url}", f"--to={tmp_path / 'backups'}")
-    backup = dss("backup", *where, "--cache-prefix", "").stdout.splitlines()[0]
+    backup = dss("backup", *where, "--include=cache").stdout.splitlines()[0]
     serve.kill()
 
     def assert_restored(endpoints: str) -> None:
         with sync.connect(endpoints) as client:
             jobs = client.queue("jobs")
             assert [message.body for message in jobs.consume(idle=5)] == list(range(50))
+            assert len(client.queue("everywhere").peek(100)) == 100
             assert client.cache.get("session/ann") == {"user": 1}
             with client.lock("orders", wait=30) as held:
                 assert held.token > old_token
@@ -416,8 +420,9 @@ def test_backup__restores_into_a_replicated_cluster_and_into_a_new_server(serve,
         cluster.stop()
 
     serve.data = tmp_path / "restored"
-    counts = ("--lock=1", "--queue=1", "--cache=1")
-    restored = dss("restore", f"--from={backup}", f"--data-dir={serve.data}", *counts)
+    restored = dss("restore", f"--from={backup}", f"--data-dir={serve.data}")
     assert f"dss serve --data-dir {serve.data}" in restored.stdout
-    serve.start()
+    serve.start(CLUSTER_ID="shop")
     assert_restored(serve.url)
+    assert list(serve.data.glob("*-[23]")) == []
+    assert "holds a cluster of dss up" in dss("serve", f"--data-dir={cluster.data_dir}").stderr

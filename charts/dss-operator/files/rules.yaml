@@ -335,6 +335,15 @@ groups:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the {{ $labels.component }} pods depend on the machine {{ $labels.machine }}'
       description: One machine holds a quorum of the component's members, or both Redis servers. If it fails, the service stops. If its disk is lost too, so is data.
       runbook: docs/reference/runbook.md#dsssharedmachine
+  - alert: DssBackupIncomplete
+    expr: dss_operator_backup_incomplete > 0
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the last backup of the DSSBackup {{ $labels.backup }} is incomplete'
+      description: The backup has the locks and queues, but lacks cache values. After a restore, revoked tasks may run and large tasks may fail.
+      runbook: docs/reference/runbook.md#dssbackupincomplete
   - alert: DssBackupOld
     expr: dss_operator_backup_due_timestamp_seconds < time()
     for: 5m

@@ -3056,6 +3056,18 @@ spec:
                 description: A partial pod template, which is merged into the operator's. The container name main stands for the pod's own container.
                 x-kubernetes-preserve-unknown-fields: true
                 default: {}
+              include:
+                type: array
+                x-kubernetes-list-type: atomic
+                maxItems: 3
+                items:
+                  type: string
+                  enum:
+                  - cache
+                  - results
+                  - sessions
+                description: Also save the task results, Django's sessions, or the whole cache.
+                default: []
             required:
             - cluster
             - to

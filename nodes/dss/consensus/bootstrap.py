@@ -59,6 +59,8 @@ class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     empty: bool
     backup: str = ""
     """The name of the backup that the node is prepared to restore, or "" if there is none."""
+    partitions: int = 0
+    """The number of partitions in a queue node's backup. Releases up to 0.2.0 do not report it."""
 
 
 STATUS: Final = Method[bytes, BootstrapStatus]("found.status", CALL_TIMEOUT_MS)
@@ -84,7 +86,9 @@ def serve_bootstrap_status(host: Host, links: Links, seeding: Seeding | None) ->
 
     def status(peer: Peer, _: bytes) -> BootstrapStatus:
         empty = not host.engine.groups and not host.recovered_groups()
-        return BootstrapStatus(host.incarnation, empty, seeding.backup if seeding else "")
+        if seeding is None:
+            return BootstrapStatus(host.incarnation, empty)
+        return BootstrapStatus(host.incarnation, empty, seeding.backup, seeding.partitions)
 
     STATUS.serve(links, status)
 
@@ -148,6 +152,17 @@ class Bootstrap:
             "node's data directory was lost, it must be re-admitted: dss members replace "
             f"{self._config.node_id}"
         )
+
+    async def partitions_of(self, backup: str) -> int | None:
+        """Return the number of partitions in a backup, or None if a queue node does not respond.
+
+        Only the queue nodes still have their copies of the backup when the table is created.
+        """
+        statuses = await self._statuses([node.id for node in self._config.queue_nodes])
+        if len(statuses) < len(self._config.queue_nodes):
+            return None
+        counts = [each.partitions for each in statuses.values() if each.backup == backup]
+        return max(counts, default=0) or self._config.partitions
 
     def _lagging_reason(self) -> str | None:
         lagging = [gid for gid in GROUPS if not self._host.caught_up(gid)]

@@ -53,11 +53,10 @@ def check_restorable(manifest: Manifest, config: NodeConfig) -> None:
         )
     if manifest.partitions and not config.queue_nodes:
         raise ConfigProblem(f"{label} has partitions, but QUEUE_NODES is empty: name at least one")
-    if config.queue_nodes and manifest.partitions != config.partitions:
-        remedy = f"PARTITIONS={manifest.partitions}" if manifest.partitions else "QUEUE_NODES=[]"
+    if config.queue_nodes and not manifest.partitions:
         raise ConfigProblem(
-            f"{label} has {manifest.partitions} partitions, but PARTITIONS is {config.partitions}. "
-            f"Keys are placed by that number: restore it with {remedy}"
+            f"{label} is of a cluster without queue nodes: restore it with --node and "
+            "QUEUE_NODES=[]"
         )
 
 
@@ -127,6 +126,7 @@ class Seeding:
         self._seed = seed
         self._stop_node = stop_node
         self.backup = seed.manifest.name
+        self.partitions = seed.manifest.partitions
 
     def new_origin(self) -> Origin | None:
         """Return the backup's name and the starting value for fencing tokens after the restore.

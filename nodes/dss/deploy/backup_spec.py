@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -105,3 +105,10 @@ class BackupSpec(SpecSection, frozen=True, kw_only=True):
         ),
     ] = msgspec.field(default_factory=list)
     pod_template: PodTemplate = msgspec.field(default_factory=dict)
+    include: Annotated[
+        list[Literal["results", "sessions", "cache"]],
+        Meta(
+            max_length=3,
+            description="Also save the task results, Django's sessions, or the whole cache.",
+        ),
+    ] = msgspec.field(default_factory=list)

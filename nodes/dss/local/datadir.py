@@ -20,6 +20,7 @@ import contextlib
 import fcntl
 import os
 import secrets
+import shutil
 from pathlib import Path
 from typing import IO
 
@@ -27,6 +28,7 @@ import msgspec
 
 from dss.base.errors import ConfigProblem, DssError
 from dss.local.options import ServeOptions, UpOptions
+from dss.storage.seed import has_only_seed
 
 _FORMAT = 1
 _URL_FILE = "serve.url"
@@ -45,6 +47,10 @@ class NodeCounts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     queue: int
     cache: int
     format: int = _FORMAT
+
+    def raft_nodes(self) -> set[str]:
+        counts = {"lock": self.lock, "queue": self.queue}
+        return {f"{role}-{n + 1}" for role, count in counts.items() for n in range(count)}
 
     def as_options(self) -> str:
         return f"--lock {self.lock} --queue {self.queue} --cache {self.cache}"
@@ -208,6 +214,11 @@ class DataDir:
             )
         return counts
 
+    def is_fresh_restore(self) -> bool:
+        """Return True if `dss restore` has filled this directory, and no node has started since."""
+        counts = self.saved_counts()
+        return counts is not None and all(has_only_seed(self.path / n) for n in counts.raft_nodes())
+
     def check_counts(self, lock: int, queue: int, cache: int) -> None:
         """Check that the requested numbers of nodes match those that the cluster was created with.
 
@@ -230,10 +241,15 @@ class DataDir:
 
     def save_counts(self, lock: int, queue: int, cache: int) -> None:
         """Save the numbers of lock, queue and cache nodes. Call this before nodes write data."""
-        counts = NodeCounts(lock, queue, cache)
-        if self.saved_counts() != counts:
-            text = msgspec.json.format(msgspec.json.encode(counts))
-            _write_atomically(self.path / "cluster.json", text + b"\n")
+        old, counts = self.saved_counts(), NodeCounts(lock, queue, cache)
+        if old == counts:
+            return
+        is_fresh = self.is_fresh_restore()
+        text = msgspec.json.format(msgspec.json.encode(counts))
+        _write_atomically(self.path / "cluster.json", text + b"\n")
+        if old is not None and is_fresh:  # The remaining nodes have copies of the same backup.
+            for name in old.raft_nodes() - counts.raft_nodes():
+                shutil.rmtree(self.path / name)
 
     def secret(self) -> str:
         """Return the cluster secret. On first use, generate it and save it with mode 0600."""

@@ -27,12 +27,6 @@ def restore_all(source: Location, options: UpOptions, progress: Progress = no_pr
     """
     manifest = read_manifest(source)
     cluster = cluster_of(options.lock, options.queue, options.cache)
-    if manifest.partitions != cluster.queue.partitions:
-        raise ConfigProblem(
-            f"backup {manifest.name} has {manifest.partitions} partitions, but dss up uses "
-            f"{cluster.queue.partitions}: restore it with --node and "
-            f"PARTITIONS={manifest.partitions}"
-        )
     with DataDir(options.data_dir, options) as data:
         if data.saved_counts() is not None:
             raise ConfigProblem(

@@ -107,12 +107,10 @@ def _memory_limit_mib(options: ServeOptions) -> int:
 
 def _check_counts(data: DataDir) -> None:
     counts = data.saved_counts()
-    if counts not in (None, _COUNTS):
-        assert counts is not None
+    if counts is not None and counts != _COUNTS and not data.is_fresh_restore():
         raise ConfigProblem(
             f"{data.path} holds a cluster of dss up {counts.as_options()}, but dss serve runs one "
-            "node of each role. Use another --data-dir. To move the data, back it up, and restore "
-            f"it with {_COUNTS.as_options()}"
+            "node of each role. Use another --data-dir. To move the data, back it up and restore it"
         )
 
 

@@ -15,12 +15,14 @@ import fcntl
 import os
 import secrets
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Final, NoReturn
 
 import msgspec
 
 from dss.base.errors import ConfigProblem, CorruptData
 from dss.storage.files import OsFiles, remove_if_exists
+from dss.storage.seed import has_only_seed
 
 IDENTITY_NAME: Final = "identity.json"
 LOCK_NAME: Final = "lock"
@@ -180,10 +182,14 @@ def _read(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
             f"{name}: format {identity.format_version}, this version of DSS reads"
             f" {_FORMAT_VERSION}: start the version that wrote it"
         )
-    if identity.cluster_id != cluster_id:
+    is_other_cluster = identity.cluster_id != cluster_id
+    if is_other_cluster and not has_only_seed(Path(files.where)):
         _raise_wrong_owner(files, f"cluster {identity.cluster_id!r}", "CLUSTER_ID", cluster_id)
     if identity.node_id != node_id:
         _raise_wrong_owner(files, f"node {identity.node_id!r}", "NODE_ID", node_id)
+    if is_other_cluster:  # `dss restore` cannot know under which id `dss serve` will run.
+        identity = msgspec.structs.replace(identity, cluster_id=cluster_id)
+        _write(files, identity)
     return identity
 
 

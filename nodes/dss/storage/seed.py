@@ -25,6 +25,11 @@ def has_data(data_dir: Path) -> bool:
     return (data_dir / SEED_NAME).exists() or any(data_dir.glob("wal/*"))
 
 
+def has_only_seed(data_dir: Path) -> bool:
+    """Return True if `data_dir` holds a restored backup, and no node has ever started on it."""
+    return (data_dir / SEED_NAME).exists() and not (data_dir / "wal").exists()
+
+
 class Seed:
     """A restored backup in a data directory, from which the node bootstraps its Raft groups.
 

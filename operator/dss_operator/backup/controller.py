@@ -295,6 +295,7 @@ class BackupController:
         labels = (backup.namespace, backup.spec.cluster, backup.name)
         if success := status.get(report.SUCCESS):
             metrics.backup_success.labels(*labels).set(report.unix(success["at"]))
+            metrics.backup_incomplete.labels(*labels).set("cacheError" in success)
         if due is None:
             metrics.backup_due.remove_by_labels({"namespace": labels[0], "backup": backup.name})
         else:

@@ -140,7 +140,8 @@ def _data_mismatch(inputs: StatusInputs) -> list[tuple[str, str]]:
     differences = [
         f"spec.queue.{key} is {desired[key]}, but the data on the volumes has {value}"
         for key, value in queue_layout(inputs).items()
-        if value != desired[key]
+        # A restored cluster takes its number of partitions from the backup.
+        if value != desired[key] and not (key == "partitions" and spec.restore_from.path)
     ]
     if not differences:
         return []

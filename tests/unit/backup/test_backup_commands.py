@@ -29,7 +29,6 @@ from dss.base.limits import MIB
 from dss.cli.backup import commands
 from dss.cli.main import main
 from dss.config.nodes import NodeConfig, NodeSpec
-from dss.local import restore as local_restore
 from dss.storage import files
 from dss.storage.cache_files import CACHE_SEED_NAME, SavedValue
 from dss.storage.seed import SEED_NAME
@@ -125,7 +124,23 @@ def test_cache_fails__every_command_warns_and_the_last_complete_backup_stays(nod
     assert main(["restore", "--check", "--from", report["location"]]) == 0
     out, err = capsys.readouterr()
     assert out.startswith("verified: queues 1, messages 3")
-    assert "lacks cache values" in err
+    assert ("INCOMPLETE" in out, "lacks cache values" in err) == (True, True)
+    out, _ = back_up("--keep", "1", "--require-complete", exit_code=EXIT_FAILED)
+    assert ("INCOMPLETE" in out, Path(out.split()[0]).exists()) == (True, True)
+
+
+def test_results_and_sessions__are_saved_by_name_or_reported_as_missing(node, back_up):
+    session = "django:::1:django.contrib.sessions.cacheabc"
+    node.replies[KEYS] = (
+        200,
+        {"keys": ["celery/task/1", "dss/results/q/1", session, "a"], "next": None},
+    )
+    assert back_up("--require-complete").out.splitlines()[2:] == [
+        "not saved: results (2 cache keys). To save them, add --include results",
+        "not saved: sessions (1 cache key). To save them, add --include sessions",
+    ]
+    assert back_up("--include=results", "--include=sessions").out.endswith("cache keys 3\n")
+    assert back_up("--include=cache").out.endswith("cache keys 4\n")
 
 
 def test_retention_fails__the_command_fails_but_reports_the_backup(back_up, monkeypatch):
@@ -148,9 +163,7 @@ def test_state_cannot_be_read__the_error_says_why_and_whether_to_retry(node, bac
     assert list(tmp_path.glob("backups/*")) == []
 
 
-def test_local_restore__resumes_but_never_overwrites_a_cluster(
-    back_up, tmp_path, capsys, monkeypatch
-):
+def test_local_restore__resumes_but_never_overwrites_a_cluster(back_up, tmp_path, capsys):
     source, data = back_up().out.split()[0], tmp_path / "data"
     command = [
         "restore",
@@ -161,12 +174,6 @@ def test_local_restore__resumes_but_never_overwrites_a_cluster(
         "--queue=1",
         "--cache=1",
     ]
-    assert main(command) == EXIT_CONFIG
-    assert "with --node and PARTITIONS=1" in capsys.readouterr().err
-
-    cluster, replace = local_restore.cluster_of(1, 1, 1), msgspec.structs.replace
-    cluster = replace(cluster, queue=replace(cluster.queue, partitions=1))
-    monkeypatch.setattr(local_restore, "cluster_of", lambda *counts: cluster)
     partition = Path(source) / archive.read_manifest(Folder(Path(source))).parts[-1].file
     hidden = partition.rename(tmp_path / "hidden")
     assert main(command) != 0

@@ -89,7 +89,6 @@ def test_clock_behind_the_backup_or_far_ahead__no_bootstrap(source):
 @pytest.mark.parametrize(
     ("name", "value", "words"),
     [
-        ("PARTITIONS", "8", "restore it with PARTITIONS=1"),
         ("FEATURE_LEVEL_MAX", "2", "unset FEATURE_LEVEL_MAX"),
         ("QUEUE_NODES", "[]", "QUEUE_NODES is empty"),
     ],

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -17,14 +19,33 @@ from dss.storage.cache_files import SavedValue
 RETRY_S_MAX: Final = 15.0
 """How long a request is retried. This outlasts the failover of a cache node or of a Redis pair."""
 _RETRY_DELAY_S: Final = 0.5
+_RESULT: Final = re.compile(
+    r"dss/(?:results|django-tasks)/"
+    r"|(?!django:)[^/]+/(?:.*[-:_./])?"  # a namespace, and Celery's `global_keyprefix`
+    r"(?:task/|group/|results/.+/)"
+)
+_SESSION: Final = re.compile(r"django:.*django\.contrib\.sessions\.cache(?!d_db)")
+
+
+def kind_of(key: str) -> str:
+    """Return the narrowest value of --include that selects the key."""
+    return "results" if _RESULT.match(key) else "sessions" if _SESSION.match(key) else "cache"
 
 
 class CacheFetcher:
-    """Yields the control state and the keys with one of `prefixes`, or raises Unavailable."""
+    """Yields the keys that tasks need and those that the user chose, or raises Unavailable.
 
-    def __init__(self, client: HttpClient, prefixes: Sequence[str], wait_s: float) -> None:
+    Attributes:
+        omitted: the number of keys with results, and with sessions, that were not chosen.
+    """
+
+    def __init__(
+        self, client: HttpClient, prefixes: Sequence[str], wait_s: float, kinds: Sequence[str] = ()
+    ) -> None:
+        self.omitted: Counter[str] = Counter()
+        self._kinds = kinds
         self._client = client
-        self._prefixes = tuple(prefixes)
+        self._prefixes = ("",) if "cache" in kinds else tuple(prefixes)
         self._retry_s = min(wait_s, RETRY_S_MAX)
         self._has_skipped = False
 
@@ -33,15 +54,22 @@ class CacheFetcher:
         try:
             while after is not None:
                 page = self._request("GET", f"/v1/cache:keys{query(after=after)}").json()
-                keys = [
-                    k for k in page["keys"] if k.startswith(self._prefixes) or is_needed_by_tasks(k)
-                ]
-                yield from self._values(keys)
+                yield from self._values(self._select(page["keys"]))
                 after = page["next"]
         except (CliError, msgspec.MsgspecError) as error:
             raise Unavailable(str(error)) from error
         if self._has_skipped:
-            raise Unavailable("--cache-prefix needs newer cache nodes: upgrade them")
+            raise Unavailable("saving other keys than control state needs newer cache nodes")
+
+    def _select(self, keys: list[str]) -> list[str]:
+        chosen = []
+        for key in keys:
+            kind = kind_of(key)
+            if kind in self._kinds or key.startswith(self._prefixes) or is_needed_by_tasks(key):
+                chosen.append(key)
+            elif kind != "cache":
+                self.omitted[kind] += 1
+        return chosen
 
     def _values(self, keys: list[str]) -> Iterator[SavedValue]:
         while keys:

@@ -9,7 +9,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,7 +17,7 @@ from typing import Final
 from dss.backup import archive
 from dss.backup.locations import Location, file_errors, open_location
 from dss.backup.retention import Pruned, prune
-from dss.base.errors import DssError, StorageFailed
+from dss.base.errors import EXIT_FAILED, DssError, StorageFailed
 from dss.base.limits import MIB
 from dss.cli.backup.cache_export import CacheFetcher
 from dss.cli.backup.group_states import StateFetcher
@@ -38,6 +38,7 @@ def backup(args: argparse.Namespace) -> int:
     location = open_location(args.to, os.environ)
     client = connect.http_client(args)
     states = StateFetcher(client, args.wait)
+    cache = CacheFetcher(client, args.cache_prefix or (), args.wait, args.include or ())
     with _interrupt_on_sigterm():
         manifest = archive.create_backup(
             location,
@@ -45,9 +46,7 @@ def backup(args: argparse.Namespace) -> int:
             states,
             has_queues=states.has_queues,
             lock_disks=partial(_lock_disks, client),
-            cache=CacheFetcher(client, args.cache_prefix or (), args.wait)
-            if states.has_cache
-            else (),
+            cache=cache if states.has_cache else (),
             progress=_progress("copied"),
         )
     _warn_of_missing_cache(manifest)
@@ -67,8 +66,18 @@ def backup(args: argparse.Namespace) -> int:
         )
     if args.json:
         print(_as_json(manifest, address, pruned))
-        return 0
+    else:
+        _print_result(manifest, address, cache.omitted, pruned)
+    return EXIT_FAILED if manifest.cache_error and args.require_complete else 0
+
+
+def _print_result(
+    manifest: Manifest, address: str, omitted: Mapping[str, int], pruned: Pruned
+) -> None:
     print(f"{address}\nverified: {_summary(manifest)}")
+    for kind, count in sorted(omitted.items()):
+        keys = f"{count:,} cache key{'' if count == 1 else 's'}"
+        print(f"not saved: {kind} ({keys}). To save them, add --include {kind}")
     for name in pruned.deleted:
         print(f"deleted {name}")
     for last in pruned.previous:
@@ -78,14 +87,14 @@ def backup(args: argparse.Namespace) -> int:
             "them when you no longer need them",
             file=sys.stderr,
         )
-    return 0
 
 
 def _warn_of_missing_cache(manifest: Manifest) -> None:
     if manifest.cache_error:
         print(
-            f"warning: backup {manifest.name} has the locks and queues, but lacks cache values, so "
-            f"revoked tasks may run after a restore. The cause: {manifest.cache_error}",
+            f"warning: backup {manifest.name} is INCOMPLETE. It has the locks and queues, but "
+            "lacks cache values, so after a restore revoked tasks may run and large tasks may "
+            f"fail. The cause: {manifest.cache_error}",
             file=sys.stderr,
         )
 
@@ -138,9 +147,8 @@ def restore(args: argparse.Namespace) -> int:
     manifest = restore_all(source, options, _progress("copied"))
     _warn_of_missing_cache(manifest)
     print(f"restored: {_summary(manifest)}\nStart it: {options.command_line()}")
-    if args.lock == args.queue == args.cache == 1:
-        serve = ServeOptions(data_dir=args.data_dir, program=program())
-        print(f"Or, in one process: {serve.command_line()}")
+    serve = ServeOptions(data_dir=args.data_dir, program=program())
+    print(f"Or, in one process: {serve.command_line()}")
     return 0
 
 
@@ -198,7 +206,9 @@ def _summary(manifest: Manifest) -> str:
     return (
         f"queues {manifest.queues:,}, messages {manifest.messages:,}, bytes {manifest.size:,}, "
         f"as of {manifest.created:%Y-%m-%d %H:%M:%S} UTC"
-    ) + (f", cache keys {manifest.cache_keys:,}" if manifest.cache else "")
+        + (f", cache keys {manifest.cache_keys:,}" if manifest.cache else "")
+        + (", INCOMPLETE" if manifest.cache_error else "")
+    )
 
 
 def _as_json(manifest: Manifest, address: str, pruned: Pruned, retention_error: str = "") -> str:

@@ -35,6 +35,14 @@ def add_backup(commands: Commands) -> None:
         help="afterwards, delete all but the newest N backups of this cluster (default: keep all)",
     )  # fmt: skip
     backup.add_argument(
+        "--include", action="append", choices=("results", "sessions", "cache"),
+        help="also save the task results, Django's sessions, or the whole cache (repeatable)",
+    )  # fmt: skip
+    backup.add_argument(
+        "--require-complete", action="store_true",
+        help="exit with 1 if cache values could not be saved; the incomplete backup is kept",
+    )  # fmt: skip
+    backup.add_argument(
         "--cache-prefix", action="append", metavar="PREFIX",
         help="also save the cache keys that start with PREFIX (repeatable)",
     )  # fmt: skip
@@ -57,8 +65,8 @@ def add_restore(commands: Commands) -> None:
     )  # fmt: skip
     target.add_argument(
         "--data-dir", type=Path,
-        help="create this data directory for dss up; --lock, --queue and --cache give the "
-        "numbers of nodes, which must all be 1 for dss serve",
+        help="create this data directory for dss serve or dss up; --lock, --queue and --cache "
+        "give the numbers of nodes for dss up",
     )  # fmt: skip
     target.add_argument("--check", action="store_true", help="only verify the backup")
     add_counts(restore)

@@ -100,7 +100,7 @@ def _copy_spec(cluster: Cluster, name: str | None) -> Object:
     if not chosen or any(spec["to"] != chosen[0]["to"] for spec in chosen):
         known = f"one of {', '.join(specs)}" if specs else f"a DSSBackup; {cluster.name} has none"
         raise CliError(f"specify a destination: --claim PVC, or --like {known}", EXIT_USAGE)
-    copied = ("to", "resources", "timeoutSeconds", "cachePrefixes", "podTemplate")
+    copied = ("to", "resources", "timeoutSeconds", "include", "cachePrefixes", "podTemplate")
     return {key: value for key, value in chosen[0].items() if key in copied}
 
 

@@ -560,7 +560,7 @@ class Cache:
 
         Args:
             keep_control_state: spare Celery's revocations, chords and bindings, the last runs of
-                schedules, and large tasks. Otherwise a warning is logged if any of them are deleted.
+                schedules, and large tasks. Otherwise deleting any of them logs a warning.
         """
         return await self.delete_prefix("", keep_control_state=keep_control_state)
 

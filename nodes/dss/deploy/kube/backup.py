@@ -224,6 +224,7 @@ def _container(backup: Backup, cluster: DSSCluster, ref: ClusterRef) -> Object:
         # The machine's instance role must never replace missing credentials.
         env.append({"name": "AWS_EC2_METADATA_DISABLED", "value": "true"})
     keep = ["--keep", str(spec.keep)] if spec.keep else []
+    kinds = [f"--include={each}" for each in spec.include]
     # Kubernetes would replace $(NAME) with a variable's value, such as the token.
     prefixes = [f"--cache-prefix={each.replace('$', '$$')}" for each in spec.cache_prefixes]
     return {
@@ -231,7 +232,7 @@ def _container(backup: Backup, cluster: DSSCluster, ref: ClusterRef) -> Object:
         "image": cluster.image,
         "imagePullPolicy": cluster.pod.image_pull_policy,
         "command": ["python", "-m", "dss.cli.kube.job"],
-        "args": ["--to", location(spec.to, backup.folder), *keep, *prefixes],
+        "args": ["--to", location(spec.to, backup.folder), *keep, *kinds, *prefixes],
         "env": env,
         "resources": resources(
             spec.resources, {"cpu": "50m", "memory": "128Mi"}, {"cpu": "1", "memory": "1Gi"}

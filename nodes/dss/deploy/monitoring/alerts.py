@@ -604,6 +604,19 @@ ALERTS: Final = (
         operator=True,
     ),
     Alert(
+        name="DssBackupIncomplete",
+        expr="dss_operator_backup_incomplete > 0",
+        pending_for="5m",
+        severity="warning",
+        summary="the last backup of the DSSBackup {{ $labels.backup }} is incomplete",
+        meaning="The backup has the locks and queues, but lacks cache values. After a restore, "
+        "revoked tasks may run and large tasks may fail.",
+        check="Run `kubectl describe dssbackup`. `lastSuccessfulBackup.cacheError` has the cause.",
+        action="Repair the cache, and run `kubectl dss backup`. The alert ends with this "
+        "DSSBackup's next complete backup, or with its deletion.",
+        operator=True,
+    ),
+    Alert(
         name="DssBackupOld",
         expr="dss_operator_backup_due_timestamp_seconds < time()",
         pending_for="5m",

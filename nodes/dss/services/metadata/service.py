@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import msgspec
@@ -28,6 +28,7 @@ from dss.core.metadata.commands import (
     ExpireQueue,
     ForgetNode,
     Member,
+    Origin,
     Partition,
     PutQueue,
     RegisterNode,
@@ -116,6 +117,8 @@ class MetadataService:
         self._making_table = False
         self.is_restoring: Callable[[], bool] = lambda: False
         """Returns True while the partition table must wait for a backup's cache values."""
+        self.partitions_of: Callable[[str], Awaitable[int | None]] | None = None
+        """Returns the number of partitions in the backup with this name, if it is known."""
         self._waiting_for = ""
         self._announcing: asyncio.Future[tuple[int, Any]] | None = None
         self._role_change = asyncio.Event()
@@ -350,10 +353,8 @@ class MetadataService:
         if missing or not nodes:
             self._note_missing(missing)
             return
-        command = make_table(machine.members, nodes, self._config)
         self._making_table = True
-        future = asyncio.ensure_future(self._consensus.call(META_GROUP, command))
-        future.add_done_callback(self._table_made)
+        self._tasks.spawn(self._propose_table(dict(machine.members), nodes, machine.origin))
 
     def _note_missing(self, missing: list[str]) -> None:
         waiting_for = ", ".join(missing)
@@ -361,16 +362,25 @@ class MetadataService:
             log.info("waiting for %s to register before creating the partition table", waiting_for)
         self._waiting_for = waiting_for
 
-    def _table_made(self, future: asyncio.Future[tuple[int, Any]]) -> None:
-        self._making_table = False
-        if future.cancelled():
-            return
-        status, body = future.result()
+    async def _propose_table(
+        self, members: dict[str, Member], nodes: list[str], origin: Origin | None
+    ) -> None:
+        config = self._config
+        try:
+            if origin is not None and self.partitions_of is not None:
+                # Keys are placed by the number of partitions, so the backup overrides PARTITIONS.
+                if (partitions := await self.partitions_of(origin.backup)) is None:
+                    return
+                config = msgspec.structs.replace(config, partitions=partitions)
+            command = make_table(members, nodes, config)
+            status, body = await self._consensus.call(META_GROUP, command)
+        finally:
+            self._making_table = False
         if status == 200:
             log.info(
                 "partition table created: %d partitions on %d queue nodes",
-                self._config.partitions,
-                len(self._config.queue_nodes),
+                config.partitions,
+                len(nodes),
             )
         else:
             log.info("could not create the partition table: %s", body.get("message", status))

@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import json
 import time
+from itertools import product
 from unittest.mock import Mock
+from uuid import uuid4
 
 import msgspec
 import pytest
+from celery import Celery
+from django.contrib.sessions.backends import cache, cached_db
 
+import dss.celery  # noqa: F401 - registers the backend
 from dss.base.errors import Unavailable
-from dss.cli.backup.cache_export import CacheFetcher
+from dss.cli.backup.cache_export import CacheFetcher, kind_of
 from dss.cli.common.http import CliError, Problem, Response
+from dss.client.worker.results import result_key
+from dss.django_tasks import records
+from dss.dramatiq import DssResultBackend
 from dss.storage.cache_files import SavedValue
 
 REVOKED, CHUNK = "celery/revoked/1", f"celery/message/{'0' * 32}/1"
@@ -77,3 +85,19 @@ def test_older_node__supplies_control_state_but_no_other_keys(status, ttl, ttl_m
 def test_older_node_refuses_a_read__the_key_does_not_count_as_missing():
     with pytest.raises(Unavailable, match="403"):
         list(fetch(page(REVOKED), problem(404), problem(403))[0])
+
+
+def test_kinds__match_the_keys_that_the_integrations_build():
+    task_id, chunk = str(uuid4()), f"/{uuid4().hex}/0"
+    results = [result_key("team/" + "q" * 600, "0-1"), records.PREFIX + task_id]
+    for namespace, prefix in product(("celery", "shop"), ("", "eu", "{eu}:", "a/b")):
+        app = Celery(backend=f"dss://127.0.0.1:1/{namespace}", set_as_current=False)
+        app.conf.result_backend_transport_options = {"global_keyprefix": prefix}
+        for make in (app.backend.get_key_for_task, app.backend.get_key_for_group):
+            results += [app.backend.cache_key(make(each)) for each in (task_id, "order/7")]
+        message = Mock(actor_name="mail.send", message_id=task_id)
+        results.append(DssResultBackend(Mock(), namespace=namespace).build_message_key(message))
+    assert {kind_of(key + end) for key in results for end in ("", chunk)} == {"results"}
+    assert kind_of(f"django:a:a:1:{cache.KEY_PREFIX}x") == "sessions"
+    others = [f"django:::1:{cached_db.KEY_PREFIX}x", "django:::1:a/task/1", "task/1", "a/subtask/1"]
+    assert set(map(kind_of, others)) == {"cache"}

@@ -38,15 +38,16 @@ def test_single_backup__is_made_once_whatever_changes_later() -> None:
 
 def test_cache_prefixes__reach_the_job_and_an_unreadable_cache_is_reported() -> None:
     async def scenario() -> None:
-        backup = await _backup(cachePrefixes=["django:", "$(DSS_TOKEN)"])
+        backup = await _backup(cachePrefixes=["django:", "$(DSS_TOKEN)"], include=["results"])
         await backup.reconcile()
         (container,) = backup.api.get("jobs", FIRST)["spec"]["template"]["spec"]["containers"]
         assert container["args"][-2:] == ["--cache-prefix=django:", "--cache-prefix=$$(DSS_TOKEN)"]
+        assert "--include=results" in container["args"]
         backup.succeed(FIRST, cache_error="no primary")
         reason, message = await backup.reconcile(1)
         assert (reason, message.endswith("revocations: no primary")) == ("Succeeded", True)
         assert backup.status["lastSuccessfulBackup"]["cacheError"] == "no primary"
-        assert backup.api.reasons().count("CacheNotSaved") == 1
+        assert backup.api.reasons().count("CacheNotSaved") == backup.metric("incomplete", "") == 1
 
     run(scenario())
 
