@@ -29,6 +29,8 @@ BUGS: Final = (
     "no_admission_barrier",
     "primary_observed_last",
 )
+_ON_OTHER: Final = ("depose", "disconnect", "follow")
+"""The actions that a keeper executes on the server that is not to be the primary."""
 NAMES: Final = ("a", "b")
 EMPTY, OLD, WRITTEN = range(3)
 T = TypeVar("T")
@@ -227,19 +229,25 @@ class Model:
             if keeper.standby:
                 roles = StoreRoles(1, NAMES[primary], keeper.standby)
                 return self._swap(state, number, Keeper(), roles)
-        elif not keeper.connected[1 - primary if action == "follow" else primary]:
+        elif not keeper.connected[1 - primary if action in _ON_OTHER else primary]:
             pass
         elif action == "run_alone":
-            state = _with_server(state, primary, is_primary=True, is_alone=True, follows=False)
+            state, following = _with_server(state, primary, follows=False), "mark"
+        elif action == "mark":
+            state, following = _with_server(state, primary, is_primary=True), "open"
+        elif action == "open":
+            state = _with_server(state, primary, is_alone=True)
         elif action == "attach":
-            keeper, following = keeper._replace(source=NAMES[primary]), "follow"
-        elif action == "follow":
-            follows = keeper.source in NAMES
-            state = _with_server(
-                state, 1 - primary, is_primary=False, is_alone=False, follows=follows
-            )
+            keeper, following = keeper._replace(source=NAMES[primary]), "depose"
+        elif action == "depose":
+            state = _with_server(state, 1 - primary, is_primary=False, is_alone=False)
+            following = "disconnect"
+        elif action == "disconnect":
             if state.write == NAMES[1 - primary] and self._bug != "clients_survive_attach":
                 state = state._replace(write="abandoned")
+            following = "follow"
+        elif action == "follow":
+            state = _with_server(state, 1 - primary, follows=keeper.source in NAMES)
         elif action == "admit":
             state, following = _with_server(state, primary, is_alone=False), "barrier"
         elif _is_confirmed(state, primary) or self._bug == "no_admission_barrier":

@@ -20,6 +20,7 @@ STORE_UNREACHABLE: Final = "store_unreachable"
 STORE_FULL: Final = "store_full"
 STORE_DATA_LOST: Final = "store_data_lost"
 STORE_ALONE: Final = "store_alone"
+STORE_FAILOVER_BLOCKED: Final = "store_failover_blocked"
 
 MESSAGES: Final = {
     DISK_STALLED: "its disk is stalled: a sync does not finish. Check the volume of DATA_DIR",
@@ -35,6 +36,8 @@ MESSAGES: Final = {
     STORE_DATA_LOST: "its backing store has recently lost data. Sessions, task results and "
     "revocations may be missing: check why the store restarted, failed over or was flushed",
     STORE_ALONE: "its backing store runs without a standby. Run `dss store status` for the cause",
+    STORE_FAILOVER_BLOCKED: "it could not fail its backing store over. Run `dss store status` for "
+    "the cause",
 }
 """The text for each cause. None contains a measurement, because the operator writes a DSSCluster's
 status whenever the text changes.

@@ -51,6 +51,8 @@ class PairStatus(msgspec.Struct, frozen=True):
     """Both servers, in the order of the store's URL."""
     advice: str
     """What is wrong and the next step, or empty. It contains no measurement."""
+    failover_blocked: bool = False
+    """True if a server refuses this node's new connections, or the commands that change roles."""
 
 
 class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):

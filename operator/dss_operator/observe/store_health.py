@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from dss.base.node_problems import STORE_ALONE, STORE_DATA_LOST, STORE_FULL, STORE_UNREACHABLE
+from dss.base.node_problems import (
+    STORE_ALONE,
+    STORE_DATA_LOST,
+    STORE_FAILOVER_BLOCKED,
+    STORE_FULL,
+    STORE_UNREACHABLE,
+)
 from dss.base.store_status import PairStatus
 from dss.deploy.kube.names import REDIS_SERVERS
 from dss_operator.clients.node_client import MemberStatus
@@ -19,11 +25,13 @@ from dss_operator.observe.redis_pair import (
 )
 from dss_operator.state import Object, Observed, Resource
 
+_PROMOTE: Final = "dss store promote"
 ALONE: Final = "StoreAlone"
 REASONS: Final = {
     STORE_UNREACHABLE: "StoreUnreachable",
     STORE_DATA_LOST: "StoreDataLost",
     STORE_FULL: "StoreFull",
+    STORE_FAILOVER_BLOCKED: "StoreFailoverBlocked",
     STORE_ALONE: ALONE,
 }
 """The Degraded reason for each store problem that cache nodes report, the most urgent first."""
@@ -47,6 +55,8 @@ def store_problems(
         "StoreUnreachable": f"{cut_off} cannot reach the backing store: check Redis",
         "StoreDataLost": "the backing store has recently lost data: see the cache nodes' logs",
         "StoreFull": f"the backing store is full or nearly full: delete keys, or {larger}",
+        "StoreFailoverBlocked": "Redis refuses the connections that a failover needs: see the "
+        "cache nodes' logs",
         ALONE: "the Redis primary runs alone: bring the other server back",
     }
     found = {REASONS.get(cause) for own in causes.values() for cause in own}
@@ -55,6 +65,8 @@ def store_problems(
     if pair and pair.state == "alone":
         found.add(ALONE)
         messages[ALONE] = _describe_alone(resource, observed, serving_primary(pair))
+        if _PROMOTE in pair.advice:
+            messages[ALONE] = _advice_for_kubectl(resource, pair)
     if advice := describe_missing_primary(resource, pair):
         found.add("StoreUnreachable")
         messages["StoreUnreachable"] = advice
@@ -65,11 +77,15 @@ def describe_missing_primary(resource: Resource, pair: PairStatus | None) -> str
     """Return the pair's advice while it has no primary, in terms of `kubectl dss`, or else ""."""
     if pair is None or pair.state != "no_primary":
         return ""
+    return f"the Redis pair has no primary: {_advice_for_kubectl(resource, pair)}"
+
+
+def _advice_for_kubectl(resource: Resource, pair: PairStatus) -> str:
     command = f"kubectl dss -n {resource.namespace} -c {resource.name} promote"
-    advice = pair.advice.replace("dss store promote", command)
+    advice = pair.advice.replace(_PROMOTE, command)
     for server, seen in zip(REDIS_SERVERS, pair.servers, strict=False):
         advice = advice.replace(seen.name, server)
-    return f"the Redis pair has no primary: {advice}"
+    return advice
 
 
 def redis_status(cluster: str, observed: Observed, statuses: Mapping[str, MemberStatus]) -> Object:

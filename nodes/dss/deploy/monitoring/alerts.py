@@ -451,6 +451,17 @@ ALERTS: Final = (
         "on an empty disk if necessary. Do not restart the primary until it has a standby.",
     ),
     Alert(
+        name="DssStoreFailoverBlocked",
+        expr='max by (job) (dss_node_problem{cause="store_failover_blocked"}) == 1',
+        pending_for="10m",
+        severity="warning",
+        summary="a cache node could not fail the Redis pair over",
+        meaning="The cache works on its open connections, but a server refuses new ones or the "
+        "commands that change roles. The cache fails if either server stops.",
+        check="`dss store status` and the cache node's log show the server's error.",
+        action="Correct the password in `MEMORY_URL`, the user's permissions or the certificates.",
+    ),
+    Alert(
         name="DssStoreFilling",
         expr='max by (job) (dss_node_problem{cause="store_full"}) == 1',
         pending_for="5m",

@@ -18,6 +18,7 @@ from dss.base.node_problems import (
     MESSAGES,
     STORE_ALONE,
     STORE_DATA_LOST,
+    STORE_FAILOVER_BLOCKED,
     STORE_FULL,
     STORE_UNREACHABLE,
 )
@@ -44,6 +45,7 @@ _RECOVERED: Final = {
     STORE_UNREACHABLE: "the backing store responds again",
     STORE_FULL: "the backing store is no longer full",
     STORE_ALONE: "the backing store has a standby again",
+    STORE_FAILOVER_BLOCKED: "the backing store can fail over again",
 }
 """The log line for the end of each problem. The store's adapter logs data losses."""
 _ISOLATED: Final = "this node is cut off from the backing store and from the other cache nodes"
@@ -133,6 +135,8 @@ class StoreMonitor:
             found[STORE_UNREACHABLE] = f"its backing store refuses writes: {self._write_error}"
         elif pair is not None and pair.state in ("alone", "single"):
             found[STORE_ALONE] = f"its backing store runs without a standby: {pair.advice}"
+        if pair is not None and pair.failover_blocked:
+            found[STORE_FAILOVER_BLOCKED] = f"it could not fail its store over: {pair.advice}"
         if self._refusal.is_set or self._is_nearly_full:
             state = "is full, and has refused writes" if self._refusal.is_set else "is nearly full"
             found[STORE_FULL] = f"its backing store {state}. Raise its limit, or delete keys"

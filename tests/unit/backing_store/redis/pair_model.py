@@ -12,9 +12,11 @@ from redis.exceptions import ConnectionError as Disconnected
 from redis.exceptions import ResponseError
 
 from dss.backing_store.redis.pair import probe
+from dss.backing_store.redis.pair.history import History
 from dss.backing_store.redis.pair.keeper import Keeper
 from dss.core.metadata.commands import StoreRoles
 
+HISTORY = History("")
 _ids = itertools.count(1)
 
 
@@ -31,8 +33,6 @@ class Connection:
         if self not in self.server.clients:
             raise Disconnected("closed")
         replies = [self.server.execute(self, command) for command in commands]
-        if commands[0] == ("MULTI",):
-            return [replies]
         for reply in replies:
             if isinstance(reply, Exception):
                 raise reply
@@ -50,12 +50,13 @@ class Server:
         self.host, self.other, self.keys, self.close = host, self, 0, Mock()
         self.info, self.refused, self.commands = {}, set(), []
         self.confirms, self.barriers = True, 0
+        self.history, self.writes = (), ()
         self.restart()
 
     def restart(self):
         self.run_id, self.source, self.users, self.clients = f"run{next(_ids)}", None, {}, set()
         self.settings = {"appendonly": "yes", "appendfsync": "always", probe.MIN_REPLICAS: "1"}
-        self.is_reachable = True
+        self.is_reachable = self.accepts_replica = True
 
     def cut_off(self):
         """Become unreachable for the keeper, but not for the other server."""
@@ -77,9 +78,18 @@ class Server:
         has_access = f">{self.settings.get('masterauth')}" in rules
         return has_access and self.source == (self.other.host, 6379)
 
+    @property
+    def disk(self):
+        """The number of keys, the history's entries, and the version of each write."""
+        return self.keys, self.history, self.writes
+
+    @disk.setter
+    def disk(self, contents):
+        self.keys, self.history, self.writes = contents
+
     def fields(self):
         if self.is_linked:
-            self.keys, self.barriers = self.other.keys, self.other.barriers
+            self.disk, self.barriers = self.other.disk, self.other.barriers
         fields = {
             "run_id": self.run_id, "loading": 0, "db0": f"keys={self.keys}", "aof_enabled": 1,
             "role": "slave" if self.source else "master", "cmdstat_publish": self.barriers,
@@ -112,6 +122,17 @@ class Server:
                 self.source = None if host == "NO" else (host, port)
             case ("ACL", "WHOAMI"):
                 return "default"
+            case ("LRANGE", *_):
+                return [entry.encode() for entry in self.history]
+            case ("EVAL", _, 0, *_):
+                return [max(self.writes, default=self.keys), None]
+            case ("EVAL", _, 1, _, *entries):
+                assert (self.source, self.settings[probe.MIN_REPLICAS]) == (None, "0")
+                self.keys, self.history = self.keys or 1, (*self.history, *entries)
+            case ("ACL", "DRYRUN", *_):
+                return b"OK"
+            case ("ACL", "SETUSER", _, "on" | "off" as rule):
+                self.accepts_replica = rule == "on"
             case ("ACL", "SETUSER", user, *rules):
                 self.users[user] = rules
             case ("CLIENT", "SETNAME", name):
@@ -148,7 +169,7 @@ class Pair:
         self.a.other, self.b.other = self.b, self.a
         self.moved, self.lost = Mock(), Mock()
         servers = {"a": self.a, "b": self.b}
-        self.keeper = Keeper(servers, self.record, self.moved, self.lost, tls=tls)
+        self.keeper = Keeper(servers, self.record, HISTORY, self.moved, self.lost, tls=tls)
 
     @property
     def roles(self):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import signal
 
 import pytest
@@ -66,6 +67,105 @@ def test_one_server_fails_under_writes__all_are_kept_and_the_pair_heals(tmp_path
             primary.kill(lose_disk=True)
             assert {await lab.read(key) for key in keys} == {b"v"}
             assert lab.stores[0].losses_detected == 0
+
+    run(main())
+
+
+@slow
+@pytest.mark.parametrize("is_late", [False, True], ids=["both start", "the standby is late"])
+@pytest.mark.parametrize("has_history", [True, False], ids=["current", "data of 0.2.0"])
+def test_primary_restarts_from_an_older_disk__the_standbys_writes_are_kept(
+    tmp_path, is_late, has_history
+):
+    async def main():
+        async with pair_lab(tmp_path, nodes=1) as lab:
+            await lab.write("deleted")
+            primary, standby = await lab.replicated()
+            if not has_history:
+                assert primary.client.delete("dss:{test}:history")
+            older = shutil.copytree(primary.folder, tmp_path / "older")
+            await lab.write("deleted", None)
+            await lab.write("kept")
+            await lab.stores.pop().stop()
+            standby.kill()
+            primary.kill(lose_disk=True)
+            older.rename(primary.folder)
+            primary.start()
+            await lab.add_node()
+            lab.version = 0
+            if is_late:
+                await lab.write("diverged")
+            standby.start()
+            if is_late:
+                await until(lambda: f"{standby.name} has data that" in lab.status().advice)
+                primary.kill()
+                await lab.stores.pop().stop()
+                store, lab.version = await lab.add_node(), 0
+                await until(lambda: f"promote {standby.name} --force" in lab.status().advice)
+                await store.pair.promote(standby.name, force=True)
+                primary.start()
+            await lab.write("new")
+            assert await lab.replicated() == (standby, primary)
+            assert (await lab.read("kept"), await lab.read("deleted")) == (b"v", None)
+
+    run(main())
+
+
+@slow
+def test_standby_has_another_programs_data__it_is_overwritten_only_on_request(tmp_path):
+    async def main():
+        async with pair_lab(tmp_path) as lab:
+            primary, standby = await lab.replicated()
+            standby.kill(lose_disk=True)
+            standby.start(SINGLE)
+            await until(lambda: "must be restarted" in lab.status().advice)
+            standby.client.set("theirs", 1)
+            standby.client.config_set("min-replicas-to-write", 1)
+            await until(lambda: f"{standby.name} has data that" in lab.status().advice)
+            await lab.stores[0].pair.promote(primary.name, force=False)
+            assert standby.client.exists("theirs")
+            await lab.stores[0].pair.promote(primary.name, force=True)
+            assert await lab.replicated() == (primary, standby)
+
+    run(main())
+
+
+@slow
+@pytest.mark.parametrize("victim", [0, 1], ids=["primary", "standby"])
+@pytest.mark.parametrize("setting", [("maxmemory", "1"), ("replica-serve-stale-data", "no")])
+def test_servers_are_full_or_refuse_stale_reads__the_roles_still_change(tmp_path, victim, setting):
+    async def main():
+        async with pair_lab(tmp_path) as lab:
+            await lab.write("k")
+            servers = await lab.replicated()
+            for server in servers:
+                server.client.config_set(*setting)
+            servers[victim].kill()
+            assert await lab.read("k") == b"v"
+            servers[victim].start((*PAIRED, f"--{setting[0]}", setting[1]))
+            primary, standby = await lab.replicated()
+            timeline = standby.client.lindex("dss:{test}:history", -1)
+            assert timeline.decode() == f"{primary.client.info()['run_id']}:"
+
+    run(main())
+
+
+@slow
+@pytest.mark.parametrize(("mistake", "repair"), [("<pw", ">pw"), ("-replicaof", "+replicaof")])
+def test_credential_would_fail_at_a_failover__it_is_reported_until_it_is_repaired(
+    tmp_path, monkeypatch, mistake, repair
+):
+    monkeypatch.setattr("dss.backing_store.redis.pair.probe.ACCESS_CHECK_S", 0.1)
+
+    async def main():
+        async with pair_lab(tmp_path) as lab:
+            _, standby = await lab.replicated()
+            assert not lab.status().failover_blocked
+            standby.client.execute_command("ACL", "SETUSER", "default", mistake)
+            await until(lambda: lab.status().failover_blocked)
+            assert f"{standby.name} refuses" in lab.status().advice
+            standby.client.execute_command("ACL", "SETUSER", "default", repair)
+            await until(lambda: not lab.status().failover_blocked)
 
     run(main())
 

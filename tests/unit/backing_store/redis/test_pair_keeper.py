@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from instant_timers import instant
 from msgspec.structs import replace
-from pair_model import Server, model_pair
+from pair_model import HISTORY, Server, model_pair
 from redis.exceptions import RedisError
 
 from dss.backing_store.redis.pair import actions
@@ -40,7 +40,7 @@ async def test_fence__disconnects_only_the_keepers_of_earlier_terms():
     server = Server("a")
     connections = [await server.connect() for _ in range(4)]
     for connection, term in zip(connections, (3, 1, 2, 2), strict=True):
-        await actions.fence(connection, term)
+        await actions.fence(connection, term, HISTORY)
     assert [each in server.clients for each in connections] == [True, False, True, True]
 
 
@@ -48,7 +48,7 @@ async def test_fence__disconnects_only_the_keepers_of_earlier_terms():
 async def test_attach__turns_tls_off_and_admission_needs_a_confirmation():
     a, b = Server("a"), Server("b")
     a.refused, b.settings["tls-replication"] = {"shutdown-timeout"}, "yes"
-    primary, other = [await actions.fence(await each.connect(), 1) for each in (a, b)]
+    primary, other = [await actions.fence(await each.connect(), 1, HISTORY) for each in (a, b)]
     await actions.attach(primary, other, tls=False)
     assert b.settings["tls-replication"] == "no"
     with pytest.raises(RedisError, match="does not confirm"):
@@ -132,7 +132,32 @@ async def test_link_is_down__only_an_outdated_address_is_replaced(host, is_synci
         pair.b.info["master_sync_in_progress"] = is_syncing
         for wait_s, expected in ((4.5, 1), (2, attachments)):
             await sleep(wait_s)
-            assert sum("REPLICAOF" in each for each in pair.b.commands) == expected
+            assert sum(each[0] == "REPLICAOF" for each in pair.b.commands) == expected
+
+
+@instant
+async def test_synchronization_keeps_failing__the_attempts_back_off_until_one_succeeds():
+    async with model_pair() as pair:
+        users, pair.a.users, attempts = pair.a.users, {}, []
+        for second in range(200):
+            if pair.a.accepts_replica:
+                attempts.append(second)
+                pair.a.info["sync_full"] = len(attempts)
+            await sleep(1)
+        gaps_s = [later - earlier for earlier, later in pairwise(attempts)]
+        assert gaps_s == pytest.approx([1, 2, 4, 8, 16, 32, 60, 60], abs=1)
+        assert "b keeps failing to copy" in pair.keeper.status().advice
+        pair.a.users = users
+        await sleep(3)
+        assert (pair.keeper.status().advice, pair.a.accepts_replica) == ("", True)
+
+
+@instant
+async def test_another_node_crashes_during_a_backoff__replication_is_enabled_again():
+    async with model_pair() as pair:
+        pair.a.users, pair.a.accepts_replica = {}, False
+        await sleep(2)
+        assert pair.a.accepts_replica
 
 
 @instant

@@ -322,6 +322,8 @@ CASES = {
         one_series("dss_auth_tokens_reload_failed", "0x9 1x50", since(11), "0x9 1 0x50"),
     "DssElectionStuck": one_series("dss_operator_election_stuck", "1x60", since(1), "1 0x60"),
     "DssClusterNotReady": one_series("dss_operator_cluster_ready", "0x60", since(2), "0 0 1x60"),
+    "DssStoreFailoverBlocked":
+        one_series(PROBLEM % "store_failover_blocked", "0x9 1x50", since(20), "0x9 1x7 0x50"),
     "DssBackupIncomplete": one_series("dss_operator_backup_incomplete", "1x60", since(5), "0x60"),
     "DssBackupOld":
         one_series("dss_operator_backup_due_timestamp_seconds", "570x60", since(15), "9000x60"),

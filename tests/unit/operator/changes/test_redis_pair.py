@@ -193,6 +193,7 @@ async def test_machine_of_a_lone_primary_gone__its_volume_is_kept_until_a_forced
         ("store_full", "StoreFull", "True"),
         ("store_data_lost", "StoreDataLost", "True"),
         ("store_alone", "StoreAlone", "True"),
+        ("store_failover_blocked", "StoreFailoverBlocked", "True"),
     ],
 )
 @scenario

@@ -1,4 +1,7 @@
-"""The Redis commands that change the roles in a pair. A restart undoes each of them."""
+"""The Redis commands that change the roles in a pair. A restart undoes each role.
+
+A full Redis refuses MULTI, so the commands are ordered to make every prefix of a step safe.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from typing import Final
 import msgspec
 from redis.exceptions import RedisError, ResponseError
 
+from dss.backing_store.redis.pair.history import History
 from dss.backing_store.redis.pair.probe import (
     MIN_REPLICAS,
     STREAK,
@@ -32,7 +36,7 @@ class Fenced(msgspec.Struct, frozen=True):
     seen: Observation
 
 
-async def fence(pipeline: Pipeline, term: int) -> Fenced:
+async def fence(pipeline: Pipeline, term: int, history: History) -> Fenced:
     """Disconnect the keepers of earlier terms, and then observe the server.
 
     Keepers of the same term stay connected, because only one of them can win the swap.
@@ -43,23 +47,25 @@ async def fence(pipeline: Pipeline, term: int) -> Fenced:
     for client_id, its_term in _KEEPER.findall(clients):
         if int(its_term) < term:
             await pipeline.call("CLIENT", "KILL", "ID", client_id)
-    return Fenced(pipeline, await observe(pipeline))
+    seen = await observe(pipeline)
+    await seen.read_copy(pipeline, history)
+    return Fenced(pipeline, seen)
 
 
-async def run_alone(server: Fenced) -> None:
-    """Make `server` a primary that waits for no standby."""
+async def run_alone(server: Fenced, *writes: Command) -> None:
+    """Make `server` a primary that waits for no standby, and whose first writes are `writes`."""
     if not server.seen.is_primary:
         # WAIT counts any replica, so only the standby may replicate.
         user = await server.pipeline.call("ACL", "WHOAMI")
         await server.pipeline.call_all(
             ("ACL", "SETUSER", user, "-sync", "-psync"), ("CLIENT", "KILL", "TYPE", "replica")
         )
-    await _atomically(
-        server,
-        ("REPLICAOF", "NO", "ONE"),
+        await server.pipeline.call("REPLICAOF", "NO", "ONE")
+    await server.pipeline.call_all(
+        _IGNORE_SNAPSHOT_ERRORS,
         _set("masteruser", USER_PREFIX + server.seen.run_id),
         _set(MIN_REPLICAS, 0),
-        _IGNORE_SNAPSHOT_ERRORS,
+        *writes,
     )
 
 
@@ -76,19 +82,18 @@ async def attach(primary: Fenced, other: Fenced, *, tls: bool) -> None:
         await primary.pipeline.call_all(_set("shutdown-timeout", 0))
     if other.seen.replicates_with_tls != tls:
         await other.pipeline.call_all(_set("tls-replication", "yes" if tls else "no"))
-    await _atomically(
-        other,
+    await other.pipeline.call_all(
         _set(MIN_REPLICAS, 1),
         _set("replica-priority", 0),
         _IGNORE_SNAPSHOT_ERRORS,
         _set("repl-diskless-load", "disabled"),  # An interrupted transfer must not erase the data.
-        _set("masteruser", user),
         _set("masterauth", password),
-        ("REPLICAOF", *primary.seen.address),
+        _set("masteruser", user),
         # The resynchronization discards unconfirmed writes. Their senders must not pass a barrier
         # on the same connection after a later promotion.
         ("CLIENT", "KILL", "TYPE", "normal"),
     )
+    await other.pipeline.call("REPLICAOF", *primary.seen.address)
 
 
 async def require_standby(primary: Fenced) -> None:
@@ -108,10 +113,3 @@ async def mark_admitted(server: Fenced, is_admitted: bool) -> None:
 
 def _set(name: str, value: str | int) -> Command:
     return ("CONFIG", "SET", name, value)
-
-
-async def _atomically(server: Fenced, *commands: Command) -> None:
-    *_, replies = await server.pipeline.call_all(("MULTI",), *commands, ("EXEC",))
-    for reply in replies:
-        if isinstance(reply, RedisError):
-            raise reply

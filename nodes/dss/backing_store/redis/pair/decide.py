@@ -28,6 +28,9 @@ The invariant needs no clock:
 * A restarted standby has another `run_id`, and an empty primary is not resumed while its peer may
   hold data. The recorded primary is observed first. Otherwise it could fill a peer that was seen
   empty, and then lose its disk.
+
+A disk can also lose acknowledged writes, as when it is repaired or reverted. A server that has data
+is therefore passed over or overwritten only for a copy that includes that data (history.py).
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ from typing import Literal
 
 import msgspec
 
+from dss.backing_store.redis.pair.history import WHOLE, Copy
 from dss.core.metadata.commands import StoreRoles
 
 
@@ -52,6 +56,16 @@ class View(msgspec.Struct, frozen=True):
     """The `run_id` of the primary to which the server is attached."""
     is_synced: bool = False
     """True if the server has received its primary's data, and has written it to its disk."""
+    was_attached: bool = False
+    """True if this process's last role was that of a replica."""
+    copy: Copy | None = None
+    """None if it was not read. A step reads it, except from a replica that refuses stale reads."""
+
+    def includes(self, other: View) -> bool:
+        """Return False if `other` may have acknowledged writes that this server lacks."""
+        if not other.has_data or self.copy is None or other.copy is None:
+            return True
+        return self.copy.includes(other.copy)
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -87,7 +101,24 @@ def decide(roles: StoreRoles, views: Views, link: Link) -> Step | None:
         return Step("admit", roles.primary)
     if not primary.is_alone:  # an earlier step was interrupted
         return Step("run_alone", roles.primary)
-    return Step("attach", roles.primary) if is_detached else None
+    may_attach = is_detached and not unmatched_server(roles.primary, views)
+    return Step("attach", roles.primary) if may_attach else None
+
+
+def unmatched_server(name: str, views: Views) -> str:
+    """Return the server that has data which the server `name` lacks, or ""."""
+    return next((other for other, view in views.items() if not views[name].includes(view)), "")
+
+
+def superseded_by(roles: StoreRoles, views: Views, name: str, *, force: bool) -> dict[str, float]:
+    """Return what the server `name` adds to its history when it becomes the primary."""
+    view, found = views[name], {}
+    if view.copy is not None and view.copy.timeline != view.run_id:
+        found[view.copy.timeline] = WHOLE if view.was_attached else view.copy.position
+    if force:
+        visible = (each.copy.timeline for each in views.values() if each.copy)
+        found |= dict.fromkeys((roles.primary_run_id, *visible), WHOLE)
+    return found
 
 
 def _complete_server(roles: StoreRoles, views: Views) -> str:
@@ -95,6 +126,15 @@ def _complete_server(roles: StoreRoles, views: Views) -> str:
     for name, view in views.items():
         if view.run_id == roles.standby:
             return name
+    name = _last_primary(roles, views)
+    if not name or views[name].was_attached or not (newer := unmatched_server(name, views)):
+        return name
+    # A recorded standby had every write when it stopped. Any other server may be outdated too.
+    return newer if roles.standby and not unmatched_server(newer, views) else ""
+
+
+def _last_primary(roles: StoreRoles, views: Views) -> str:
+    """Return the server that holds every write if its disk is intact, or ""."""
     with_data = [name for name, view in views.items() if view.has_data]
     if roles.primary in with_data:
         return roles.primary
@@ -116,6 +156,8 @@ def promotion_refusal(roles: StoreRoles, views: Views, name: str, *, force: bool
     if views[name].run_id == roles.standby:
         return ""
     if primary is not None and primary.is_primary:
+        if unmatched_server(roles.primary, views):
+            return f"first stop {roles.primary}, and then restart the cache nodes"
         return f"{roles.primary} is the primary, and {name} may lack writes. Wait for it to sync"
     if complete:
         return "" if complete == name else f"{complete} holds every write, and is being promoted"

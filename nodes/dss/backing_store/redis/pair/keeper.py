@@ -15,7 +15,17 @@ from msgspec.structs import replace
 from dss.backing_store.ports import RoleRecord
 from dss.backing_store.redis.pair import actions
 from dss.backing_store.redis.pair.actions import Fenced
-from dss.backing_store.redis.pair.decide import Link, Step, View, Views, decide, promotion_refusal
+from dss.backing_store.redis.pair.decide import (
+    Link,
+    Step,
+    View,
+    Views,
+    decide,
+    promotion_refusal,
+    superseded_by,
+    unmatched_server,
+)
+from dss.backing_store.redis.pair.history import History
 from dss.backing_store.redis.pair.probe import INTERVAL_S, SILENCE_S, Observation, Probe
 from dss.backing_store.redis.pair.status import describe
 from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT
@@ -31,6 +41,10 @@ STEP_GRACE_S: Final = 0.4
 """How long a keeper waits after a change of the record, so that the step in progress can finish."""
 PARTITION_GRACE_S: Final = 3.0
 """How long a keeper tolerates being cut off from a primary that still serves other cache nodes."""
+STANDBY_GRACE_S: Final = 5.0
+"""How long a restarted primary waits for its standby to start too, so that their data can be
+compared before new writes make it diverge.
+"""
 REDIRECT_AFTER_S: Final = 5.0
 """A server that cannot connect to an outdated address of its primary gets the new one after this
 time. The delay keeps keepers that see different addresses from interrupting each other.
@@ -64,14 +78,19 @@ class Keeper:
         self,
         servers: Mapping[str, RedisServer],
         record: RoleRecord,
+        history: History,
         on_moved: Callable[[], None],
         on_loss: Callable[[], None],
         *,
         tls: bool,
     ) -> None:
-        self.probes = {name: Probe(server, self._on_probe) for name, server in servers.items()}
+        self.probes = {
+            name: Probe(server, history, self._on_probe) for name, server in servers.items()
+        }
         self.target = ""
         self._record = record
+        self._history = history
+        self._resume_at: float | None = None
         self._on_moved = on_moved
         self._on_loss = on_loss
         self._aliases: dict[str, str] = {}
@@ -88,6 +107,7 @@ class Keeper:
         self._tasks.spawn(self._run(), "redis-keeper")
         for probe in self.probes.values():
             self._tasks.spawn(probe.run(), "redis-probe")
+            self._tasks.spawn(probe.check_access(), "redis-access")
 
     async def stop(self) -> None:
         await self._tasks.stop()
@@ -98,7 +118,8 @@ class Keeper:
         roles = self._known()
         is_stuck = roles is not None and self._has_probed() and not self._due(roles, self._seen())
         error = self._step_error or self._record.problem
-        return describe(self.probes, roles, self._serving(), error, is_stuck=is_stuck)
+        views = self._views(roles or StoreRoles(), self._seen())
+        return describe(self.probes, roles, views, self._serving(), error, is_stuck=is_stuck)
 
     # --- the server for requests ----------------------------------------------------------------
 
@@ -178,6 +199,8 @@ class Keeper:
                 one.is_alone,
                 "" if primary and self._is_misdirected(name, one, primary) else one.follows,
                 one.is_linked and one.is_aof_complete,
+                one.was_attached,
+                one.copy,
             )
             for name, one in seen.items()
             if not (one.is_loading or one.missing_settings)
@@ -199,6 +222,16 @@ class Keeper:
             for probe in self.probes.values()
         )
 
+    def _awaits_standby(self, roles: StoreRoles) -> bool:
+        """Return True if the primary has restarted, and its standby may be about to follow."""
+        seen, now = self._seen(), time.monotonic()
+        primary = seen.pop(roles.primary, None)
+        if not roles.standby or primary is None or primary.has_role or primary.is_loading:
+            self._resume_at = None
+            return False
+        self._resume_at = self._resume_at or now + STANDBY_GRACE_S
+        return any(other.is_loading for other in seen.values()) if seen else now < self._resume_at
+
     # --- steps ----------------------------------------------------------------------------------
 
     async def _run(self) -> None:
@@ -212,8 +245,9 @@ class Keeper:
                 previous = roles
                 await asyncio.sleep(STEP_GRACE_S)
                 continue
+            must_wait = self._awaits_standby(roles) or self._is_briefly_cut_off(roles)
             try:
-                if self._due(roles, self._seen()) and not self._is_briefly_cut_off(roles):
+                if self._due(roles, self._seen()) and not must_wait:
                     await self._step(roles)
                 elif roles != self._record.known and not self._has_renamed:
                     # Only once, because nodes disagree on the name during a rolling restart.
@@ -245,18 +279,24 @@ class Keeper:
             for name in sorted(self._seen(), key=lambda name: name != roles.primary):
                 pipeline = await self.probes[name].connect(SILENCE_S)
                 stack.push_async_callback(pipeline.close, "the step has ended", nowait=True)
-                servers[name] = await actions.fence(pipeline, roles.term)
+                servers[name] = await actions.fence(pipeline, roles.term, self._history)
             yield servers
 
-    async def _execute(self, roles: StoreRoles, step: Step, servers: dict[str, Fenced]) -> bool:
+    async def _execute(
+        self, roles: StoreRoles, step: Step, servers: dict[str, Fenced], *, force: bool = False
+    ) -> bool:
         """Execute `step`. Return False if another keeper has changed the record since `roles`."""
         primary, author = servers[step.primary], secrets.token_hex(8)
+        views = self._views(roles, {name: one.seen for name, one in servers.items()})
+        superseded = superseded_by(roles, views, step.primary, force=force)
         roles = StoreRoles(roles.term + 1, step.primary, "", author, primary.seen.run_id)
         if not await self._record.swap(roles):
             return False
         others = [one for one in servers.values() if one is not primary]
         if step.action == "run_alone":
-            await actions.run_alone(primary)
+            begin = self._history.begin(primary.seen.run_id, superseded)
+            is_needed = superseded or not primary.seen.is_primary
+            await actions.run_alone(primary, *([begin] if is_needed else []))
             for other in others:
                 with suppress(*FAILURES):
                     await actions.mark_admitted(other, False)
@@ -289,11 +329,16 @@ class Keeper:
             if name not in servers:
                 raise Unavailable(f"cannot promote {name}: {self.probes[name].problem}")
             seen = servers[name].seen
+            views = self._views(roles, {key: one.seen for key, one in servers.items()})
+            step = Step("run_alone", name)
             if roles.primary == name and seen.is_primary:
+                if force and name in views and unmatched_server(name, views):
+                    if await self._execute(roles, step, servers, force=True):
+                        self._on_loss()
+                    return False
                 return self._serving() == name
             if seen.is_loading:
                 raise Unavailable(f"{name} is loading its data. Retry when it has finished")
-            views = self._views(roles, {key: one.seen for key, one in servers.items()})
             if seen.missing_settings:
                 refusal = f"{name} must first be restarted with {seen.missing_settings}"
             elif any(one.seen.is_alone and not one.seen.is_primary for one in servers.values()):
@@ -302,7 +347,8 @@ class Keeper:
                 refusal = promotion_refusal(roles, views, name, force=force)
             if refusal:
                 raise Conflict("unsafe_promotion", refusal)
-            is_lossy = roles.primary and promotion_refusal(roles, views, name, force=False)
-            if await self._execute(roles, Step("run_alone", name), servers) and is_lossy:
+            is_forced = bool(promotion_refusal(roles, views, name, force=False))
+            is_done = await self._execute(roles, step, servers, force=is_forced)
+            if is_done and is_forced and roles.primary:
                 self._on_loss()
         return False

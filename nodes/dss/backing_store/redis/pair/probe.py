@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
-from redis.exceptions import RedisError
+from redis.exceptions import RedisError, ResponseError
 
 from dss.backing_store.redis.pair.decide import Link
+from dss.backing_store.redis.pair.history import Copy, History
+from dss.backing_store.redis.pair.sync_backoff import SyncBackoff
 from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, Pipeline
 from dss.backing_store.redis.server import RedisServer
 from dss.backing_store.redis.settings import key_count, parse_info
@@ -27,6 +30,12 @@ BARRIER: Final[tuple[Command, ...]] = (("PUBLISH", "dss:barrier", ""), ("WAIT", 
 """WAIT alone would succeed on a deposed primary whose standby had confirmed all earlier writes.
 PUBLISH gives the standby something new to confirm, and costs no disk sync.
 """
+ACCESS_CHECK_S: Final = 3.0
+"""How often a probe tests whether a role change could connect. Two failures in a row count."""
+_STEP_COMMANDS: Final = (
+    "REPLICAOF NO ONE", "CONFIG SET masteruser x", "ACL SETUSER x", "CLIENT SETNAME x",
+    "CLIENT LIST", "CLIENT KILL ID 1", "EVAL x 0",
+)  # fmt: skip
 _REQUIRED: Final = {"appendonly": "yes", "appendfsync": "always", MIN_REPLICAS: "1"}
 _SETTINGS: Final = (*_REQUIRED, "masteruser", "tls-replication", "replica-announce-*")
 
@@ -44,6 +53,7 @@ class Observation:
         self.is_primary = is_master and bool(marked) and marked == self.run_id
         self.is_alone = is_master and get(MIN_REPLICAS) == "0"
         self.follows = "" if is_master else marked
+        self.was_attached = marked not in ("", self.run_id)
         self.has_role = self.is_primary or bool(self.follows)
         self.missing_settings = " and ".join(
             f"`{name} {value}`"
@@ -68,6 +78,17 @@ class Observation:
         )
         """The address for its peer. Redis blocks while it resolves a name, so this is an IP."""
         self.barriers_seen = get("cmdstat_publish", "")
+        self.full_syncs = int(get("sync_full", 0))
+        self.copy: Copy | None = None
+
+    async def read_copy(self, pipeline: Pipeline, history: History) -> None:
+        if self.is_loading or self.missing_settings:
+            return
+        try:
+            self.copy = await history.read(pipeline, self.run_id, is_primary=self.is_primary)
+        except ResponseError:
+            if not self.follows:  # With `replica-serve-stale-data no`, a replica refuses reads.
+                raise
 
 
 async def observe(pipeline: Pipeline) -> Observation:
@@ -88,22 +109,37 @@ async def is_confirmed(pipeline: Pipeline) -> bool:
     return bool(replicas)
 
 
+async def _check_permissions(pipeline: Pipeline) -> None:
+    """Raise RedisError if the user lacks a command of actions.py. Redis 6 cannot tell."""
+    user = await pipeline.call("ACL", "WHOAMI")
+    trials = [("ACL", "DRYRUN", user, *command.split()) for command in _STEP_COMMANDS]
+    with suppress(ResponseError):
+        for reply in await pipeline.call_all(*trials):
+            if reply != b"OK":
+                raise RedisError(reply.decode(errors="replace"))
+
+
 class Probe:
     """Polls one server, and calls `on_change` with each result.
 
     Attributes:
         seen: the latest observation, or None while the server is unreachable.
         problem: why the server is unreachable. It is empty before the first result.
+        access_problem: why a new connection fails or lacks permissions, although `seen` is set.
         streak: the number of confirmed barriers in a row, or minus the number of unconfirmed ones.
         seen_at: the monotonic time of the latest observation.
         heard_at: the time at which a barrier last arrived from the server's primary.
         receiving_at: the time at which the server was last attached, or connected to its primary.
     """
 
-    def __init__(self, server: RedisServer, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, server: RedisServer, history: History, on_change: Callable[[], None]
+    ) -> None:
         self.server = server
         self.seen: Observation | None = None
-        self.problem = ""
+        self.problem = self.access_problem = ""
+        self.syncs = SyncBackoff()
+        self._history = history
         self.streak = 0
         self.seen_at = self.heard_at = self.receiving_at = time.monotonic()
         self._on_change = on_change
@@ -129,8 +165,28 @@ class Probe:
             if problem != TIMED_OUT and self.seen_at > started + INTERVAL_S:
                 continue  # A closed connection does not show that the server is gone.
             self.seen, self.problem, self.streak = None, problem, 0
+            self.access_problem = ""
             self._on_change()
             await asyncio.sleep(INTERVAL_S)
+
+    async def check_access(self) -> None:
+        """Keep testing new connections: an open one outlives its password or certificate."""
+        problem = ""
+        while True:
+            await asyncio.sleep(ACCESS_CHECK_S)
+            previous, problem = problem, await self._try_access() if self.seen else ""
+            self.access_problem = problem if previous and self.seen else ""
+
+    async def _try_access(self) -> str:
+        try:
+            pipeline = await self.connect(SILENCE_S)
+            try:
+                await _check_permissions(pipeline)
+            finally:
+                await pipeline.close("the check has ended", nowait=True)
+        except FAILURES as error:
+            return str(error) or TIMED_OUT
+        return ""
 
     async def _poll(self) -> None:
         pipeline = await self.connect(SILENCE_S)
@@ -146,10 +202,22 @@ class Probe:
                     self.streak = max(self.streak, 0) + 1
                 else:
                     self.streak = min(self.streak, 0) - 1
+                with suppress(ResponseError):  # The server is up. A step would report the error.
+                    if not (seen.is_linked or seen.replicas):
+                        await seen.read_copy(pipeline, self._history)
+                    await self._limit_syncs(pipeline, seen)
                 self._record(seen)
                 await asyncio.sleep(due - time.monotonic())
         finally:
             await pipeline.close("the probe has ended", nowait=True)
+
+    async def _limit_syncs(self, pipeline: Pipeline, seen: Observation) -> None:
+        if not seen.is_primary:
+            self.syncs = SyncBackoff()
+        elif rule := self.syncs.update(
+            seen.full_syncs, has_replica=seen.replicas > 0, is_confirming=self.streak >= STREAK
+        ):
+            await pipeline.call("ACL", "SETUSER", USER_PREFIX + seen.run_id, rule)
 
     def _record(self, seen: Observation) -> None:
         before, self.seen, self.problem = self.seen, seen, ""

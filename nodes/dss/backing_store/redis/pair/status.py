@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 
+from dss.backing_store.redis.pair.decide import Views, unmatched_server
 from dss.backing_store.redis.pair.probe import Probe
 from dss.base.store_status import PairServer, PairState, PairStatus, ServerRole
 from dss.core.metadata.commands import StoreRoles
@@ -13,6 +14,7 @@ from dss.core.metadata.commands import StoreRoles
 def describe(
     probes: Mapping[str, Probe],
     known: StoreRoles | None,
+    views: Views,
     serving: str,
     error: str,
     *,
@@ -33,7 +35,7 @@ def describe(
     if primary is None:
         state = "no_primary"
         if is_stuck:
-            advice.append(_recovery(roles, servers))
+            advice.append(_recovery(roles, views, servers))
     elif not primary.is_primary:
         state = "single"
     elif not primary.is_alone and probes[serving].link == "failing":
@@ -41,23 +43,52 @@ def describe(
         advice.append(f"{serving} is waiting for a standby that does not confirm")
     elif primary.is_alone or (known is not None and not roles.standby):
         state = "alone"
-        other = next(probe.seen for name, probe in probes.items() if name != serving)
-        if primary.replicas > 1:
-            advice.append(f"a third server replicates from {serving}: stop it")
-        elif other is not None and other.follows and not other.is_receiving:
-            advice.append(f"the other server has not connected to {serving}: see its log")
-        elif other is None:
-            advice.append("start it, or check its address and password in MEMORY_URL")
+        if reason := _why_alone(probes, views, serving):
+            advice.append(reason)
         elif not advice:
             advice.append(f"the other server is catching up with {serving}")
     else:
         state, advice, error = "replicated", [], ""
         if len({probe.seen.maxmemory for probe in probes.values() if probe.seen}) > 1:
             advice.append("give both servers the same maxmemory, or a failover can evict values")
+    refusals = [
+        f"{name} refuses what a failover needs ({probe.access_problem.rstrip('.')}). "
+        "Check the password in MEMORY_URL, its user's permissions and any certificates"
+        for name, probe in probes.items()
+        if probe.access_problem
+    ]
+    advice += refusals[:1]
     if error:
         advice.insert(0, f"the roles cannot change: {error}")
     text = "; ".join(advice) or ("" if state == "replicated" else "a primary is being chosen")
-    return PairStatus(state, roles.primary, bool(roles.standby), roles.term, servers, text)
+    return PairStatus(
+        state, roles.primary, bool(roles.standby), roles.term, servers, text, bool(refusals)
+    )
+
+
+def _why_alone(probes: Mapping[str, Probe], views: Views, serving: str) -> str:
+    """Return what keeps the other server from becoming the standby, or ""."""
+    [(name, other)] = [(name, probe.seen) for name, probe in probes.items() if name != serving]
+    primary = probes[serving]
+    if primary.seen and primary.seen.replicas > 1:
+        return f"a third server replicates from {serving}: stop it"
+    if other is None:
+        return "start it, or check its address and password in MEMORY_URL"
+    if serving in views and unmatched_server(serving, views):
+        return (
+            f"{name} has data that {serving} lacks, and was not overwritten. To keep only that of "
+            f"{name}, stop {serving}, restart the cache nodes, and run: {_force(name)}. To keep "
+            f"only that of {serving}, run: {_force(serving)}"
+        )
+    if other.follows and primary.syncs.is_failing:
+        return f"{name} keeps failing to copy the data: check its log, disk space and memory"
+    if other.follows and not other.is_receiving:
+        return f"the other server has not connected to {serving}: see its log"
+    return ""
+
+
+def _force(name: str) -> str:
+    return f"dss store promote {shlex.quote(name)} --force"
 
 
 def _server(name: str, probe: Probe, roles: StoreRoles, serving: str) -> PairServer:
@@ -78,7 +109,7 @@ def _server(name: str, probe: Probe, roles: StoreRoles, serving: str) -> PairSer
     return PairServer(name, role, seen.keys, "")
 
 
-def _recovery(roles: StoreRoles, servers: list[PairServer]) -> str:
+def _recovery(roles: StoreRoles, views: Views, servers: list[PairServer]) -> str:
     """Return the next step for a pair in which no server may be promoted automatically."""
     if any(server.name == roles.primary and server.role == "syncing" for server in servers):
         return f"{roles.primary} is loading its data"
@@ -90,11 +121,19 @@ def _recovery(roles: StoreRoles, servers: list[PairServer]) -> str:
     is_unconfigured = any(server.role == "unconfigured" for server in servers)
     if is_unconfigured or (len(usable) < 2 and not roles.primary):
         return "the pair is waiting for that server"
-    best = max(usable, key=lambda server: server.keys or 0)
-    command = f"dss store promote {shlex.quote(best.name)} --force"
+    if len(views) < len(usable):
+        return "a server is loading its data"
+    newest = [name for name in views if not unmatched_server(name, views)]
+    if not newest:
+        return (
+            "each server has data that the other lacks. Check that both have the right disk. To "
+            f"keep only the data of one, run: {' or: '.join(map(_force, views))}"
+        )
+    best = newest[0]
     if not roles.primary:
-        return f"both servers hold data. To keep only that of {best.name}, run: {command}"
+        return f"both servers hold data, and {best} has the newest. To keep it, run: {_force(best)}"
     return (
-        f"no server is known to hold every write. Start {roles.primary} with its data. If that is "
-        f"gone, stop the server, accept the loss of what {best.name} lacks, and run: {command}"
+        f"no server is known to hold every write. Start {roles.primary} with its latest data. If "
+        f"that is gone, stop the server, accept the loss of what {best} lacks, and run: "
+        + _force(best)
     )

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from redis.exceptions import RedisError
 
 from dss.backing_store.ports import RoleRecord
+from dss.backing_store.redis.pair.history import History
 from dss.backing_store.redis.pair.keeper import Keeper
 from dss.backing_store.redis.pair.probe import BARRIER, MIN_REPLICAS, observe
 from dss.backing_store.redis.pipeline import Command, OnReplies, Pipeline
@@ -39,7 +40,12 @@ class PairStore(RedisStore):
             for host, port in place.hosts
         }
         self._keeper = Keeper(
-            servers, record, self._on_moved, self._record_loss, tls=place.tls is not None
+            servers,
+            record,
+            History(self._prefix),
+            self._on_moved,
+            self._record_loss,
+            tls=place.tls is not None,
         )
         self.pair = self._keeper
         self._was_alone = False
