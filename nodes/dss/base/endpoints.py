@@ -1,9 +1,10 @@
-"""The endpoints that clients use by default."""
+"""The endpoints that clients use by default, and those that they discover."""
 
 from __future__ import annotations
 
 import os
-from typing import Final
+import re
+from typing import Any, Final
 
 _PORTS: Final = (8001, 8002, 8003, 8011, 8012, 8013, 8021, 8022)
 
@@ -12,3 +13,14 @@ def local_endpoints(*, tls: bool = False) -> list[str]:
     """Return the URLs of `dss up` and Compose. They use TLS if `tls` or DSS_CA_FILE is set."""
     scheme = "https" if tls or os.environ.get("DSS_CA_FILE", "").strip() else "http"
     return [f"{scheme}://127.0.0.1:{port}" for port in _PORTS]
+
+
+def rebase_urls(cluster: Any, endpoint: str) -> None:
+    """Put the nodes of a `dss serve` below the `endpoint` that returned this `GET /v1/cluster`.
+
+    The server cannot see a proxy's path prefix. Without it, its URLs may lead to another server.
+    """
+    base = re.sub(r"/nodes/(lock|queue|cache)-1\Z", "", endpoint)
+    for node in cluster.get("nodes", ()):
+        if str(node.get("url")).endswith(path := f"/nodes/{node.get('id')}"):
+            node["url"] = base + path

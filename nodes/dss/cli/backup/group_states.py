@@ -28,7 +28,7 @@ class StateFetcher:
     def __init__(self, client: HttpClient, wait_s: float) -> None:
         self._client = client
         self._wait_s = wait_s
-        cluster = client.request("any", "GET", "/v1/cluster").json()
+        cluster = client.cluster()
         listed = [node["url"] for node in parse_node_list(cluster) if node["role"] != "cache"]
         self.has_queues = any(node["role"] == "queue" for node in parse_node_list(cluster))
         self.has_cache = any(node["role"] == "cache" for node in parse_node_list(cluster))

@@ -28,7 +28,7 @@ def probe_cluster(client: HttpClient) -> tuple[dict[str, Any], dict[str, Probe]]
     probe = partial(_probe, client)
     with ThreadPoolExecutor(_PROBES_MAX) as pool:
         probes = list(pool.map(probe, client.endpoints))
-        cluster = client.request("any", "GET", "/v1/cluster").json()
+        cluster = client.cluster()
         urls = [node["url"] for node in parse_node_list(cluster)]
         probes += pool.map(probe, [url for url in urls if url not in client.endpoints])
     return cluster, {one["id"]: one for one in probes if one is not None}

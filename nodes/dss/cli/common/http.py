@@ -26,6 +26,7 @@ import msgspec
 
 from dss.base import error_text
 from dss.base.bearer import authorization, require_single_line
+from dss.base.endpoints import rebase_urls
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from dss.base.redaction import redact, redact_url
 from dss.base.trust import (
@@ -281,7 +282,14 @@ class HttpClient:
 
     def list_nodes(self) -> list[dict[str, Any]]:
         """Return every node of the cluster, with its `id`, `role` and `url`."""
-        return parse_node_list(self.request("any", "GET", "/v1/cluster").json())
+        return parse_node_list(self.cluster())
+
+    def cluster(self) -> Any:
+        """Return the body of one node's `GET /v1/cluster`."""
+        response = self.request("any", "GET", "/v1/cluster")
+        parse_node_list(cluster := response.json())
+        rebase_urls(cluster, response.endpoint)
+        return cluster
 
     def _discover(self, role: str) -> list[str]:
         """Return the advertised URLs of the nodes of `role`, or [] if the lookup fails."""

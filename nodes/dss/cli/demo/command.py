@@ -38,7 +38,7 @@ def demo(args: argparse.Namespace) -> int:
     """Generate traffic until a signal arrives or --seconds have passed."""
     http = http_client(args)
     response = http.request("any", "GET", "/v1/cluster")
-    nodes = parse_node_list(response.json())
+    nodes = http.list_nodes()
     routes = _cache_routes(http, [node["url"] for node in nodes if node["role"] == "cache"])
     # The worker logs a traceback for each failed task, but these tasks fail on purpose.
     logging.getLogger("dss").addHandler(logging.NullHandler())

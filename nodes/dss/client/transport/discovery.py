@@ -16,7 +16,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from dss.base.endpoints import local_endpoints
+from dss.base.endpoints import local_endpoints, rebase_urls
 from dss.base.errors import DssError, Invalid, Unauthenticated, Unavailable
 from dss.base.ids import LOCK_GROUP
 from dss.base.redaction import redact_url, scrubbed
@@ -172,6 +172,7 @@ class Nodes:
         views = await self._get_all(list(known), "/v1/cluster")
         self._is_token_accepted = bool(views)
         for url, view in views.items():
+            rebase_urls(view, url)
             self._given_as[str(view.get("node_id"))] = url
         listed: dict[str, tuple[str, str]] = {}  # node id -> (role, URL to use)
         for view in views.values():
