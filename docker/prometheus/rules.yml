@@ -227,6 +227,15 @@ groups:
       summary: the primary of the Redis pair runs without a standby
       description: The cache works, but new writes are on one server only. If that server fails, the store waits for it to return.
       runbook: docs/reference/runbook.md#dssstorealone
+  - alert: DssStoreFailoverBlocked
+    expr: max by (job) (dss_node_problem{cause="store_failover_blocked"}) == 1
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: a cache node could not fail the Redis pair over
+      description: The cache works on its open connections, but a server refuses new ones or the commands that change roles. The cache fails if either server stops.
+      runbook: docs/reference/runbook.md#dssstorefailoverblocked
   - alert: DssStoreFilling
     expr: max by (job) (dss_node_problem{cause="store_full"}) == 1
     for: 5m
