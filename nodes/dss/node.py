@@ -54,6 +54,7 @@ from dss.consensus.split_vote import SplitVote, split_vote_settings
 from dss.consensus.wall_clock import WallClock
 from dss.core.locks.machine import LockMachine
 from dss.core.metadata.machine import MetaMachine
+from dss.core.raft.follower import EntriesLost
 from dss.core.raft.settings import RaftSettings
 from dss.observe import logs, resources
 from dss.observe.metrics import ProcessMonitor, Registry
@@ -66,7 +67,8 @@ from dss.services.queues.capacity import log_budget
 from dss.services.watched_file import WatchedFile
 from dss.storage.cache_files import CacheSeed
 from dss.storage.disk_meter import DiskMeter
-from dss.storage.identity import DataDir
+from dss.storage.identity import DataDir, access_errors
+from dss.storage.presence import Presence
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import Wal
@@ -138,7 +140,8 @@ def run(environ: Mapping[str, str]) -> int:
         return EXIT_CONFIG
     prepare_process(config, config.node_id, has_queues=config.role == "queue")
     try:
-        return uvloop.run(Node(config).run())
+        with access_errors():
+            return uvloop.run(Node(config).run())
     except ConfigProblem as problem:
         print(problem.message, file=sys.stderr)
         return EXIT_CONFIG
@@ -216,7 +219,11 @@ class Node:
                 log.info("stopping%s%s", name, f": {self._failure}" if self._failure else "")
         finally:
             data_dir.close()
-        if self._host is not None and self._host.unsupported:
+        error = self._host and self._host.fatal_error
+        if isinstance(error, EntriesLost):
+            data_dir.mark_reverted()
+            data_dir.check_not_reverted()
+        if isinstance(error, ConfigProblem):
             return EXIT_CONFIG
         return EXIT_FAILED if self._failure else 0
 
@@ -407,6 +414,7 @@ class Node:
 
     def _make_host(self, data_dir: DataDir, links: Links) -> Host:
         config = self.config
+        data_dir.check_not_reverted()
         seed = Seed.open(Path(data_dir.path))
         wal, recovered = Wal.open(data_dir.files("wal"))
         snapshots = SnapshotStore(data_dir.files("snapshots"))
@@ -447,7 +455,9 @@ class Node:
         )
         self._host = host
         self._disk = DiskMonitor(host, DiskMeter(wal, config.data_dir), self._heartbeats)
-        self._services.append(self._disk)
+        presence = Presence(Path(data_dir.path), wal)
+        presence.on_missing = host.on_fatal_error
+        self._services += [self._disk, presence]
         self._seeding = Seeding(host, seed, self._fail) if seed is not None else None
         self._routes += backup.routes(host, config.cluster_id)
         raft_metrics.register(self.registry, host)

@@ -31,6 +31,7 @@ from dss.consensus.split_vote import SplitVote
 from dss.consensus.sync_policy import SyncPolicy
 from dss.consensus.wall_clock import WallClock
 from dss.core.machine import Machine
+from dss.core.raft.follower import EntriesLost
 from dss.core.raft.messages import Configuration, GroupMessage, VoteRequest
 from dss.core.raft.settings import RaftSettings
 from dss.engine import levels
@@ -70,12 +71,38 @@ class Host(GroupViews):
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "_applied_listeners", "_calls", "_deferred_tick", "_offloads", "_preparing",
-        "_reclaim_timer", "_role_listeners", "_scheduler", "_shutdown", "_spare_at_bytes",
-        "_stop_node", "_stopped", "_sync_thread", "_syncing", "_timer", "_timer_at_ms", "_wal",
-        "engine", "events", "flush", "forwarder", "incarnation", "linger_on_call", "links", "loop",
-        "node_id", "settings", "split_vote", "sync_policy", "sync_seconds",
-        "unsupported", "wall_clock",
+        "_applied_listeners",
+        "_calls",
+        "_deferred_tick",
+        "_offloads",
+        "_preparing",
+        "_reclaim_timer",
+        "_role_listeners",
+        "_scheduler",
+        "_shutdown",
+        "_spare_at_bytes",
+        "_stop_node",
+        "_stopped",
+        "_sync_thread",
+        "_syncing",
+        "_timer",
+        "_timer_at_ms",
+        "_wal",
+        "engine",
+        "events",
+        "fatal_error",
+        "flush",
+        "forwarder",
+        "incarnation",
+        "linger_on_call",
+        "links",
+        "loop",
+        "node_id",
+        "settings",
+        "split_vote",
+        "sync_policy",
+        "sync_seconds",
+        "wall_clock",
     )  # fmt: skip
 
     def __init__(
@@ -105,8 +132,8 @@ class Host(GroupViews):
         self.sync_seconds: Histogram | None = None
         self.split_vote = split_vote
         self._stop_node = stop_node
-        self.unsupported = False
-        """True if the node stopped because it does not support a group's feature level."""
+        self.fatal_error: BaseException | None = None
+        """The error that has stopped this node."""
         self.wall_clock: WallClock | None = None
         """Only a queue node has a wall clock."""
         self._wal = wal
@@ -180,7 +207,7 @@ class Host(GroupViews):
             try:
                 step()
             except Exception as error:
-                self._on_fatal_error(error)
+                self.on_fatal_error(error)
 
     def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
         self.forwarder.refused(group, proposal, code, leader)
@@ -214,7 +241,7 @@ class Host(GroupViews):
                 try:
                     done()
                 except Exception as failure:
-                    self._on_fatal_error(failure)
+                    self.on_fatal_error(failure)
 
         future.add_done_callback(finished)
 
@@ -237,7 +264,7 @@ class Host(GroupViews):
                 self._record_sync()
             self._arm()
         except Exception as error:
-            self._on_fatal_error(error)
+            self.on_fatal_error(error)
 
     def _overlap(self) -> None:
         self._is_overlap_due = False
@@ -249,7 +276,7 @@ class Host(GroupViews):
         self._syncing = False
         error = future.exception()
         if error is not None:
-            self._on_fatal_error(error)
+            self.on_fatal_error(error)
             return
         if self._stopped:
             return
@@ -258,7 +285,7 @@ class Host(GroupViews):
             self.engine.finish(_YIELD_CPU)
             self._arm()
         except Exception as failure:
-            self._on_fatal_error(failure)
+            self.on_fatal_error(failure)
             return
         if self.engine.pending:
             self.wake()
@@ -272,10 +299,13 @@ class Host(GroupViews):
             self._spare_at_bytes += SPARE_EVERY_BYTES
             self.loop.call_soon(self._reclaim_space, True)
 
-    def _on_fatal_error(self, error: BaseException) -> None:
+    def on_fatal_error(self, error: BaseException) -> None:
+        """Stop this node because of `error`."""
+        self.fatal_error = self.fatal_error or error
         if isinstance(error, ConfigProblem):
-            self.unsupported = True
             self._fail(error.message)
+        elif isinstance(error, EntriesLost):
+            self._fail(str(error).partition("\n")[0])
         elif isinstance(error, OSError | StorageFailed):
             self._fail(f"the log cannot be written: {error}")
         else:
@@ -328,7 +358,7 @@ class Host(GroupViews):
             if not self.engine.pending:  # Otherwise the pending cycle sets the timer.
                 self._arm()
         except Exception as error:
-            self._on_fatal_error(error)
+            self.on_fatal_error(error)
 
     def _reclaim(self) -> None:
         self._reclaim_space(early=False)
@@ -342,7 +372,7 @@ class Host(GroupViews):
             try:
                 self.engine.reclaim(early=early)
             except Exception as error:
-                self._on_fatal_error(error)
+                self.on_fatal_error(error)
                 return
         self._ensure_spare_segment()  # The reclaim may already have recycled a segment.
 
@@ -405,7 +435,7 @@ class Host(GroupViews):
             self.engine.receive(peer.node_id, peer.incarnation, messages)
         # For example, the disk is full when a snapshot starts to arrive.
         except Exception as error:
-            self._on_fatal_error(error)
+            self.on_fatal_error(error)
 
     # --- ports.Consensus ----------------------------------------------------------------
 

@@ -28,7 +28,9 @@ import msgspec
 
 from dss.base.errors import ConfigProblem, DssError
 from dss.local.options import ServeOptions, UpOptions
-from dss.storage.seed import has_only_seed
+from dss.storage.files import OsFiles
+from dss.storage.seed import has_data, has_only_seed
+from dss.storage.wal import Wal
 
 _FORMAT = 1
 _URL_FILE = "serve.url"
@@ -239,6 +241,23 @@ class DataDir:
                 f"Only --queue can be increased later. Use another --data-dir, or run: {retry}"
             )
 
+    def check_lock_data(self) -> None:
+        """Raise ConfigProblem if the lock nodes would bootstrap a new cluster beside old queues.
+
+        The queue nodes would then delete every queue that the new metadata does not list.
+        """
+        if any(map(has_data, self.path.glob("lock-[0-9]"))):
+            return
+        for path in self.path.glob("queue-[0-9]/wal"):
+            wal, partitions = Wal.open(OsFiles(path))
+            wal.close()
+            if partitions:
+                raise ConfigProblem(
+                    f"{path.parent} belongs to an existing cluster, but no lock node has any data. "
+                    f"Put {self.path / 'lock-1'} and any other lock directories back, because they "
+                    "define the queues. If they are lost, restore a backup into another --data-dir"
+                )
+
     def save_counts(self, lock: int, queue: int, cache: int) -> None:
         """Save the numbers of lock, queue and cache nodes. Call this before nodes write data."""
         old, counts = self.saved_counts(), NodeCounts(lock, queue, cache)
@@ -261,7 +280,8 @@ class DataDir:
         if not found:
             found = secrets.token_hex(_SECRET_BYTES)
             _write_atomically(path, found.encode() + b"\n")
-        path.chmod(0o600)
+        with contextlib.suppress(PermissionError):  # Another user owns the file.
+            path.chmod(0o600)
         return found
 
 

@@ -27,6 +27,7 @@ from dss.local.options import ServeOptions
 from dss.local.single_process import Settings, SingleProcess
 from dss.node import prepare_process
 from dss.observe import resources
+from dss.storage.identity import access_errors
 
 log = logging.getLogger("dss.node")
 
@@ -45,8 +46,9 @@ def serve(options: ServeOptions, environ: Mapping[str, str]) -> int:
     """
     _check_options(options, environ)
     memory_limit_mib = _memory_limit_mib(options)
-    with DataDir(options.data_dir, options) as data:
+    with access_errors(), DataDir(options.data_dir, options) as data:
         _check_counts(data)
+        data.check_lock_data()
         port_owners.check_free(options.host, [options.port], options)
         if options.tls:
             environ = {**environ, **_issue_certificate(data.path / "tls", options.tls_name)}

@@ -35,6 +35,7 @@ from dss.local.readiness import NodeView, leader_line, partitions_led, probe_all
 from dss.local.screen import Screen
 from dss.local.supervisor import NodeCommand, Supervisor
 from dss.local.terminal import own_foreground
+from dss.storage.identity import access_errors
 
 NODE = (sys.executable, "-P", "-m", "dss.cli.main", "node")
 """The command that starts a node. -P stops a local `dss` folder from shadowing the package."""
@@ -74,8 +75,9 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
     background = detach.fork() if options.detach else None
     if isinstance(background, int):
         return background
-    with DataDir(options.data_dir, options) as data:
+    with access_errors(), DataDir(options.data_dir, options) as data:
         data.check_counts(options.lock, options.queue, options.cache)
+        data.check_lock_data()
         nodes = render_local(
             cluster,
             data.path,

@@ -11,9 +11,11 @@ include it, so that a node whose disk was lost or replaced is not mistaken for t
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import secrets
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NoReturn
@@ -26,6 +28,7 @@ from dss.storage.seed import has_only_seed
 
 IDENTITY_NAME: Final = "identity.json"
 LOCK_NAME: Final = "lock"
+REVERTED_NAME: Final = "reverted"
 _FORMAT_VERSION: Final = 1
 _IDENTITY_BYTES_MAX: Final = 64 * 1024
 
@@ -96,11 +99,41 @@ class DataDir:
         OsFiles(self.path).sync_dir()
         return OsFiles(full)
 
+    def mark_reverted(self) -> None:
+        """Record that the directory lacks acknowledged writes. A later leader could not tell."""
+        files = OsFiles(self.path)
+        files.open(REVERTED_NAME, create=True).close()
+        files.sync_dir()
+
+    def check_not_reverted(self) -> None:
+        """Raise ConfigProblem after `mark_reverted`: the node may have forgotten votes, too."""
+        if OsFiles(self.path).exists(REVERTED_NAME):
+            raise ConfigProblem(
+                f"DATA_DIR {self.path} lacks writes that this node has acknowledged, as an older "
+                "copy or snapshot does. Put the latest directory back. If that is lost, start the "
+                "node with an empty data directory, and run: dss members replace "
+                + self.identity.node_id
+            )
+
     def close(self) -> None:
         """Release the lock. The lock file is kept: removing it would race with the next holder."""
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
+
+
+@contextlib.contextmanager
+def access_errors() -> Iterator[None]:
+    """Turn a lack of permissions for a data file into a ConfigProblem."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EPERM, errno.EROFS) or not error.filename:
+            raise
+        raise ConfigProblem(
+            f"{error.filename}: {error.strerror}. Make the data directory and everything in it "
+            f"readable and writable for user {os.geteuid()}"
+        ) from error
 
 
 def _lock(path: str, fd: int) -> None:

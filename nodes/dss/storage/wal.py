@@ -372,6 +372,11 @@ class Wal:
         return self._snapshots_durable.get(group, 0)
 
     @property
+    def segment_name(self) -> str:
+        """The name of the file that is being written. Any thread may read this."""
+        return fmt.segment_name(self._number)
+
+    @property
     def segments(self) -> int:
         """The number of segments in the WAL, including the current one."""
         return len(self._sizes)

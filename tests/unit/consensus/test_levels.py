@@ -222,7 +222,7 @@ def test_capped_node_receives_a_raised_log__stops_and_writes_nothing():
             assert (
                 "group 1 is at feature level 2, this node supports up to 1" in (capped.reasons[0])
             )
-            assert capped.host.unsupported
+            assert isinstance(capped.host.fatal_error, ConfigProblem)
             _, recovered = Wal.open(capped.disk.kill(), segment_bytes=65_536)
             check_recovered(recovered, 1)
 
@@ -239,7 +239,7 @@ def test_entry_of_an_unknown_kind__stops_the_node_and_blocks_its_restart():
             leader.host.engine.mark_dirty(group)
             leader.host.wake()
             await until(lambda: leader.reasons)
-            assert leader.host.unsupported
+            assert isinstance(leader.host.fatal_error, ConfigProblem)
             assert "kind 9" in leader.reasons[0]
             assert leader.machine.idents == []
             _, recovered = Wal.open(leader.disk.kill(), segment_bytes=65_536)

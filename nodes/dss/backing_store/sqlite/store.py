@@ -38,6 +38,9 @@ _NO_SPACE: Final = object()
 """The outcome of a write that was refused because the disk is nearly full."""
 _DEFERRED: Final = object()
 """The outcome of a read that must wait for the next batch."""
+_FILE_GONE: Final = (
+    "the file was deleted, moved or replaced. Put it back, or restart the cache nodes without it"
+)
 _READS: Final = (batching.READ, batching.KEYS, batching.OWNER, batching.USAGE)
 
 
@@ -78,6 +81,7 @@ class SqliteStore(OperationQueue):
         self._watchdog: asyncio.TimerHandle | None = None
         self._scheduled = False
         self._database: sqlite3.Connection | None = None
+        self._inode = 0
         self._sweep_at = time.monotonic() + SWEEP_EVERY_S
 
     async def start(self) -> None:
@@ -196,7 +200,10 @@ class SqliteStore(OperationQueue):
         """
         committing = False
         try:
+            if self._is_file_gone():  # The connection stays open, in case the file returns.
+                return [], f"backing store (sqlite, {self.path}): {_FILE_GONE}", False
             database = self._open()
+            self._inode = self._inode or os.stat(self.path).st_ino
             reading = all(op.kind in _READS for op in batch)
             database.execute("BEGIN" if reading else "BEGIN IMMEDIATE")
             space = 0 if reading else max(self._spare_bytes(), tables.free_bytes(database))
@@ -212,6 +219,12 @@ class SqliteStore(OperationQueue):
             begun = not self._roll_back() or committing
             return [], f"backing store (sqlite, {self.path}): {error}", begun
         return outcomes, "", False
+
+    def _is_file_gone(self) -> bool:
+        try:
+            return bool(self._inode) and os.stat(self.path).st_ino != self._inode
+        except FileNotFoundError:
+            return True
 
     def _spare_bytes(self) -> int:
         """Return how many bytes of values fit on the disk, which is negative inside the reserve."""

@@ -15,6 +15,10 @@ from dss.core.raft.log import SnapshotMeta
 from dss.core.raft.messages import Entry
 
 
+class EntriesLost(AssertionError):
+    """This member has acknowledged entries that its log lacks, as after a disk was reverted."""
+
+
 class Follower(Elections):
     """The part of a Raft member that handles appends, heartbeats and snapshots from the leader."""
 
@@ -87,7 +91,8 @@ class Follower(Elections):
 
     def _follow_commit(self, commit: int) -> None:
         if commit > self.commit_index:
-            assert commit <= self.log.last_index, f"acknowledged entries before {commit} are lost"
+            if commit > self.log.last_index:
+                raise EntriesLost(f"acknowledged entries before {commit} are lost")
             self.commit_index = commit
 
     def _send_ack(self) -> None:

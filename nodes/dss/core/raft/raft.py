@@ -168,7 +168,7 @@ class Raft(Follower):
 
     def _with_trace(self, error: AssertionError) -> AssertionError:
         lines = [f"{self.node_id}, group {self.group}, term {self.term}: {error}", *self.trace]
-        return AssertionError("\n".join(lines))
+        return type(error)("\n".join(lines))
 
     def _check(self) -> None:
         log = self.log

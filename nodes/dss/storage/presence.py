@@ -1,0 +1,64 @@
+"""Notices that a running node's data was deleted, moved or replaced.
+
+Writes and syncs on an open file keep succeeding after that, but the next start would not find them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from dss.base.errors import ConfigProblem
+from dss.base.tasks import BackgroundService
+from dss.storage import durable_mark
+from dss.storage.identity import IDENTITY_NAME
+from dss.storage.wal import Wal
+
+CHECK_INTERVAL_S: Final = 0.5
+
+
+def _inode(path: Path) -> int | None:
+    try:
+        return path.stat().st_ino
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+class Presence(BackgroundService):
+    """Checks a data directory from a thread, and calls `on_missing` if a part of it is gone."""
+
+    def __init__(self, path: Path, wal: Wal) -> None:
+        super().__init__()
+        self.on_missing: Callable[[ConfigProblem], None] = lambda error: None
+        self._path, self._wal = path, wal
+        # A new directory may reuse an inode number, but the WAL keeps its mark open.
+        parts = (path, path / "snapshots", path / "wal", path / "wal" / durable_mark.NAME)
+        self._inodes = {part: _inode(part) for part in parts}
+
+    def missing(self) -> Path | None:
+        """Return a part that is no longer in its place, or None. This blocks on the disk."""
+        for part, inode in self._inodes.items():
+            if _inode(part) != inode:
+                return part
+        segment = self._wal.segment_name
+        for part in (self._path / IDENTITY_NAME, self._path / "wal" / segment):
+            if _inode(part) is None and segment == self._wal.segment_name:
+                return part
+        return None
+
+    async def _run(self) -> None:
+        part = None
+        while part is None:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            with suppress(OSError):  # The WAL reports a broken disk.
+                part = await asyncio.to_thread(self.missing)
+        self.on_missing(
+            ConfigProblem(
+                f"{part} was deleted, moved or replaced while the node was running. Put it back "
+                "before the next start. If it is lost, replace this node (dss members replace), or "
+                "restore a backup if no other node has the data"
+            )
+        )
