@@ -122,12 +122,19 @@ class Server:
                 self.source = None if host == "NO" else (host, port)
             case ("ACL", "WHOAMI"):
                 return "default"
+            case ("EXISTS", _):
+                return bool(self.history)
+            case ("LREM", _, 0, entry):
+                self.history = tuple(each for each in self.history if each != entry)
             case ("LRANGE", *_):
                 return [entry.encode() for entry in self.history]
             case ("EVAL", _, 0, *_):
                 return [max(self.writes, default=self.keys), None]
             case ("EVAL", _, 1, _, *entries):
-                assert (self.source, self.settings[probe.MIN_REPLICAS]) == (None, "0")
+                if self.source or not (
+                    self.settings[probe.MIN_REPLICAS] == "0" or self.other.is_linked
+                ):
+                    return ResponseError("the server refuses writes")
                 self.keys, self.history = self.keys or 1, (*self.history, *entries)
             case ("ACL", "DRYRUN", *_):
                 return b"OK"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import signal
+from unittest.mock import AsyncMock
 
 import pytest
 import redis
@@ -14,6 +15,7 @@ from pair_servers import PAIRED, SINGLE, pair_lab, retry
 from waiting import run, until
 
 from dss.backing_store.ports import StoreUnavailable, StoreUnknown
+from dss.backing_store.redis.pair.history import History
 from dss.base.errors import Conflict, Invalid
 from dss.core.metadata.commands import Origin
 
@@ -75,13 +77,15 @@ def test_one_server_fails_under_writes__all_are_kept_and_the_pair_heals(tmp_path
 @pytest.mark.parametrize("is_late", [False, True], ids=["both start", "the standby is late"])
 @pytest.mark.parametrize("has_history", [True, False], ids=["current", "data of 0.2.0"])
 def test_primary_restarts_from_an_older_disk__the_standbys_writes_are_kept(
-    tmp_path, is_late, has_history
+    tmp_path, monkeypatch, is_late, has_history
 ):
     async def main():
         async with pair_lab(tmp_path, nodes=1) as lab:
             await lab.write("deleted")
             primary, standby = await lab.replicated()
             if not has_history:
+                monkeypatch.setattr(History, "maintain", AsyncMock())
+                await lab.write("other")
                 assert primary.client.delete("dss:{test}:history")
             older = shutil.copytree(primary.folder, tmp_path / "older")
             await lab.write("deleted", None)

@@ -14,6 +14,7 @@ from instant_timers import instant
 from pair_model import model_pair
 
 from dss.backing_store.redis.pair.probe import MIN_REPLICAS
+from dss.base.errors import Conflict
 from dss.core.metadata.commands import StoreRoles
 
 CRASHES = ("crash", "restart", "restart", "power loss", "cut off", "reconnect", "wait")
@@ -89,6 +90,7 @@ async def check(seed, events):
             assert events != CRASHES
             if len(names) == 1:
                 assert scenario.stored() <= set(getattr(pair, names[0]).writes)
+            pair.keeper._diverged = ""  # as after the advised restart of the cache node
             await pair.keeper.promote(names[-1], force=True)
             await sleep(5)
         assert (pair.keeper.status().state, pair.a.disk) == ("replicated", pair.b.disk)
@@ -121,3 +123,59 @@ async def test_power_returns__the_primary_waits_for_a_standby_that_is_starting(i
         assert pair.keeper.target == ""
         await sleep(3)
         assert pair.keeper.target == target
+
+
+@instant
+async def test_primary_is_flushed_without_its_standby__the_flush_and_later_writes_count():
+    async with model_pair() as pair:
+        pair.b.kill()
+        await sleep(2)
+        older, pair.a.disk = pair.a.disk, (1, (), (7,))
+        await sleep(1)
+        pair.b.restart()
+        await sleep(4)
+        assert (pair.roles, pair.b.writes) == (("a", True), (7,))
+        pair.a.restart()
+        pair.b.restart()
+        pair.a.disk = older
+        await sleep(4)
+        assert (pair.roles, pair.a.writes) == (("b", True), (7,))
+        pair.a.restart()
+        pair.a.disk = 1, (), (8,)
+        await sleep(4)
+        assert pair.a.writes == (8,), "the flush does not excuse every later copy without a history"
+
+
+@instant
+async def test_slot_records_can_be_evicted__a_lower_position_is_no_evidence():
+    async with model_pair(formed=False) as pair:
+        pair.record.known, pair.a.disk, pair.b.disk = (
+            StoreRoles(5, "a"),
+            (1, (), (5,)),
+            (1, (), (9,)),
+        )
+        pair.a.info = pair.b.info = {"maxmemory_policy": "allkeys-lru"}
+        await sleep(4)
+        assert pair.roles == ("a", True)
+
+
+@instant
+async def test_standby_restarts_in_the_middle_of_a_switchover__the_pair_heals():
+    async with model_pair() as pair:
+        pair.record.known = StoreRoles(5, "b", "", "another keeper", pair.b.run_id)
+        pair.b.restart()
+        await sleep(5)
+        assert pair.roles == ("b", True)
+
+
+@instant
+async def test_node_has_used_a_diverged_primary__it_must_restart_before_the_other_is_promoted():
+    async with model_pair() as pair:
+        pair.b.restart()
+        pair.b.disk = 1, (), (7,)
+        await sleep(2)
+        pair.a.kill()
+        await sleep(2)
+        assert "restart the cache nodes" in pair.keeper.status().advice
+        with pytest.raises(Conflict, match="restart the cache nodes"):
+            await pair.keeper.promote("b", force=True)

@@ -48,6 +48,8 @@ async def fence(pipeline: Pipeline, term: int, history: History) -> Fenced:
         if int(its_term) < term:
             await pipeline.call("CLIENT", "KILL", "ID", client_id)
     seen = await observe(pipeline)
+    if seen.follows:
+        await pipeline.call_all(_set("replica-serve-stale-data", "yes"))
     await seen.read_copy(pipeline, history)
     return Fenced(pipeline, seen)
 

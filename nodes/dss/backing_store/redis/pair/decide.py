@@ -59,7 +59,7 @@ class View(msgspec.Struct, frozen=True):
     was_attached: bool = False
     """True if this process's last role was that of a replica."""
     copy: Copy | None = None
-    """None if it was not read. A step reads it, except from a replica that refuses stale reads."""
+    """None if it was not read. A step reads it, unless Redis may evict the slot records."""
 
     def includes(self, other: View) -> bool:
         """Return False if `other` may have acknowledged writes that this server lacks."""
@@ -113,8 +113,9 @@ def unmatched_server(name: str, views: Views) -> str:
 def superseded_by(roles: StoreRoles, views: Views, name: str, *, force: bool) -> dict[str, float]:
     """Return what the server `name` adds to its history when it becomes the primary."""
     view, found = views[name], {}
-    if view.copy is not None and view.copy.timeline != view.run_id:
-        found[view.copy.timeline] = WHOLE if view.was_attached else view.copy.position
+    if view.copy is not None and not view.copy.timeline.startswith(view.run_id):
+        is_complete = view.was_attached or view.is_primary
+        found[view.copy.timeline] = WHOLE if is_complete else view.copy.position
     if force:
         visible = (each.copy.timeline for each in views.values() if each.copy)
         found |= dict.fromkeys((roles.primary_run_id, *visible), WHOLE)

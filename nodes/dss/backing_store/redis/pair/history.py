@@ -13,12 +13,14 @@ The data therefore contains a list of its earlier timelines, each with the posit
   disk may have been truncated or reverted.
 * A forced promotion also supersedes the timelines that the administrator gives up.
 
-Data of 0.2.0 has no list, and counts as the timeline "".
+Data of 0.2.0 has no list, and counts as the timeline "". A running primary without a list
+starts one.
 """
 
 from __future__ import annotations
 
 import math
+import secrets
 from collections.abc import Mapping
 from typing import Final
 
@@ -29,7 +31,7 @@ from dss.backing_store.redis.pipeline import Command, Pipeline
 from dss.base.slots import SLOTS
 
 WHOLE: Final = math.inf
-"""The position after every write of a timeline. A running primary is at this position."""
+"""The position after every write of a timeline. A primary that runs alone is at this position."""
 ENTRIES_MAX: Final = 200
 """A promotion adds about two entries. A copy that is older than all needs an administrator."""
 
@@ -67,13 +69,13 @@ class History:
     def __init__(self, prefix: str) -> None:
         self._key, self._slots = f"{prefix}history", f"{prefix}slot:"
 
-    async def read(self, pipeline: Pipeline, run_id: str, *, is_primary: bool) -> Copy:
+    async def read(self, pipeline: Pipeline, run_id: str, *, is_writing: bool) -> Copy:
         entries = await pipeline.call("LRANGE", self._key, -ENTRIES_MAX, -1)
         numbers = (
-            [] if is_primary else await pipeline.call("EVAL", _SEQUENCES, 0, self._slots, SLOTS)
+            [] if is_writing else await pipeline.call("EVAL", _SEQUENCES, 0, self._slots, SLOTS)
         )
         try:
-            position = WHOLE if is_primary else sum(map(int, filter(None, numbers)))
+            position = WHOLE if is_writing else sum(map(int, filter(None, numbers)))
             # Without any record of this cluster, the data is related to no other copy.
             timeline, superseded = "" if position else f"unrelated-{run_id}", {}
             for entry in entries:
@@ -85,7 +87,15 @@ class History:
             ) from error
         return Copy(timeline, position, superseded)
 
-    def begin(self, run_id: str, superseded: Mapping[str, float]) -> Command:
-        """Return the command that puts a writable server's data on the timeline `run_id`."""
+    async def maintain(self, pipeline: Pipeline, run_id: str, *, has_standby: bool) -> None:
+        """Give a primary a history if it has none, as after an upgrade from 0.2.0 or a FLUSHALL."""
+        if not await pipeline.call("EXISTS", self._key):
+            timeline = f"{run_id}-{secrets.token_hex(4)}"  # A flush resets the position.
+            await pipeline.call_all(self.begin(timeline, {"": WHOLE, run_id: WHOLE}))
+        elif has_standby:  # Both copies have a history, so any later one without it is unrelated.
+            await pipeline.call("LREM", self._key, 0, ":")
+
+    def begin(self, timeline: str, superseded: Mapping[str, float]) -> Command:
+        """Return the command that puts a writable server's data on a new timeline."""
         entries = [f"{name}:{'' if end == WHOLE else end}" for name, end in superseded.items()]
-        return ("EVAL", _APPEND, 1, self._key, *entries, f"{run_id}:")
+        return ("EVAL", _APPEND, 1, self._key, *entries, f"{timeline}:")

@@ -56,6 +56,9 @@ PROMOTION_TIMEOUT_S: Final = 8.0
 FIRST_ADMISSION_TERM: Final = 4
 """Below this term, a pair is still forming, so two empty servers do not show a loss."""
 
+_RESTART_FIRST: Final = (
+    "restart the cache nodes before you promote {0}, or they discard its values as outdated"
+)
 _DONE: Final = {
     "run_alone": "%s is the primary, without a standby",
     "attach": "the other server is copying the data of %s",
@@ -96,6 +99,8 @@ class Keeper:
         self._aliases: dict[str, str] = {}
         """This node's name for each server that the record has called by another name."""
         self._has_renamed = False
+        self._diverged = ""
+        """The server that has data which is missing in the primary that this node last used."""
         self._tls = tls
         self._probed = asyncio.Event()
         self._mutex = asyncio.Lock()
@@ -118,6 +123,8 @@ class Keeper:
         roles = self._known()
         is_stuck = roles is not None and self._has_probed() and not self._due(roles, self._seen())
         error = self._step_error or self._record.problem
+        if is_stuck and self._diverged and not self._serving():
+            error = error or _RESTART_FIRST.format(self._diverged)
         views = self._views(roles or StoreRoles(), self._seen())
         return describe(self.probes, roles, views, self._serving(), error, is_stuck=is_stuck)
 
@@ -245,6 +252,11 @@ class Keeper:
                 previous = roles
                 await asyncio.sleep(STEP_GRACE_S)
                 continue
+            views = self._views(roles, self._seen())
+            if len(views) == 2 and roles.primary in views and views[roles.primary].is_alone:
+                self._diverged = unmatched_server(roles.primary, views)
+            elif roles.standby:
+                self._diverged = ""
             must_wait = self._awaits_standby(roles) or self._is_briefly_cut_off(roles)
             try:
                 if self._due(roles, self._seen()) and not must_wait:
@@ -345,6 +357,8 @@ class Keeper:
                 refusal = "the other server accepts writes. Restart it with the pair's settings"
             else:
                 refusal = promotion_refusal(roles, views, name, force=force)
+            if name == self._diverged and not refusal:
+                refusal = _RESTART_FIRST.format(name)
             if refusal:
                 raise Conflict("unsafe_promotion", refusal)
             is_forced = bool(promotion_refusal(roles, views, name, force=False))

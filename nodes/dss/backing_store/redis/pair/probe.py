@@ -79,16 +79,13 @@ class Observation:
         """The address for its peer. Redis blocks while it resolves a name, so this is an IP."""
         self.barriers_seen = get("cmdstat_publish", "")
         self.full_syncs = int(get("sync_full", 0))
+        self._evicts_records = get("maxmemory_policy", "").startswith("allkeys")
         self.copy: Copy | None = None
 
     async def read_copy(self, pipeline: Pipeline, history: History) -> None:
-        if self.is_loading or self.missing_settings:
-            return
-        try:
-            self.copy = await history.read(pipeline, self.run_id, is_primary=self.is_primary)
-        except ResponseError:
-            if not self.follows:  # With `replica-serve-stale-data no`, a replica refuses reads.
-                raise
+        if not (self.is_loading or self.missing_settings or self._evicts_records):
+            is_writing = self.is_primary and self.is_alone
+            self.copy = await history.read(pipeline, self.run_id, is_writing=is_writing)
 
 
 async def observe(pipeline: Pipeline) -> Observation:
@@ -206,6 +203,9 @@ class Probe:
                     if not (seen.is_linked or seen.replicas):
                         await seen.read_copy(pipeline, self._history)
                     await self._limit_syncs(pipeline, seen)
+                    if seen.is_primary:
+                        has_standby = self.streak > 0 and not seen.is_alone
+                        await self._history.maintain(pipeline, seen.run_id, has_standby=has_standby)
                 self._record(seen)
                 await asyncio.sleep(due - time.monotonic())
         finally:

@@ -123,11 +123,12 @@ def _recovery(roles: StoreRoles, views: Views, servers: list[PairServer]) -> str
         return "the pair is waiting for that server"
     if len(views) < len(usable):
         return "a server is loading its data"
-    newest = [name for name in views if not unmatched_server(name, views)]
-    if not newest:
+    with_data = [name for name, view in views.items() if view.has_data] or views
+    newest = [name for name in with_data if not unmatched_server(name, views)]
+    if not newest or (len(newest) > 1 and not all(view.copy for view in views.values())):
         return (
-            "each server has data that the other lacks. Check that both have the right disk. To "
-            f"keep only the data of one, run: {' or: '.join(map(_force, views))}"
+            "each server may have data that the other lacks. Check that both have the right disk. "
+            f"To keep only the data of one, run: {' or: '.join(map(_force, views))}"
         )
     best = newest[0]
     if not roles.primary:
