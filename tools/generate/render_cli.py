@@ -23,9 +23,9 @@ The package installs two programs: `dss`, and the kubectl plugin `kubectl dss`. 
 `--version`, and every command accepts `--help`. Write options after the command's name. Put `--`
 before an argument that starts with a dash. See also the [exit codes](compatibility.md#exit-codes).
 
-A command that has the option `--yes` asks before it deletes data that you did not name item by
-item, but only if standard input and standard error are a terminal. Except for `dss queue delete`,
-it also does not ask with `--json`, or if its output is redirected.
+The commands with the option `--yes` ask for confirmation when you type them in a terminal.
+`dss queue delete` asks whenever standard input and standard error are a terminal. The others do not
+ask in a script, under a wrapper such as `uv run`, with `--json`, or if their output is redirected.
 """
 _DSS: Final = """
 The `dss` command reads these environment variables: `DSS_ENDPOINTS` is the default for

@@ -1,7 +1,10 @@
-"""A destructive command asks on a terminal, and never makes a script wait."""
+"""A destructive command asks on a terminal, except in a script."""
 
 import io
+import os
+import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 from fake_node import dss
@@ -76,3 +79,18 @@ def test_command_that_names_all_it_deletes__does_not_ask(run, line):
 def test_counts_are_unknown__the_queue_does_not_count_as_empty(run, verb):
     question, has_written = run(f"queue {verb} lost")
     assert ("unknown number" in question, has_written) == (True, False)
+
+
+@pytest.mark.parametrize(("job_control", "asks"), [("-m", True), ("+m", False)])
+def test_real_terminal__a_typed_command_asks_but_one_in_a_script_does_not(serve, job_control, asks):
+    node = serve({".*": (200, {"deleted": 0, "next": None})})
+    command = [sys.executable, "-m", "dss.cli.main", "cache", "rm", "--prefix=a"]
+    login = "import os, sys; os.login_tty(os.dup(0)); os.execvp('sh', sys.argv[1:])"
+    shell = ["sh", job_control, "-c", '"$@"; exit', "sh", *command, f"--endpoints={node.url}"]
+    with ExitStack() as stack:
+        keyboard, terminal = os.openpty()
+        stack.callback(os.close, keyboard)
+        stack.callback(os.close, terminal)
+        os.write(keyboard, b"n\n")
+        code = subprocess.call([sys.executable, "-c", login, *shell], stdin=terminal, timeout=60)
+    assert (code, len(node.requests)) == ((1, 0) if asks else (0, 1))

@@ -1,8 +1,9 @@
-"""Asks for confirmation before a destructive command runs, but never makes a script wait."""
+"""Asks for confirmation before a destructive command runs, unless a script runs it."""
 
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 
 from dss.base.errors import EXIT_FAILED
@@ -16,8 +17,16 @@ def can_ask(args: argparse.Namespace) -> bool:
 
 
 def should_ask(args: argparse.Namespace) -> bool:
-    """Like `can_ask`, but False if a program reads the result: scripts run on terminals too."""
-    return can_ask(args) and not args.json and sys.stdout.isatty()
+    """Like `can_ask`, but False for a script that was started from a terminal."""
+    return can_ask(args) and not args.json and sys.stdout.isatty() and not _is_part_of_job()
+
+
+def _is_part_of_job() -> bool:
+    """Return True if a script has started this process. A typed command leads its process group."""
+    try:
+        return os.tcgetpgrp(sys.stdin.fileno()) != os.getpid()
+    except (OSError, AttributeError):  # not the controlling terminal, or Windows
+        return False
 
 
 def confirm(question: str) -> None:

@@ -11,7 +11,7 @@ from dss.base import error_text
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.cli.common.http import CliError, Problem, query
 from dss.cli.common.output import GOOD, Output, Styled, duration, escape_controls, truncate
-from dss.cli.queues.nodes import QueueClient, body_of, dead_match, summary_of
+from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, body_of, dead_match, summary_of
 
 SEARCH_REQUESTS_MAX: Final = 10
 """How many requests a search makes before it stops. Each one reads thousands of messages."""
@@ -63,7 +63,7 @@ def read_page(
             page: dict[str, Any] = client.request("GET", args.queue, target).json(exact=True)
         except Problem as problem:
             if filters.get("search") and error_text.is_unknown_field(str(problem)):
-                raise CliError(
+                raise UnsupportedRoute(
                     "the queue node runs an older release, which cannot search. Upgrade it first",
                     EXIT_FAILED,
                 ) from None

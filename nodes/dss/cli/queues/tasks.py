@@ -19,7 +19,7 @@ from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, Problem, query
 from dss.cli.common.output import BAD, Output, Styled, duration, escape_controls
 from dss.cli.common.suggestions import command
-from dss.cli.queues.nodes import QueueClient
+from dss.cli.queues.nodes import QueueClient, UnsupportedRoute
 from dss.cli.queues.peek import Item, read_page
 
 CANCELLED_TTL_MS: Final = 86_400_000
@@ -61,13 +61,18 @@ def cancel(args: argparse.Namespace) -> int:
 def _find(args: argparse.Namespace) -> Item:
     """Return the message that has the given id, or whose task has."""
     message = None if args.by == "task" else _message_with_id(args)
-    # Only Celery and Dramatiq let a program choose a task id, which can equal a message's id.
-    is_unique = message and message.get("task", {}).get("framework") not in ("celery", "dramatiq")
-    tasks = [] if args.by == "message" or is_unique else _tasks_with_id(args)
+    # The queues of these workers hold no tasks with an id that a program has chosen.
+    is_unique = message and message.get("task", {}).get("framework") in ("worker", "django")
+    try:
+        tasks = [] if args.by == "message" or is_unique else _tasks_with_id(args)
+    except UnsupportedRoute:
+        if message is None:
+            raise
+        return message
     if message and (others := [one for one in tasks if one["id"] != message["id"]]):
         raise CliError(
-            f"nothing was cancelled: {args.id} is the message id of {message['task']['name']}, and "
-            f"the task id of {others[0]['task']['name']}. Add --by message or --by task",
+            f"nothing was cancelled: {args.id} is the task id of {others[0]['task']['name']}, and "
+            "also the id of another message. Add --by task or --by message",
             EXIT_FAILED,
             "ambiguous_id",
         )

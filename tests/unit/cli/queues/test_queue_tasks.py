@@ -91,6 +91,8 @@ def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys
             assert "cancelled task other" in (await dss("cancel", "celery", each))[1]
         assert f"cancelled task {by}" in (await dss("cancel", "celery", ambiguous, "--by", by))[1]
         assert (await dss("cancel", "celery", ambiguous, "--by", by))[0] == 1
+        await send("task", plain := await queue.send("not a task"))
+        assert "--by task" in (await dss("cancel", "celery", plain))[2]
 
     with_dss(capsys, scenario)
 
