@@ -303,7 +303,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         parse=_integer(1, PARTITIONS_MAX), expected=f"1 to {PARTITIONS_MAX}", example="32",
         unit="partitions",
         description="The number of queue partitions, each a Raft group. It cannot change after "
-        "bootstrap.",
+        "bootstrap. A restored cluster has the number of its backup.",
     ),
     Variable(
         name="REPLICATION_FACTOR", field="replication_factor", scope="cluster", default="3",

@@ -241,12 +241,12 @@ class DataDir:
                 f"Only --queue can be increased later. Use another --data-dir, or run: {retry}"
             )
 
-    def check_lock_data(self) -> None:
+    def check_lock_data(self, lock: int) -> None:
         """Raise ConfigProblem if the lock nodes would bootstrap a new cluster beside old queues.
 
         The queue nodes would then delete every queue that the new metadata does not list.
         """
-        if any(map(has_data, self.path.glob("lock-[0-9]"))):
+        if any(has_data(self.path / f"lock-{n + 1}") for n in range(lock)):
             return
         for path in self.path.glob("queue-[0-9]/wal"):
             wal, partitions = Wal.open(OsFiles(path))

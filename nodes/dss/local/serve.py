@@ -48,7 +48,7 @@ def serve(options: ServeOptions, environ: Mapping[str, str]) -> int:
     memory_limit_mib = _memory_limit_mib(options)
     with access_errors(), DataDir(options.data_dir, options) as data:
         _check_counts(data)
-        data.check_lock_data()
+        data.check_lock_data(_COUNTS.lock)
         port_owners.check_free(options.host, [options.port], options)
         if options.tls:
             environ = {**environ, **_issue_certificate(data.path / "tls", options.tls_name)}

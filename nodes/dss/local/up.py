@@ -77,7 +77,7 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
         return background
     with access_errors(), DataDir(options.data_dir, options) as data:
         data.check_counts(options.lock, options.queue, options.cache)
-        data.check_lock_data()
+        data.check_lock_data(options.lock)
         nodes = render_local(
             cluster,
             data.path,

@@ -34,20 +34,17 @@ class Presence(BackgroundService):
         super().__init__()
         self.on_missing: Callable[[ConfigProblem], None] = lambda error: None
         self._path, self._wal = path, wal
-        # A new directory may reuse an inode number, but the WAL keeps its mark open.
-        parts = (path, path / "snapshots", path / "wal", path / "wal" / durable_mark.NAME)
-        self._inodes = {part: _inode(part) for part in parts}
+        # Only an open file is sure to keep its inode number, and the WAL keeps this one open.
+        self._mark = path / "wal" / durable_mark.NAME
+        self._mark_inode = _inode(self._mark)
 
     def missing(self) -> Path | None:
         """Return a part that is no longer in its place, or None. This blocks on the disk."""
-        for part, inode in self._inodes.items():
-            if _inode(part) != inode:
-                return part
         segment = self._wal.segment_name
-        for part in (self._path / IDENTITY_NAME, self._path / "wal" / segment):
-            if _inode(part) is None and segment == self._wal.segment_name:
-                return part
-        return None
+        for name in ("", IDENTITY_NAME, "snapshots", "wal", f"wal/{segment}"):
+            if _inode(self._path / name) is None and segment == self._wal.segment_name:
+                return self._path / name
+        return None if _inode(self._mark) == self._mark_inode else self._mark
 
     async def _run(self) -> None:
         part = None

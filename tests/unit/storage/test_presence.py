@@ -23,7 +23,7 @@ def wal(tmp_path):
     ("pattern", "is_replaced"),
     [
         *[(each, False) for each in ("", "identity.json", "snapshots", "wal", "wal/*.wal")],
-        *[(each, True) for each in ("", "snapshots", "wal")],
+        *[(each, True) for each in ("", "wal")],
     ],
 )
 def test_part_is_moved_or_replaced_by_a_copy__it_is_named(tmp_path, wal, pattern, is_replaced):
