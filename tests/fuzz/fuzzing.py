@@ -64,7 +64,8 @@ class Fuzzer:
         self._http = requests.Session()
         self._seen: dict[str, list[Any]] = {"session": [], "token": [], "receipt": []}
         document = self._http.get(f"{urls[0]}/openapi.json", timeout=RESPONSE_TIMEOUT_S).json()
-        role = self._http.get(f"{urls[0]}/v1/cluster", timeout=RESPONSE_TIMEOUT_S).json()["role"]
+        cluster = self._http.get(f"{urls[0]}/v1/cluster", timeout=RESPONSE_TIMEOUT_S).json()
+        role, self._members = cluster["role"], [node["id"] for node in cluster["nodes"]]
         document["paths"] = {
             path: {method: each for method, each in methods.items() if role in each["x-roles"]}
             for path, methods in document["paths"].items()
@@ -141,6 +142,9 @@ class Fuzzer:
 
     def _send(self, case: Case) -> None:
         route = f"{case.method} {case.path}"
+        # Generated strings can be real ids, and removing a member would leave it unready for good.
+        if case.method == "DELETE" and (case.path_parameters or {}).get("node_id") in self._members:
+            return
         try:
             response = case.call(
                 base_url=self._random.choice(self._urls),
