@@ -125,6 +125,13 @@ def test_cache_fails__every_command_warns_and_the_last_complete_backup_stays(nod
     out, err = capsys.readouterr()
     assert out.startswith("verified: queues 1, messages 3")
     assert ("INCOMPLETE" in out, "lacks cache values" in err) == (True, True)
+    folder = Path(report["location"])
+    peers = (NodeSpec("a", "a", 1, 2),)
+    config = NodeConfig(
+        node_id="a", role="lock", data_dir=f"{folder}-data", raft_peers=peers, queue_nodes=peers
+    )
+    commands.restore_node(lambda: Folder(folder), config)
+    assert "lacks cache values" in capsys.readouterr().err
     out, _ = back_up("--keep", "1", "--require-complete", exit_code=EXIT_FAILED)
     assert ("INCOMPLETE" in out, Path(out.split()[0]).exists()) == (True, True)
 
