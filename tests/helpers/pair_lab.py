@@ -83,7 +83,9 @@ class PairMembers(TlsMembers):
         if "primary" in roles:
             state = "replicated" if "standby" in roles else "alone"
         servers = [PairServer(host_of(server), self.role(server), 1, "") for server in SERVERS]
-        advice = f"run: dss store promote {host_of(SECOND)} --force"
+        advice = (
+            f"run: dss store promote {host_of(SECOND)} --force" if state == "no_primary" else ""
+        )
         return PairStatus(state, host_of(self.primary), "standby" in roles, 1, servers, advice)
 
     async def get(self, host, path, token):

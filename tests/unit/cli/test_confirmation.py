@@ -23,7 +23,7 @@ QUESTIONS = {
 
 
 @pytest.fixture
-def run(serve, monkeypatch, capsys):
+def execute(serve, monkeypatch, capsys):
     """Return a function that runs a command, and returns its question and whether it wrote."""
     nodes = [{"id": "lock-2", "role": "lock", "url": "http://127.0.0.1:1"}]
     node = serve({
@@ -47,18 +47,18 @@ def run(serve, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("line", QUESTIONS)
-def test_on_a_terminal__only_yes_lets_the_command_write(run, line):
+def test_on_a_terminal__only_yes_lets_the_command_write(execute, line):
     for answer, agrees in {"": False, "\n": False, "no\n": False, " Y\r\n": True}.items():
-        question, has_written = run(line, answer)
+        question, has_written = execute(line, answer)
         assert QUESTIONS[line] in question
         assert has_written == agrees
 
 
 @pytest.mark.parametrize("line", QUESTIONS)
-def test_in_a_script__nothing_is_asked(run, line):
+def test_in_a_script__nothing_is_asked(execute, line):
     for redirected in STREAMS:
-        assert run(line, terminals=set(STREAMS) - {redirected}) == ("", True)
-    assert run(f"{line} --yes") == run(f"{line} --json") == ("", True)
+        assert execute(line, terminals=set(STREAMS) - {redirected}) == ("", True)
+    assert execute(f"{line} --yes") == execute(f"{line} --json") == ("", True)
 
 
 @pytest.mark.parametrize(
@@ -71,13 +71,13 @@ def test_in_a_script__nothing_is_asked(run, line):
         "store promote redis-2",
     ],
 )
-def test_command_that_names_all_it_deletes__does_not_ask(run, line):
-    assert run(line) == ("", True)
+def test_command_that_names_all_it_deletes__does_not_ask(execute, line):
+    assert execute(line) == ("", True)
 
 
 @pytest.mark.parametrize("verb", ["purge", "delete"])
-def test_counts_are_unknown__the_queue_does_not_count_as_empty(run, verb):
-    question, has_written = run(f"queue {verb} lost")
+def test_counts_are_unknown__the_queue_does_not_count_as_empty(execute, verb):
+    question, has_written = execute(f"queue {verb} lost")
     assert ("unknown number" in question, has_written) == (True, False)
 
 

@@ -188,7 +188,7 @@ def test_join_for_another_incarnation__is_ignored(tmp_path):
         response = await first.links.call(
             "lock-2", "found.join", msgspec.msgpack.encode("x"), 1_000
         )
-        assert response == msgspec.msgpack.encode((second.incarnation, True, ""))
+        assert response == msgspec.msgpack.encode((second.incarnation, True, "", 0))
         assert not second.bootstrapped
 
     run_with_lock_nodes(tmp_path, scenario)
