@@ -62,6 +62,7 @@ from dss.observe.traffic import Traffic
 from dss.services import member_metrics
 from dss.services.cache.agreement import make_peer_list
 from dss.services.cache_restore import CacheRestore
+from dss.services.installation import Installation
 from dss.services.peer_lists import PeerLists
 from dss.services.queues.capacity import log_budget
 from dss.services.watched_file import WatchedFile
@@ -259,6 +260,11 @@ class Node:
         )
         self._services.append(self._heartbeats)
         host = self._make_host(data_dir, links) if config.role != "cache" else None
+        self.installation = links.gate = Installation(config, data_dir.incarnation, links)
+        self.installation.on_change = links.check_peers
+        if host is not None:
+            self.installation.on_reverted = lambda why: host.on_fatal_error(EntriesLost(why))
+        self._services.append(self.installation)
         build: dict[str, Callable[[Host | None, Links, DataDir], _ReadStatus]] = {
             "lock": self._build_lock_role,
             "queue": self._build_queue_role,
@@ -523,6 +529,7 @@ class Node:
         bootstrap = Bootstrap(self.config, host, links, machines, self._seeding)
         metadata = MetadataService(host, links, self.config)
         metadata.partitions_of = bootstrap.partitions_of
+        metadata.on_installation = self.installation.adopt
         self._nodes = metadata.nodes
         lock_bytes = self._shared.lock_bytes if self._shared else 0
         locks = LockService(host, links, entries_max=lock_bytes // limits.LOCK_ENTRY_BYTES)
@@ -545,7 +552,8 @@ class Node:
         from dss.services.queues.service import QueueService
 
         assert host is not None
-        view = MetadataView(links, self.config)
+        view = MetadataView(links, self.config, self.installation)
+        view.on_reverted = host.on_fatal_error
         reserved = self._shared.reserved_bytes if self._shared else 0
         monitor = resources.ResourceMonitor(self.config.data_dir, self._memory_limit, reserved)
         queues = QueueService(host, links, view, self.config, monitor.resources, self._seeding)

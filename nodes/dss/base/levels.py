@@ -13,7 +13,7 @@ from typing import Final
 
 BASE_LEVEL: Final = 1
 """The initial feature level of a Raft group, also assumed for a node that announces none."""
-FEATURE_LEVEL: Final = 5
+FEATURE_LEVEL: Final = 6
 """The highest feature level that this release supports. It supports all lower ones too."""
 
 CACHE_HAND_OVER_LEVEL: Final = 3
@@ -80,6 +80,11 @@ FLOW_CONTROL_LEVEL: Final = 5
 PAIR_LEVEL: Final = 5
 """The lowest feature level at which the lock nodes record the roles of a Redis pair."""
 
+INSTALLATION_LEVEL: Final = 6
+"""The lowest feature level at which the metadata has an installation id and records deleted queues,
+and a queue's messages are deleted only with such a record.
+"""
+
 LEVELS: Final[dict[int, str]] = {
     1: "the basic behaviour of locks, queues and the cache",
     2: "snapshots record their feature level; locks: saved wait queue positions expire, "
@@ -95,5 +100,6 @@ LEVELS: Final[dict[int, str]] = {
     "keep the reason and traceback of their last failure; locks: a leader change does not restart "
     "session TTLs, a force-release can name its holders, and keepalives report force-released "
     "locks; cache: the Redis pair",
+    6: "an installation id; queues: deletion only on the metadata's record of it",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

@@ -93,6 +93,15 @@ def serve_bootstrap_status(host: Host, links: Links, seeding: Seeding | None) ->
     STATUS.serve(links, status)
 
 
+def _occupied_reason(queue_nodes: dict[str, BootstrapStatus]) -> str:
+    """Return what new lock nodes wait for if a queue node already has partitions, or ""."""
+    occupied = ", ".join(node for node, status in queue_nodes.items() if not status.empty)
+    return occupied and (
+        f"the lock nodes' own data: there are queues of an existing cluster on {occupied}. Put the "
+        "lock nodes' data directories back. If they are lost, see dss recover"
+    )
+
+
 class Bootstrap:
     """Opens a lock node's Raft groups. Creates missing ones by bootstrapping or joining a cluster.
 
@@ -118,6 +127,7 @@ class Bootstrap:
         self._voters = sorted(peer.id for peer in config.raft_peers)
         self._coordinator = self._voters[0]
         self._tasks = TaskSet()
+        self._occupied = ""
         self._lost: dict[str, str] = {}
         self.bootstrapped = asyncio.Event()
         self.waiting_for = "the other lock nodes to respond"
@@ -144,6 +154,8 @@ class Bootstrap:
     def readiness(self) -> str | None:
         """Return why this node is not ready, or None if it is a caught-up member of its groups."""
         if self.bootstrapped.is_set():
+            if self._occupied and not self._host.machine(META_GROUP).table:
+                return f"waiting for {self._occupied}"
             return self._non_member_reason() or self._lagging_reason()
         if self._config.node_id == self._coordinator:
             return f"not bootstrapped: waiting for {self.waiting_for}"
@@ -154,12 +166,13 @@ class Bootstrap:
         )
 
     async def partitions_of(self, backup: str) -> int | None:
-        """Return the number of partitions in a backup, or None if a queue node does not respond.
+        """Return the number of partitions to create, or None if the table must wait.
 
-        Only the queue nodes still have their copies of the backup when the table is created.
+        Only the queue nodes still have their copies of a backup when the table is created.
         """
         statuses = await self._statuses([node.id for node in self._config.queue_nodes])
-        if len(statuses) < len(self._config.queue_nodes):
+        self._occupied = _occupied_reason(statuses)
+        if self._occupied or (backup and len(statuses) < len(self._config.queue_nodes)):
             return None
         counts = [each.partitions for each in statuses.values() if each.backup == backup]
         return max(counts, default=0) or self._config.partitions
@@ -309,11 +322,14 @@ class Bootstrap:
         """Return why the nodes cannot bootstrap yet, or "" if they can.
 
         If any node has a backup to restore, every node must have the same backup and no Raft
-        groups.
+        groups. Otherwise only the connected queue nodes are checked, because locks need none.
         """
+        queue_nodes = [node.id for node in self._config.queue_nodes]
+        of_queue_nodes = await self._statuses(queue_nodes)
+        if not self._backup and (reason := _occupied_reason(of_queue_nodes)):
+            return reason
         if self._backup:
-            queue_nodes = [node.id for node in self._config.queue_nodes]
-            statuses = statuses | await self._statuses(queue_nodes)
+            statuses = statuses | of_queue_nodes
             if missing := [node for node in queue_nodes if node not in statuses]:
                 return ", ".join(missing)
         for node, status in statuses.items():

@@ -18,7 +18,7 @@ import secrets
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final, NoReturn, TypeVar
 
 import msgspec
 
@@ -31,6 +31,7 @@ LOCK_NAME: Final = "lock"
 REVERTED_NAME: Final = "reverted"
 _FORMAT_VERSION: Final = 1
 _IDENTITY_BYTES_MAX: Final = 64 * 1024
+_Struct = TypeVar("_Struct", bound=msgspec.Struct)
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -179,32 +180,35 @@ def _load_or_create_identity(files: OsFiles, cluster_id: str, node_id: str) -> I
         incarnation=secrets.token_hex(16),
         created=datetime.now(UTC).isoformat(timespec="seconds"),
     )
-    _write(files, identity)
+    write_json_file(files, IDENTITY_NAME, identity)
     return identity
 
 
-def _write(files: OsFiles, identity: Identity) -> None:
-    tmp = IDENTITY_NAME + ".tmp"
+def write_json_file(files: OsFiles, name: str, content: msgspec.Struct) -> None:
+    """Replace a small file atomically and durably."""
+    tmp = name + ".tmp"
+    remove_if_exists(files, tmp)
     file = files.open(tmp, create=True)
     try:
-        data = msgspec.json.format(msgspec.json.encode(identity), indent=2) + b"\n"
+        data = msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n"
         file.pwrite(data, 0)
         file.datasync()
     finally:
         file.close()
-    files.rename(tmp, IDENTITY_NAME)
+    files.rename(tmp, name)
     files.sync_dir()
+
+
+def read_json_file(files: OsFiles, name: str, kind: type[_Struct]) -> _Struct:
+    """Decode a small file, or raise MsgspecError or UnicodeDecodeError."""
+    with contextlib.closing(files.open(name, create=False)) as file:
+        return msgspec.json.decode(file.pread(_IDENTITY_BYTES_MAX, 0), type=kind)
 
 
 def _read(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
     name = f"{files.where}/{IDENTITY_NAME}"
-    file = files.open(IDENTITY_NAME, create=False)
     try:
-        data = file.pread(_IDENTITY_BYTES_MAX, 0)
-    finally:
-        file.close()
-    try:
-        identity = msgspec.json.decode(data, type=Identity)
+        identity = read_json_file(files, IDENTITY_NAME, Identity)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise CorruptData(
             f"{name} is damaged ({error}). Restore it from a copy, or re-admit this node with an"
@@ -222,7 +226,7 @@ def _read(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
         _raise_wrong_owner(files, f"node {identity.node_id!r}", "NODE_ID", node_id)
     if is_other_cluster:  # `dss restore` cannot know under which id `dss serve` will run.
         identity = msgspec.structs.replace(identity, cluster_id=cluster_id)
-        _write(files, identity)
+        write_json_file(files, IDENTITY_NAME, identity)
     return identity
 
 

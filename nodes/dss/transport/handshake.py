@@ -30,7 +30,7 @@ import msgspec
 
 from dss.base.levels import BASE_LEVEL
 from dss.core.machine import DECODE_ERRORS
-from dss.transport.ports import CacheList
+from dss.transport.ports import NO_LINEAGE, CacheList, Lineage
 
 MAGIC: Final = "dss-peer/1"
 NONCE_BYTES: Final = 32
@@ -58,6 +58,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     cache_list: CacheList = CacheList()
     renews: bytes = b""
     """The id of the established link that this connection is to take over, if any."""
+    lineage: Lineage = NO_LINEAGE
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -72,6 +73,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     cache_list: CacheList = CacheList()
     renews: bool = False
     """True if the acceptor agrees to the Hello's `renews`. Older releases never do."""
+    lineage: Lineage = NO_LINEAGE
 
 
 _PROOF_INDEX: Final = 1 + Welcome.__struct_fields__.index("proof")
@@ -173,7 +175,9 @@ def _with_proof(welcome: bytes, proof: bytes) -> bytes:
 class Dialer:
     """The dialing side of a handshake: send `hello()`, then pass the reply to `on_welcome`."""
 
-    def __init__(self, me: Identity, to: str, renews: bytes = b"") -> None:
+    def __init__(
+        self, me: Identity, to: str, renews: bytes = b"", lineage: Lineage = NO_LINEAGE
+    ) -> None:
         self._me = me
         self._to = to
         self.secret = self.link_id = b""
@@ -192,6 +196,7 @@ class Dialer:
                 me.role,
                 me.cache_list,
                 renews,
+                lineage,
             )
         )
 
@@ -229,7 +234,9 @@ class Acceptor:
         me: Identity,
         known: frozenset[str],
         admit: Callable[[Hello], bool] = lambda hello: False,
+        introduce: Callable[[str], Lineage] = lambda node_id: NO_LINEAGE,
     ) -> None:
+        self._introduce = introduce
         self._me = me
         self._known = known
         self._admit = admit
@@ -268,6 +275,7 @@ class Acceptor:
         ]
         if message.feature_level:
             fields += [me.feature_level, me.role, me.cache_list, renews]
+            fields.append(self._introduce(message.node_id))
         welcome = _encode(fields)
         self.secret = next(
             (known for known in me.secrets if _secret_id(known) == message.secret_id), me.secret

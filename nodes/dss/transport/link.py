@@ -135,10 +135,10 @@ class Link(asyncio.Protocol):
         self.tls_context = transport.get_extra_info("sslcontext")
         if self.node_id:
             renews = self.predecessor.link_id if self.predecessor else b""
-            self.dialer = Dialer(identity, self.node_id, renews)
+            self.dialer = Dialer(identity, self.node_id, renews, self.links.introduce(self.node_id))
             self._write_one(self.dialer.hello())
         else:
-            self.acceptor = Acceptor(identity, self.links.known, self._admit)
+            self.acceptor = Acceptor(identity, self.links.known, self._admit, self.links.introduce)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None:
@@ -264,10 +264,13 @@ class Link(asyncio.Protocol):
             if self.acceptor is not None:
                 self._write_one(reject(str(error)))
             self.links.refused(str(error), dialed=self.dialer is not None)
-            self.reason = str(error)
-            if self.transport is not None:
-                self.transport.close()
-                self.transport = None
+            self._close_after_writes(str(error))
+
+    def _close_after_writes(self, reason: str) -> None:
+        self.reason = reason
+        if self.transport is not None:
+            self.transport.close()
+            self.transport = None
 
     def _admit(self, hello: Hello) -> bool:
         """Check an incoming connection's certificate, and return True if it renews a link."""
@@ -310,6 +313,9 @@ class Link(asyncio.Protocol):
             self._establish(peer)
 
     def _establish(self, peer: Peer) -> None:
+        if reason := self.links.refusal(peer):
+            self._close_after_writes(reason)  # With the proof, the peer finds the reason too.
+            return
         old = self.predecessor
         if old is not None and (self.links.up.get(self.node_id) is not old or old.predecessor):
             self.close("the link changed during its renewal")
@@ -384,6 +390,7 @@ def _peer(message: Hello | Welcome) -> Peer:
         level,
         message.role,
         message.cache_list,
+        message.lineage,
     )
 
 

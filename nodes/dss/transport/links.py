@@ -35,7 +35,7 @@ from dss.transport.dialer import NO_TLS, TlsRefused, dial
 from dss.transport.dispatch import Dispatcher, RaftListener
 from dss.transport.handshake import Identity
 from dss.transport.link import Link, describe_error
-from dss.transport.ports import CacheList, CallHandler, Peer
+from dss.transport.ports import NO_LINEAGE, CacheList, CallHandler, Gate, Lineage, Peer
 from dss.transport.renewal import Renewals
 from dss.transport.tls import Tls
 from dss.transport.wire import Call, Cast, Message
@@ -79,6 +79,7 @@ class Links:
         self.role_of = role_of
         self.loop = asyncio.get_running_loop()
         self.identity = identity
+        self.gate: Gate | None = None
         self.dropped = 0
         self.connections: dict[Link, None] = {}
         self._me = me
@@ -256,6 +257,12 @@ class Links:
             for link in list(self.up.values()):
                 link.close(refusal.message)
 
+    def check_peers(self) -> None:
+        """Close the links that the gate no longer accepts."""
+        for link in list(self.up.values()):
+            if link.peer is not None and (reason := self.refusal(link.peer)):
+                link.close(reason)
+
     def plaintext_peers(self) -> list[str]:
         """Return the ids of the connected peers whose links do not use TLS."""
         return sorted(node_id for node_id, link in self.up.items() if link.tls_context is None)
@@ -338,6 +345,17 @@ class Links:
         }
 
     # --- called by Link ---
+
+    def introduce(self, node_id: str) -> Lineage:
+        return self.gate.introduce(node_id) if self.gate else NO_LINEAGE
+
+    def refusal(self, peer: Peer) -> str:
+        """Return why an authenticated peer may not connect, or ""."""
+        if reason := self.gate.refusal(peer) if self.gate else "":
+            self.refused(reason, dialed=False)
+            if peer.node_id in self._state and peer.node_id not in self.up:
+                self._set_state(peer.node_id, False, reason)
+        return reason
 
     def awaits_proof(self, node_id: str) -> bool:
         """Return True if an incoming connection claims to be `node_id` but is not yet verified."""

@@ -9,8 +9,8 @@ from typing import Final
 
 _FOR_ALL: Final = frozenset({"link.echo", "link.renew", "node.health", "node.leaving"})
 _BETWEEN_ROLES: Final = {
-    ("queue", "lock"): _FOR_ALL | {"meta.watch", "meta.propose", "meta.register"},
-    ("cache", "lock"): _FOR_ALL | {"meta.store_roles"},
+    ("queue", "lock"): _FOR_ALL | {"meta.watch", "meta.propose", "meta.register", "meta.id"},
+    ("cache", "lock"): _FOR_ALL | {"meta.store_roles", "meta.id"},
     ("lock", "queue"): _FOR_ALL | {"found.status", "queue.led"},
     ("lock", "cache"): _FOR_ALL | {"cache.restore"},
 }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Callable, Iterable
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -26,6 +26,18 @@ class CacheList(msgspec.Struct, frozen=True, array_like=True):
     since_ms: int = 0
 
 
+class Lineage(msgspec.Struct, frozen=True, array_like=True):
+    """What a node's handshake says about its data directory (services/installation.py)."""
+
+    installation: str = ""
+    starts: tuple[int, ...] = ()
+    seen: tuple[str, int] | None = None
+    """The receiver's incarnation and latest start, as the sender remembers them."""
+
+
+NO_LINEAGE: Final = Lineage()
+
+
 class Peer(msgspec.Struct, frozen=True):
     """The other end of an established, authenticated link."""
 
@@ -41,6 +53,17 @@ class Peer(msgspec.Struct, frozen=True):
     role. Such a peer's role is known only from the configured peer lists.
     """
     cache_list: CacheList = CacheList()
+    lineage: Lineage = NO_LINEAGE
+
+
+class Gate(Protocol):
+    """Decides which authenticated peers may connect."""
+
+    def introduce(self, node_id: str) -> Lineage:
+        """Return this node's part of a handshake with `node_id`."""
+
+    def refusal(self, peer: Peer) -> str:
+        """Return why the link must be closed, or ""."""
 
 
 Reply = Callable[[int, bytes], None]

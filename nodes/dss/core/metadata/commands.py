@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, INSTALLATION_LEVEL
 from dss.base.limits import (
     NAME_BYTES_MAX,
     NODES_PER_ROLE_MAX,
@@ -218,6 +218,37 @@ class SwapStoreRoles(msgspec.Struct, frozen=True):
     roles: StoreRoles
 
 
+class InstallationId(msgspec.Struct, frozen=True, array_like=True):
+    """The random id that distinguishes a cluster from others with the same configuration."""
+
+    id: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    is_restored: bool = False
+    """True if the installation began with a restore, so it owns no data that predates its id."""
+
+
+class SetInstallation(msgspec.Struct, frozen=True):
+    """Store the installation id, unless there is one."""
+
+    since_level: ClassVar[int] = INSTALLATION_LEVEL
+
+    installation: InstallationId
+
+
+class Deletions(msgspec.Struct, frozen=True, array_like=True):
+    """The incarnations of deleted queues: the `recent` ones, and any unlisted one up to `floor`."""
+
+    floor: int
+    recent: tuple[int, ...] = ()
+
+    def with_queue(self, incarnation: int) -> Deletions:
+        recent = sorted((*self.recent, incarnation))
+        floor = max([self.floor, *recent[:-DELETIONS_MAX]])
+        return Deletions(floor, tuple(each for each in recent if each > floor))
+
+    def __contains__(self, incarnation: int) -> bool:
+        return incarnation <= self.floor or incarnation in self.recent
+
+
 class Origin(msgspec.Struct, frozen=True, array_like=True):
     """The backup from which a cluster was restored.
 
@@ -251,6 +282,10 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """The backup from which the cluster was restored, or None. Never set below feature level 3."""
     store_roles: StoreRoles | None = None
     """None unless the cache has used a Redis pair. Never set below feature level 5."""
+    installation: InstallationId | None = None
+    """Never set below feature level 6."""
+    deletions: Deletions | None = None
+    """None below feature level 6."""
 
 
 META_OPS: dict[str, type[msgspec.Struct]] = {
@@ -266,10 +301,13 @@ META_OPS: dict[str, type[msgspec.Struct]] = {
     "expire_queue": ExpireQueue,
     "sync": Sync,
     "swap_store_roles": SwapStoreRoles,
+    "set_installation": SetInstallation,
 }
 
 MEMBERS_MAX = 3 * NODES_PER_ROLE_MAX
 LOST_DISKS_MAX = 8
+DELETIONS_MAX = 256
+"""Reverted metadata can be recognized until this many further queues have been deleted."""
 
 
 def merge_settings(

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, INSTALLATION_LEVEL
 from dss.base.limits import QUEUES_MAX
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 from dss.core.metadata.commands import (
@@ -25,8 +25,10 @@ from dss.core.metadata.commands import (
     AnnounceAddress,
     ChangeQueue,
     DeleteQueue,
+    Deletions,
     ExpireQueue,
     ForgetNode,
+    InstallationId,
     Member,
     MoveTable,
     Origin,
@@ -36,6 +38,7 @@ from dss.core.metadata.commands import (
     RegisterNode,
     ReplaceDisk,
     Replica,
+    SetInstallation,
     SetTable,
     State,
     StoreRoles,
@@ -78,6 +81,8 @@ class MetaMachine:
         self.bootstrapped = False
         self.origin: Origin | None = None
         self.store_roles = StoreRoles()
+        self.installation: InstallationId | None = None
+        self.deletions: Deletions | None = None
         self.members: dict[str, Member] = {}
         self.queues: dict[str, QueueEntry] = {}
         self._state: State | None = None
@@ -94,6 +99,7 @@ class MetaMachine:
             ExpireQueue: self._expire_queue,
             Sync: self._sync,
             SwapStoreRoles: self._swap_store_roles,
+            SetInstallation: self._set_installation,
         }
 
     # --- Machine ---
@@ -110,6 +116,8 @@ class MetaMachine:
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
         """Raise the feature level. See core.machine.Machine.set_level."""
+        if self.level < INSTALLATION_LEVEL <= level:
+            self.deletions = Deletions(self.version if self.table or self.origin else 0)
         self.level = level
         self._state = None
 
@@ -137,6 +145,7 @@ class MetaMachine:
         self.bootstrapped = state.founded
         self.origin = state.origin
         self.store_roles = state.store_roles or StoreRoles()
+        self.installation, self.deletions = state.installation, state.deletions
         self.members = {member.node_id: member for member in state.members}
         self.queues = {queue.name: queue for queue in state.queues}
         self._state = None
@@ -144,9 +153,10 @@ class MetaMachine:
     def reset_for_restore(self, origin: Origin) -> None:
         """Prepare metadata from a backup for a new cluster.
 
-        Queue definitions are kept. The old nodes, their partitions and the Redis roles are dropped.
+        Queue definitions are kept. The installation id, the old nodes, their partitions and the
+        Redis roles are dropped.
         """
-        self.origin = origin
+        self.origin, self.installation = origin, None
         self.store_roles = StoreRoles()
         self.members = {}
         self.table, self.table_version, self.bootstrapped = (), 0, False
@@ -182,6 +192,8 @@ class MetaMachine:
                 founded=self.bootstrapped,
                 origin=self.origin,
                 store_roles=self.store_roles if self.store_roles.term else None,
+                installation=self.installation,
+                deletions=self.deletions,
             )
         return self._state
 
@@ -364,6 +376,8 @@ class MetaMachine:
         queue = self.queues.pop(command.name, None)
         if queue is None:
             return _error(404, "unknown_queue", f"queue {command.name!r} does not exist")
+        if self.deletions is not None:
+            self.deletions = self.deletions.with_queue(queue.incarnation)
         return 200, {"version": self._bump_version(), "queue": queue}
 
     def _expire_queue(self, command: ExpireQueue) -> Result:
@@ -377,6 +391,12 @@ class MetaMachine:
             self.store_roles = command.roles
             self._bump_version()
         return 200, {"version": self.version, "roles": self.store_roles}
+
+    def _set_installation(self, command: SetInstallation) -> Result:
+        if self.installation is None:
+            self.installation = command.installation
+            self._bump_version()
+        return 200, {"version": self.version}
 
     def _sync(self, command: Sync) -> Result:
         return 200, {"version": self.version}

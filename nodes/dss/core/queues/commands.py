@@ -213,7 +213,8 @@ class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `incarnation` distinguishes queues that reuse a name, and `version` orders changes of the
     settings. The command is ignored if the partition already has a newer incarnation of the queue,
-    or a newer version of its settings.
+    or a newer version of its settings. It replaces an older incarnation. From feature level 6, that
+    one must be empty, or be deleted by a `Drop` first.
     """
 
     queue: Name

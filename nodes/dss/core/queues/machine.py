@@ -27,7 +27,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
+from dss.base.levels import INSTALLATION_LEVEL, PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
 from dss.base.limits import EXPIRY_RETRY_MS, KIB, MIB, QUEUES_MAX
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.core.payloads import LivePayloads, PayloadBuffer, Payloads
@@ -513,6 +513,8 @@ class QueueMachine(Sends, Receives, Settlements):
             return DONE
         elif command.incarnation < queue.incarnation:
             return DONE
+        elif queue.held and self.level >= INSTALLATION_LEVEL:
+            return problem(409, "queue_changed", f"an earlier {queue.name!r} still has messages")
         else:
             self._delete_queue(queue)
         new = self._add_queue(command.queue, command.incarnation, command.version, command.settings)

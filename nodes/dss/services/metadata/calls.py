@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.config.nodes import NodeConfig, NodeSpec
-from dss.core.metadata.commands import Address, Member, Partition
+from dss.core.metadata.commands import Address, InstallationId, Member, Partition
 from dss.transport.ports import Transport
 from dss.transport.rpc import Method
 
@@ -37,6 +37,10 @@ that predate feature level 3 send an empty body.
 STORE_ROLES: Final = Method[bytes, Response]("meta.store_roles", 4_000)
 """The RPC by which a cache node swaps the `StoreRoles` in its body. With an empty body, it reads
 the lock node's own copy, which may be outdated.
+"""
+INSTALLATION: Final = Method[bytes, InstallationId]("meta.id", 1_000)
+"""The RPC that returns the installation id, which is empty if none has been chosen yet. A lock node
+without a leader refuses it, because its directory may be a stray copy.
 """
 LED: Final = Method[bytes, dict[int, int]]("queue.led", 2_000)
 """The RPC that returns the partitions that a queue node leads, and the feature level of each. The

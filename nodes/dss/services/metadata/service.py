@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import secrets
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -27,12 +29,14 @@ from dss.core.metadata.commands import (
     DeleteQueue,
     ExpireQueue,
     ForgetNode,
+    InstallationId,
     Member,
     Origin,
     Partition,
     PutQueue,
     RegisterNode,
     Replica,
+    SetInstallation,
     SetTable,
     StoreRoles,
     SwapStoreRoles,
@@ -43,6 +47,7 @@ from dss.core.metadata.machine import MetaMachine
 from dss.core.ring.placement import place
 from dss.engine.ports import Consensus
 from dss.services.metadata.calls import (
+    INSTALLATION,
     PROPOSE,
     REGISTER,
     STORE_ROLES,
@@ -118,7 +123,9 @@ class MetadataService:
         self.is_restoring: Callable[[], bool] = lambda: False
         """Returns True while the partition table must wait for a backup's cache values."""
         self.partitions_of: Callable[[str], Awaitable[int | None]] | None = None
-        """Returns the number of partitions in the backup with this name, if it is known."""
+        """Returns the number of partitions to create for the named backup (or ""), or None."""
+        self.on_installation: Callable[[str], None] = lambda installation: None
+        self._started_unix_us = time.time_ns() // 1_000
         self._waiting_for = ""
         self._announcing: asyncio.Future[tuple[int, Any]] | None = None
         self._role_change = asyncio.Event()
@@ -129,6 +136,7 @@ class MetadataService:
         self._transport.on_call(PROPOSE.name, self._on_propose)
         self._transport.on_call(REGISTER.name, self._on_register)
         self._transport.on_call(STORE_ROLES.name, self._on_store_roles)
+        INSTALLATION.serve(self._transport, self._on_installation)
         self._consensus.on_applied(META_GROUP, self._applied)
         self._consensus.on_role(self._role_changed)
         self._applied()  # Process any state that was restored from a snapshot.
@@ -212,6 +220,8 @@ class MetadataService:
         machine = self._machine()
         if machine is None:
             return
+        if machine.installation is not None:
+            self.on_installation(machine.installation.id)
         for node_id, watcher in list(self._watchers.items()):
             if machine.version > watcher.since:
                 self._respond_to_watcher(node_id, self._state(machine))
@@ -325,6 +335,32 @@ class MetadataService:
             if member is None or member.address != command.address:
                 self._announcing = asyncio.ensure_future(self._consensus.call(META_GROUP, command))
 
+    # --- the installation id ------------------------------------------------------------
+
+    def _on_installation(self, peer: Peer, _: bytes) -> InstallationId:
+        machine = self._machine()
+        if machine is None or not (machine.version and self._reaches_leader()):
+            raise NoQuorum("the metadata group has no reachable leader")
+        return machine.installation or InstallationId("", self._is_new_restore(machine))
+
+    def _is_new_restore(self, machine: MetaMachine) -> bool:
+        """Return True during a restore, and False for a restored cluster that is upgraded later."""
+        if machine.origin is None or machine.table:
+            return False
+        return bool(self._config.queue_nodes) or machine.origin.floor > self._started_unix_us
+
+    def _awaits_installation(self, machine: MetaMachine) -> bool:
+        """Return True if an installation id is due. The leader then proposes one."""
+        if machine.installation is not None or machine.level < SetInstallation.since_level:
+            return False
+        if self._consensus.is_leader(META_GROUP) and not self._tasks.is_running("installation"):
+            chosen = InstallationId(secrets.token_hex(8), self._is_new_restore(machine))
+            self._tasks.spawn(self._propose_installation(chosen), "installation")
+        return True
+
+    async def _propose_installation(self, chosen: InstallationId) -> None:
+        await self._consensus.call(META_GROUP, SetInstallation(chosen))
+
     # --- the partition table ------------------------------------------------------------
 
     def _role_changed(self, group: int, role: str, term: int, leader: str | None) -> None:
@@ -341,6 +377,7 @@ class MetadataService:
         machine = self._machine()
         if (
             machine is None
+            or self._awaits_installation(machine)
             or machine.table
             or self._making_table
             or self.is_restoring()
@@ -367,9 +404,11 @@ class MetadataService:
     ) -> None:
         config = self._config
         try:
-            if origin is not None and self.partitions_of is not None:
+            if self.partitions_of is not None:
                 # Keys are placed by the number of partitions, so the backup overrides PARTITIONS.
-                if (partitions := await self.partitions_of(origin.backup)) is None:
+                if (
+                    partitions := await self.partitions_of(origin.backup if origin else "")
+                ) is None:
                     return
                 config = msgspec.structs.replace(config, partitions=partitions)
             command = make_table(members, nodes, config)

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.backoff import Backoff
-from dss.base.errors import DssError
+from dss.base.errors import ConfigProblem, DssError, Unavailable
 from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import (
@@ -32,7 +32,9 @@ from dss.core.metadata.commands import (
     Sync,
     meta_codec,
 )
+from dss.services.installation import Installation
 from dss.services.metadata.calls import (
+    INSTALLATION,
     PROPOSE,
     REGISTER,
     WATCH,
@@ -59,7 +61,12 @@ _decode_state = msgspec.msgpack.Decoder(State).decode
 class MetadataView:
     """This node's copy of the cluster metadata, and the means to propose changes to it."""
 
-    def __init__(self, transport: Transport, config: NodeConfig) -> None:
+    def __init__(
+        self, transport: Transport, config: NodeConfig, installation: Installation | None = None
+    ) -> None:
+        self._installation = installation
+        self.on_reverted: Callable[[ConfigProblem], None] = lambda error: None
+        """Called with the evidence that the lock nodes have lost committed metadata."""
         self._transport = transport
         self._config = config
         self._codec = meta_codec()
@@ -278,17 +285,33 @@ class MetadataView:
             node = lock_nodes[number % len(lock_nodes)]
             try:
                 body = await WATCH.call(self._transport, node, self.version)
+                state = _decode_state(body) if body else None
+                if state is not None:
+                    await self._check_installation(node, state)
             except DssError:
                 number += 1
                 await self._backoff(retries)
                 retries += 1
                 continue
             retries = 0
-            if body:
-                self._adopt(_decode_state(body))
+            if state is not None:
+                self._adopt(state)
             else:
                 # No change. Try another lock node, in case this one is cut off from its leader.
                 number += 1
+
+    async def _check_installation(self, node: str, state: State) -> None:
+        """Raise DssError unless `state` is that of this node's installation.
+
+        A node joins an installation with its first partition table. The lock nodes create none for
+        queue nodes that already hold data.
+        """
+        own, theirs = self._installation, state.installation.id if state.installation else ""
+        if own is None or own.id == theirs or not (own.id or state.table):
+            return
+        if own.id or (await INSTALLATION.call(self._transport, node, b"")).id != theirs:
+            raise Unavailable(f"{node} does not have the metadata of this installation")
+        own.adopt(theirs)
 
     def _adopt(self, state: State) -> None:
         """Replace this node's metadata with `state`, unless `state` is no newer."""

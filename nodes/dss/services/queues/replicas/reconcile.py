@@ -2,6 +2,9 @@
 
 Creating, changing or deleting a queue updates every partition immediately (registry.py). In case a
 partition misses that update, its leader also reconciles it.
+
+A queue is dropped only if the metadata records its deletion. If the metadata has never heard of a
+queue, the lock nodes' data was reverted, and this node stops to protect the queue's messages.
 """
 
 from __future__ import annotations
@@ -13,9 +16,10 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from dss.base.errors import ConfigProblem
 from dss.base.tasks import TaskSet
 from dss.core.machine import Result
-from dss.core.metadata.commands import QueueEntry
+from dss.core.metadata.commands import QueueEntry, State
 from dss.core.queues.commands import Configure, Drop
 from dss.core.queues.machine import QueueMachine
 from dss.services.metadata.view import MetadataView
@@ -52,13 +56,35 @@ class Reconciler:
                 if partition in self._partitions.led and partition not in self._in_flight:
                     self._reconcile(partition)
                     await asyncio.sleep(0)
+            if not self._tasks.is_running("unknown-queues"):
+                self._tasks.spawn(self._check_unknown_queues(), "unknown-queues")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(INTERVAL_S):
                     await self._due.wait()
 
+    async def _check_unknown_queues(self) -> None:
+        view, suspects = self._view, set()
+        for machine in list(self._partitions.machines.values()) if view.is_current else ():
+            here = ((name, numbers[0]) for name, numbers in machine.queues().items())
+            suspects |= {queue for queue in here if is_unknown(view.state, view.queues, *queue)}
+            await asyncio.sleep(0)
+        # This node's copy of the metadata may merely be older than the queue.
+        if suspects and await view.refresh():
+            lost = sorted(
+                queue for queue in suspects if is_unknown(view.state, view.queues, *queue)
+            )
+            if lost:
+                view.on_reverted(
+                    ConfigProblem(
+                        f"this node has the queue {lost[0][0]!r}, which the lock nodes never "
+                        "recorded, so their data is an older copy. Put their latest data "
+                        "directories back. If those are lost, see dss recover"
+                    )
+                )
+
     def _reconcile(self, partition: int) -> None:
         view, machine = self._view, self._partitions.machines[partition]
-        commands = islice(reconcile_commands(view.queues, view.version, machine), COMMANDS_MAX)
+        commands = islice(reconcile_commands(view.state, view.queues, machine), COMMANDS_MAX)
         if pending := [self._partitions.submit(partition, command) for command in commands]:
             results = self._in_flight[partition] = asyncio.gather(*pending)
             results.add_done_callback(partial(self._on_done, partition))
@@ -72,22 +98,32 @@ class Reconciler:
             self._due.set()
 
 
-def reconcile_commands(
-    queues: dict[str, QueueEntry], version: int, machine: QueueMachine
-) -> Iterator[Configure | Drop]:
-    """Yield the commands that make a partition's queues match the definitions in `queues`.
+def is_deleted(state: State, queues: dict[str, QueueEntry], name: str, incarnation: int) -> bool:
+    """Return True if the metadata shows that a queue was deleted. `queues` indexes `state`."""
+    if name in queues and queues[name].incarnation == incarnation:
+        return False
+    if state.deletions is None:  # Below feature level 6, the version is the only evidence.
+        return bool(state.table) and incarnation <= state.version
+    return incarnation in state.deletions
 
-    `queues` comes from the cluster metadata at `version`. If the partition has a queue that is not
-    in `queues`, that queue is dropped. The exception is a queue whose definition is newer than
-    `version`: it may have been created after the metadata was read.
-    """
+
+def is_unknown(state: State, queues: dict[str, QueueEntry], name: str, incarnation: int) -> bool:
+    """Return True if the metadata neither lists a queue, nor shows that it was deleted."""
+    is_listed = name in queues and queues[name].incarnation == incarnation
+    return not is_listed and not is_deleted(state, queues, name, incarnation)
+
+
+def reconcile_commands(
+    state: State, queues: dict[str, QueueEntry], machine: QueueMachine
+) -> Iterator[Configure | Drop]:
+    """Yield the commands that make a partition's queues match the metadata, which may be stale."""
     here = machine.queues()
+    for name, (incarnation, _) in here.items():
+        if is_deleted(state, queues, name, incarnation):
+            yield Drop(name, incarnation)
     for name, entry in queues.items():
         if here.get(name, (0, 0)) < (entry.incarnation, entry.version):
             yield configure(entry)
-    for name, (incarnation, configured) in here.items():
-        if name not in queues and configured <= version:
-            yield Drop(name, incarnation)
 
 
 def configure(entry: QueueEntry) -> Configure:

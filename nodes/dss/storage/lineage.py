@@ -1,0 +1,42 @@
+"""`lineage.json`: a data directory's installation, and the starts that it has seen.
+
+Earlier releases ignore the file. A directory without it is accepted like one of theirs.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dss.base.errors import CorruptData
+from dss.storage.files import OsFiles
+from dss.storage.identity import read_json_file, write_json_file
+
+LINEAGE_NAME: Final = "lineage.json"
+
+
+class SavedLineage(msgspec.Struct, frozen=True):
+    installation: str = ""
+    starts: tuple[int, ...] = ()
+    """The Unix times, in microseconds, of the latest starts on this directory, oldest first."""
+    peers: dict[str, tuple[str, int]] = {}
+    """The incarnation and the latest known start of each peer."""
+
+
+def read_lineage(path: Path) -> SavedLineage:
+    """Return the lineage of the data directory `path`, or raise CorruptData."""
+    if not (path / LINEAGE_NAME).exists():
+        return SavedLineage()
+    try:
+        return read_json_file(OsFiles(path), LINEAGE_NAME, SavedLineage)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise CorruptData(
+            f"{path / LINEAGE_NAME} is damaged ({error}). If this is the node's own and latest "
+            "directory, delete that file"
+        ) from error
+
+
+def write_lineage(path: Path, lineage: SavedLineage) -> None:
+    write_json_file(OsFiles(path), LINEAGE_NAME, lineage)
