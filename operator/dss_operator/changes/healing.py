@@ -1,9 +1,10 @@
-"""Replaces the volume of a pod whose machine is gone, so that the pod can start elsewhere.
+"""Replaces a volume that is lost with its machine, or that is an older copy of a node's data.
 
-A PVC is deleted only if its pod is unschedulable, its volume is on one machine, and that machine
-has been gone (machines.py) for `spec.healing.afterSeconds`. In every other case the operator keeps
-the volume and reports what to do. A member whose PVC was deleted starts with an empty volume, and
-rejoins the cluster through member replacement (replacement.py).
+A PVC is deleted only after `spec.healing.afterSeconds`, and only if other members have its data.
+For all that time, either its machine was gone (machines.py) and its pod unschedulable, or its node
+refused it as reverted. In every other case the operator keeps the volume and reports what to do. A
+member whose PVC was deleted starts with an empty volume, and rejoins the cluster through member
+replacement (replacement.py).
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from dss_operator.changes.rollout import pods_of, tolerated_failures
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import PODS, PVCS, Kube
 from dss_operator.observe.members import groups_of, replicas_of, unschedulable
+from dss_operator.observe.pod_problems import refusal_of
 from dss_operator.observe.redis_pair import newest_report, other_server, serving_primary
 from dss_operator.plan.last_applied import with_current_members
 from dss_operator.plan.pvcs import is_bound
@@ -35,15 +37,17 @@ INVESTIGATE_AFTER_S: Final = 60.0
 
 Until then, the pod may just be slow.
 """
+REVERTED: Final = "lacks writes that this node has acknowledged"
+"""A part of the error with which a node refuses a reverted data directory."""
 
 
 class Healer:
-    """Replaces one cluster's volumes that were lost with their machines."""
+    """Replaces one cluster's volumes that were reverted, or lost with their machines."""
 
     def __init__(self, kube: Kube) -> None:
         self._kube = kube
         self._gone_since: dict[str, float] = {}
-        """When each PVC's machine was first found gone, by PVC UID.
+        """When each PVC was first found lost or reverted, by PVC UID.
 
         The pod's own timestamps cannot be used, because it may have been pending for another
         reason. The timer for deleting the PVC is reset if the machine reappears or the operator
@@ -51,12 +55,20 @@ class Healer:
         """
 
     async def heal(self, context: ReconcileContext) -> None:
-        """Check whether any pod cannot start or terminate because its machine is lost.
+        """Check whether any pod is stuck because its machine is lost or its volume is reverted.
 
-        Delete at most one PVC that is on such a machine. May raise ApiError or LeaseNotHeld.
+        Delete at most one PVC. May raise ApiError or LeaseNotHeld.
         """
         before, self._gone_since = self._gone_since, {}
-        for component, pod, pvc in _stuck_pods(context):
+        for component, pod, pvc in _pods_with_volumes(context):
+            uid = pvc["metadata"]["uid"]
+            if REVERTED in refusal_of(pod):
+                self._gone_since[uid] = before.get(uid, context.now)
+                cause = "is an older copy, which lacks acknowledged writes"
+                await self._replace(context, component, pod, pvc, ("VolumeReverted", cause))
+                continue
+            if not _is_stuck(context, pod):
+                continue
             if not unschedulable(pod):
                 # Kubernetes removes such a pod once its Node is gone. A network volume then
                 # follows the new pod, and must not be deleted.
@@ -66,20 +78,26 @@ class Healer:
                 continue
             machine = await machine_of_volume(self._kube, pvc)
             if machine.state == "gone":
-                uid = pvc["metadata"]["uid"]
                 self._gone_since[uid] = before.get(uid, context.now)
-                await self._replace(context, component, pod, pvc, machine)
+                cause = f"is on {machine.name}, which is deleted or out of service"
+                await self._replace(context, component, pod, pvc, ("MachineLost", cause))
             elif machine.state == "down":
                 _report_unconfirmed(context, pod, machine)
             else:
                 context.findings.hints[pod["metadata"]["name"]] = _scheduling_hint(pod, machine)
 
     async def _replace(
-        self, context: ReconcileContext, component: str, pod: Object, pvc: Object, machine: Machine
+        self,
+        context: ReconcileContext,
+        component: str,
+        pod: Object,
+        pvc: Object,
+        problem: tuple[str, str],
     ) -> None:
+        degraded_reason, cause = problem
         name, namespace = pod["metadata"]["name"], context.ref.namespace
         uid, after_s = pvc["metadata"]["uid"], context.spec.healing.after_seconds
-        text = f"the volume of {name} is on {machine.name}, which is deleted or out of service"
+        text = f"the volume of {name} {cause}"
         if reason := await _reason_to_keep_volume(context, component, pod):
             text += f". The volume is kept: {reason}. To discard its data: {_discard_command(pod)}"
         elif context.now - self._gone_since[uid] < after_s or context.findings.members_changed:
@@ -87,24 +105,25 @@ class Healer:
         else:
             await self._kube.delete(PVCS, namespace, f"data-{name}", uid=uid)
             await self._kube.delete(PODS, namespace, name, uid=pod["metadata"]["uid"])
-            text = f"{name} gets a new, empty volume: {machine.name} is deleted or out of service"
+            text = f"{name} gets a new, empty volume: the old one {cause}"
             context.findings.events.append(Event("Warning", "VolumeGivenUp", text))
             context.findings.members_changed = True
             return
-        context.findings.degraded.append(("MachineLost", text))
+        context.findings.degraded.append((degraded_reason, text))
 
 
-def _stuck_pods(context: ReconcileContext) -> Iterator[tuple[str, Object, Object]]:
-    """Yield the component, pod and bound PVC of each pod that cannot start or terminate."""
-    threshold_s = min(
-        INVESTIGATE_AFTER_S, context.spec.healing.after_seconds or INVESTIGATE_AFTER_S
-    )
+def _pods_with_volumes(context: ReconcileContext) -> Iterator[tuple[str, Object, Object]]:
+    """Yield the component, pod and PVC of each pod that has a bound PVC."""
     for component in (*ROLES, "redis"):
         live = context.observed.owned.get(("StatefulSet", f"{context.ref.name}-{component}"))
         for name, pod in sorted(pods_of(context.observed, live).items()) if live else ():
-            since, pvc = _stuck_since(pod), context.observed.pvcs.get(f"data-{name}")
-            if since is not None and context.now - since >= threshold_s and pvc and is_bound(pvc):
+            if (pvc := context.observed.pvcs.get(f"data-{name}")) and is_bound(pvc):
                 yield component, pod, pvc
+
+
+def _is_stuck(context: ReconcileContext, pod: Object) -> bool:
+    after_s, since = context.spec.healing.after_seconds or INVESTIGATE_AFTER_S, _stuck_since(pod)
+    return since is not None and context.now - since >= min(INVESTIGATE_AFTER_S, after_s)
 
 
 def _stuck_since(pod: Object) -> float | None:
@@ -157,7 +176,7 @@ async def _reason_to_keep_redis_volume(context: ReconcileContext, server: str) -
 
 
 async def _reason_to_keep_volume(context: ReconcileContext, component: str, pod: Object) -> str:
-    """Return why the operator must not delete a lost machine's volume, or "" if it may."""
+    """Return why the operator must not delete an unusable volume, or "" if it may."""
     if not context.spec.healing.after_seconds:
         return "spec.healing.afterSeconds is 0"
     member = pod["metadata"]["name"].removeprefix(f"{context.ref.name}-")

@@ -38,6 +38,7 @@ from dss_operator.observe.redis_pair import (
     redis_pods,
     serving_primary,
 )
+from dss_operator.observe.store_health import PROMOTE
 from dss_operator.plan.last_applied import last_applied_of
 from dss_operator.plan.pvcs import is_bound
 from dss_operator.state import Object, Observed, Resource, ever_ready
@@ -176,6 +177,8 @@ class RedisStep:
                 return "pairing" if recorded_primary(pair) != FIRST else "shrinking", waiting
             problem = await switch_over(context, self._nodes, FIRST) if is_replicated else ""
             return self._stage, problem or waiting
+        if pair is not None and self._stage != "shrinking" and PROMOTE in pair.advice:
+            return self._stage, f"{SECOND} has data that {FIRST} lacks: choose one copy first"
         if self._stage != "shrinking" or SECOND in self._pods or is_replicated:
             return "shrinking", f"{SECOND} is stopping"
         if pvc:  # a later pair, or a recreated cluster, must not find outdated values on it

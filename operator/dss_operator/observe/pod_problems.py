@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from dss.base.errors import EXIT_CONFIG
 from dss.deploy.kube.restore import RESTORE
 from dss.deploy.model import ROLES, SUPPORT_SERVICES
 from dss_operator.clients.kube import EVENTS, ApiError, Kube
@@ -239,7 +240,21 @@ def _describe_waiting(container: Object, waiting: Object) -> str:
     if reason == "CrashLoopBackOff" and ended:  # its message changes with every backoff
         code = ended.get("exitCode")
         message = f"container {container['name']} exited with code {code} ({ended.get('reason')})"
+        message = _refusal(ended) or message
     return _short(f"{reason}: {message}")
+
+
+def refusal_of(pod: Object) -> str:
+    """Return the error with which an unready pod's node last refused to run, or ""."""
+    for each in () if pod_ready(pod) else (pod.get("status") or {}).get("containerStatuses") or ():
+        now, last = ((each.get(key) or {}).get("terminated") for key in ("state", "lastState"))
+        if each["name"] in ROLES:
+            return _refusal(now or last or {})
+    return ""
+
+
+def _refusal(terminated: Object) -> str:
+    return str(terminated.get("message", "")) if terminated.get("exitCode") == EXIT_CONFIG else ""
 
 
 def describe_event(event: Object) -> str:

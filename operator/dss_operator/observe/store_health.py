@@ -25,7 +25,7 @@ from dss_operator.observe.redis_pair import (
 )
 from dss_operator.state import Object, Observed, Resource
 
-_PROMOTE: Final = "dss store promote"
+PROMOTE: Final = "dss store promote"
 ALONE: Final = "StoreAlone"
 REASONS: Final = {
     STORE_UNREACHABLE: "StoreUnreachable",
@@ -65,7 +65,7 @@ def store_problems(
     if pair and pair.state == "alone":
         found.add(ALONE)
         messages[ALONE] = _describe_alone(resource, observed, serving_primary(pair))
-        if _PROMOTE in pair.advice:
+        if PROMOTE in pair.advice:
             messages[ALONE] = _advice_for_kubectl(resource, pair)
     if advice := describe_missing_primary(resource, pair):
         found.add("StoreUnreachable")
@@ -82,7 +82,7 @@ def describe_missing_primary(resource: Resource, pair: PairStatus | None) -> str
 
 def _advice_for_kubectl(resource: Resource, pair: PairStatus) -> str:
     command = f"kubectl dss -n {resource.namespace} -c {resource.name} promote"
-    advice = pair.advice.replace(_PROMOTE, command)
+    advice = pair.advice.replace(PROMOTE, command)
     for server, seen in zip(REDIS_SERVERS, pair.servers, strict=False):
         advice = advice.replace(seen.name, server)
     return advice

@@ -23,6 +23,7 @@ from dss_operator.status.inputs import (
     updating_sets,
 )
 
+_VOLUME_REASONS = ("MachineLost", "VolumeReverted")
 Problems = dict[str, list[str]]
 """The messages for each reason, the most serious reason first."""
 
@@ -56,7 +57,10 @@ def _member_problems(inputs: StatusInputs, missing: list[str]) -> Problems:
     resource, changes = inputs.resource, inputs.changes
     served = ever_ready(resource)
     return {
-        "MachineLost": [text for reason, text in changes.degraded if reason == "MachineLost"],
+        **{
+            kind: [text for reason, text in changes.degraded if reason == kind]
+            for kind in _VOLUME_REASONS
+        },
         "MachineUnresponsive": [
             f"machine {machine}, which runs {', '.join(members)}, does not respond: check it. "
             + taint_advice(machine)
@@ -82,7 +86,7 @@ def _minor_problems(inputs: StatusInputs) -> Problems:
         found.append(("TestModeRefused", f"annotation dss.io/test-mode ignored: {why}"))
     problems: Problems = {}
     for reason, text in (*found, *sorted([*inputs.changes.degraded, *_data_mismatch(inputs)])):
-        if reason != "MachineLost":
+        if reason not in _VOLUME_REASONS:
             problems.setdefault(reason, []).append(text)
     return problems
 

@@ -4,6 +4,9 @@ import pytest
 from changes_lab import scenario, serving
 from operator_lab import HOSTNAME, SCHEDULER
 
+from dss.base.errors import ConfigProblem
+from dss.storage.identity import DataDir
+
 CLAIMS = "persistentvolumeclaims"
 OUT_OF_SERVICE = {"ready": False, "taint": "out-of-service"}
 
@@ -130,3 +133,59 @@ async def test_machine_gone_but_the_data_may_be_needed__left_to_an_administrator
     message = await message_after_hours(lab)
     assert reason in message
     assert f"pvc/data-demo-{member}" in message
+
+
+@pytest.fixture
+def reverted_error(tmp_path):
+    data = DataDir.open(tmp_path, "demo", "lock-2")
+    data.mark_reverted()
+    data.close()
+    with pytest.raises(ConfigProblem) as refusal:
+        data.check_not_reverted()
+    return refusal.value.message
+
+
+async def refusing(members, message, **spec):
+    """Return a lab in which the nodes of `members` keep exiting with `message`."""
+    lab = await serving(**spec)
+    for member in members:
+        container = {
+            "name": member.partition("-")[0],
+            "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+            "lastState": {"terminated": {"exitCode": 78, "message": message}},
+        }
+        lab.nodes.silent.add(member)
+        uid = lab.uids("pods")[f"demo-{member}"]
+        lab.stranded[uid] = lambda pod, one=container: pod["status"].update(containerStatuses=[one])
+    return lab
+
+
+@pytest.mark.parametrize("member", ["lock-2", "queue-2"])
+@scenario
+async def test_volume_is_reverted__it_is_replaced_after_the_wait(member, reverted_error):
+    lab = await refusing([member], reverted_error)
+    before = lab.uids(CLAIMS)
+    await lab.run_rounds(3, every_s=800)
+    assert (lab.condition("Degraded"), lab.uids(CLAIMS)) == (("True", "VolumeReverted"), before)
+    await lab.run_rounds(4, every_s=400)
+    assert list(dict(lab.uids(CLAIMS).items() - before.items())) == [f"data-demo-{member}"]
+
+
+@pytest.mark.parametrize(
+    ("members", "spec"),
+    [
+        (["lock-1", "lock-2"], {}),
+        (["queue-1"], {"queue": {"replicationFactor": 1}}),
+        (["lock-1"], {"healing": {"afterSeconds": 0}}),
+    ],
+)
+@scenario
+async def test_volume_is_reverted_but_may_be_needed__it_is_kept(members, spec, reverted_error):
+    lab = await refusing(members, reverted_error, **spec)
+    assert "The volume is kept" in await message_after_hours(lab)
+
+
+@scenario
+async def test_node_refuses_its_volume_for_another_reason__it_is_kept_and_quoted():
+    lab = await refusing(["lock-2"], "DATA_DIR /data belongs to node 'lock-3'")
+    assert "belongs to node 'lock-3'" in await message_after_hours(lab)
