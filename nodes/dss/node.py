@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import gc
 import logging
+import os
 import signal
 import sys
 import time
@@ -68,7 +69,7 @@ from dss.services.queues.capacity import log_budget
 from dss.services.watched_file import WatchedFile
 from dss.storage.cache_files import CacheSeed
 from dss.storage.disk_meter import DiskMeter
-from dss.storage.identity import DataDir, access_errors
+from dss.storage.identity import IDENTITY_NAME, DataDir, access_errors
 from dss.storage.presence import Presence
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotStore
@@ -93,6 +94,8 @@ QUIESCE_AFTER: Final = 20
 That many heartbeats take 1 s, or 2 s on Kubernetes.
 """
 SWITCH_INTERVAL_S: Final = 0.0005
+TERMINATION_LOG: Final = "/dev/termination-log"
+"""This file exists only in a Kubernetes pod."""
 
 _ReadStatus = Callable[[], ServiceStatus]
 
@@ -145,10 +148,17 @@ def run(environ: Mapping[str, str]) -> int:
             return uvloop.run(Node(config).run())
     except ConfigProblem as problem:
         print(problem.message, file=sys.stderr)
+        _write_termination_log(problem)
         return EXIT_CONFIG
     except CorruptData as problem:
         log.error("%s", problem.message)
         return EXIT_FAILED
+
+
+def _write_termination_log(problem: ConfigProblem) -> None:
+    """Put the reason for an exit into the pod's status, where the operator reads it."""
+    with contextlib.suppress(OSError), open(TERMINATION_LOG, "r+", encoding="utf-8") as file:
+        file.write(problem.message)
 
 
 class Node:
@@ -200,6 +210,7 @@ class Node:
     async def serve(self) -> int:
         """Run until `stop` is called or the node fails, and return the exit code."""
         config = self.config
+        self._had_identity = os.path.exists(os.path.join(config.data_dir, IDENTITY_NAME))  # noqa: ASYNC240
         data_dir = DataDir.open(config.data_dir, config.cluster_id, config.node_id)
         try:
             async with contextlib.AsyncExitStack() as stack:
@@ -225,6 +236,7 @@ class Node:
             data_dir.mark_reverted()
             data_dir.check_not_reverted()
         if isinstance(error, ConfigProblem):
+            _write_termination_log(error)
             return EXIT_CONFIG
         return EXIT_FAILED if self._failure else 0
 
@@ -576,6 +588,7 @@ class Node:
         from dss.services.cache.backups import Importer
         from dss.services.cache.service import CacheService
         from dss.services.cache.store_monitor import StoreMonitor
+        from dss.services.cache.store_owner import StoreOwner
         from dss.services.metadata.store_roles import StoreRolesClient
 
         config = self.config
@@ -610,15 +623,20 @@ class Node:
         store = self._store = StoreMonitor(memory, has_lost_peers)
         metrics.register_store(self.registry, store)
         self._service_problems = lambda: list(store.problems())
-        self._services += [cache, self._store, Importer(cache, links)]
-        self._routes += cache_api.routes(cache) + store_api.routes(store, memory)
+        owner = StoreOwner(
+            cache,
+            self.installation,
+            links,
+            lambda: self._peer_lists.applied_to(config, links),
+            was_upgraded=self._had_identity and self.installation.is_first_start,
+        )
+        self._services += [cache, owner, self._store, Importer(cache, links, owner.confirm)]
+        self._routes += cache_api.routes(cache) + store_api.routes(store, memory, owner)
         return lambda: node_status.cache_status(cache, store)
 
 
 def main() -> int:
     """Run a node for `python -m dss.node`. The container images run `dss node` instead."""
-    import os
-
     try:
         return run(os.environ)
     except DssError as error:

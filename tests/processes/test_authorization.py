@@ -70,6 +70,7 @@ ROUTES = {
     **{f"GET /v1/{path}": (ANY, None) for path in (
         "cluster", "node", "raft/status", "raft/events", "ring", "partitions", "cache:stats",
         "locks:stream", "queues:stream", "cache:stream", "store")},
+    "POST /v1/store/adopt": (ADMIN, {"installation": "a"}),
     "POST /v1/store/promote": (ADMIN, {"server": "a"}),
     "POST /v1/raft/backoff": (ADMIN, {"group_id": 999}),
     "POST /v1/raft/transfer": (ADMIN, {"group_id": 999}),

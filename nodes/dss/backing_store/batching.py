@@ -25,6 +25,7 @@ from dss.backing_store.ports import (
     StoreUnknown,
     Usage,
 )
+from dss.backing_store.tenancy import Tenancy
 from dss.base import limits
 
 log = logging.getLogger("dss.cache")
@@ -171,6 +172,7 @@ class OperationQueue:
         self.losses_detected = 0
         self.writes_refused = 0
         self.pair: Pair | None = None
+        self.tenancy = Tenancy()
         self._retries = 0
         """The number of operations of the last batch that are back in the queue."""
         self._wake = wake
@@ -267,6 +269,7 @@ class OperationQueue:
     def acquire_slots(
         self, owner: str, epoch: int, slots: Sequence[int], predecessor: str = ""
     ) -> asyncio.Future[dict[int, int]]:
+        self.tenancy.check_at = 0.0
         return self._put(
             Operation(ACQUIRE, owner=(owner, epoch), slots=tuple(slots), predecessor=predecessor)
         )

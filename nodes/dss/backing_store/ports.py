@@ -20,6 +20,7 @@ from typing import Protocol
 
 import msgspec
 
+from dss.backing_store.tenancy import Tenancy
 from dss.base.errors import Unavailable
 from dss.base.store_status import PairStatus
 from dss.core.metadata.commands import StoreRoles
@@ -147,6 +148,8 @@ class BackingStore(Protocol):
     """The number of writes that the store has refused because it was full."""
     pair: Pair | None
     """None unless the store is a Redis pair."""
+    tenancy: Tenancy
+    """Every operation fails with StoreUnavailable while this refuses the store's mark."""
 
     async def start(self) -> None:
         """Start processing operations, without waiting for the store to be reachable."""

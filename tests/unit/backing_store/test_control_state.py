@@ -63,7 +63,8 @@ def test_control_state_expires_or_is_deleted__nothing_remains(tmp_path, monkeypa
             return await memory.read(0, REVOKED) is None
 
         await until(is_swept)
-        assert set(client.keys()) == {b"dss:{test}:slot:0", b"dss:{test}:line:celery/revoked/kept"}
+        names = {key.removeprefix(b"dss:{test}:") for key in client.scan_iter()}
+        assert names == {b"installation", b"slot:0", b"line:celery/revoked/kept"}
 
     with redis_server(tmp_path) as port, redis.Redis(port=port) as client:
         run_with_memory(f"redis://127.0.0.1:{port}", scenario)

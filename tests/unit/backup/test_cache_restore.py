@@ -27,7 +27,7 @@ REVOKED = "celery/revoked/1"
 async def importer_for(service):
     """Return a function that sends values to the importer of `service`."""
     transport = FakeTransport(Mock(), lambda node: transport)
-    await Importer(service, transport).start()
+    await Importer(service, transport, AsyncMock()).start()
     return lambda *values: RESTORE.call(transport, "cache", msgspec.msgpack.encode(values))
 
 

@@ -18,6 +18,7 @@ QUESTIONS = {
     "cache rm --prefix a/ --keep-control-state": 'start with "a/"?',
     "lock break orders": '"orders" from all its holders',
     "members remove lock-2": "remove lock-2",
+    "store adopt 5f3a": "from installation 5f3a",
     "store promote redis-2 --force": "writes that redis-2 lacks",
 }
 

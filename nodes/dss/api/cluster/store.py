@@ -1,4 +1,4 @@
-"""The routes that report on the cache's backing store, and that change a Redis pair's primary.
+"""The routes that report on the cache's backing store, adopt it, and change a pair's primary.
 
 They do not depend on the node's readiness, because they are needed most when the store is down.
 """
@@ -21,6 +21,7 @@ from dss.base.limits import NAME_BYTES_MAX
 from dss.base.store_status import PairStatus, StoreStatus
 from dss.core.machine import Result
 from dss.services.cache.store_monitor import StoreMonitor
+from dss.services.cache.store_owner import StoreOwner
 
 
 class PromoteRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -32,7 +33,14 @@ class PromoteRequest(msgspec.Struct, forbid_unknown_fields=True):
     """True to promote the server even if it may lack acknowledged writes, which are then lost."""
 
 
-def routes(monitor: StoreMonitor, memory: BackingStore) -> list[Route]:
+class AdoptRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The installation whose backing store this cluster should take over."""
+
+    installation: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
+    """The id that the error in `GET /v1/store` names."""
+
+
+def routes(monitor: StoreMonitor, memory: BackingStore, owner: StoreOwner) -> list[Route]:
     """Return a cache node's routes for its backing store."""
 
     async def status(request: web.Request) -> web.Response:
@@ -55,6 +63,17 @@ def routes(monitor: StoreMonitor, memory: BackingStore) -> list[Route]:
         )
         return result_response(*result)
 
+    async def take_over(body: AdoptRequest) -> Result:
+        await owner.adopt(body.installation)
+        return 200, body
+
+    async def adopt(request: web.Request) -> web.Response:
+        body = await read_json(request, AdoptRequest)
+        result = await caller_of(request).audit_outcome(
+            "store_adopted", take_over(body), installation=body.installation
+        )
+        return result_response(*result)
+
     return [
         Route(
             method="GET", path="/v1/store", handler=status, response=StoreStatus, action=ANY_TOKEN,
@@ -64,5 +83,10 @@ def routes(monitor: StoreMonitor, memory: BackingStore) -> list[Route]:
             method="POST", path="/v1/store/promote", handler=promote, errors=(409, 503),
             admin=True, request=PromoteRequest, response=PairStatus,
             summary="Make one server of a Redis pair the primary",
+        ),
+        Route(
+            method="POST", path="/v1/store/adopt", handler=adopt, errors=(409,),
+            admin=True, request=AdoptRequest, response=AdoptRequest,
+            summary="Take over the backing store of another installation, with its values",
         ),
     ]  # fmt: skip

@@ -39,6 +39,7 @@ CONTROL: Final = "control "
 """The prefix of the names of the scripts that write and delete control state."""
 RESERVE: Final = "reserve"
 MESSAGE_CHUNK: Final = "message chunk"
+SWAP_MARK: Final = "swap mark"
 
 _ALLOW_OOM: Final = "#!lua flags=allow-oom\n"
 _DENY_OOM: Final = "#!lua\n"
@@ -133,6 +134,11 @@ for _, name in ipairs(due) do
 end
 return #due
 """
+_SWAP_MARK: Final = """
+if (redis.call('HMGET', KEYS[1], 'id')[1] or '') ~= ARGV[1] then return 0 end
+redis.call('DEL', KEYS[1])
+return ARGV[2] == '' or redis.call('HSET', KEYS[1], 'id', ARGV[2])
+"""
 _FENCE: Final = """
 if tonumber(ARGV[6]) > sequence then redis.call('HSET', KEYS[1], 'sequence', ARGV[6]) end
 """
@@ -169,6 +175,7 @@ SCRIPTS: Final = {
     batching.SWEEP: _ALLOW_OOM + _SWEEP,
     CONTROL + batching.WRITE: _DENY_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _INDEX + _WRITE,
     CONTROL + batching.DELETE: _ALLOW_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _UNINDEX + _DELETE,
+    SWAP_MARK: _ALLOW_OOM + _SWAP_MARK,
     MESSAGE_CHUNK: _DENY_OOM + _CHECK_HEADROOM + _CHECK_AND_RENEW + _REFUSE_STALE + _WRITE,
     RESERVE: _ALLOW_OOM + _CHECK_RESERVE + _CHECK_AND_RENEW + _REFUSE_STALE + _INDEX + _WRITE,
 }

@@ -33,8 +33,16 @@ from dss.backing_store import batching, listing
 from dss.backing_store.batching import Operation, OperationQueue, retention_ms, unix_ms
 from dss.backing_store.listing import SCANNED_KEYS_MAX, ScannedLine
 from dss.backing_store.ports import KeyPage, Owner, Stored, StoreFull, StoreUnavailable
+from dss.backing_store.redis.marks import Marks
 from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, OnReplies, Pipeline
-from dss.backing_store.redis.scripts import CONTROL, MESSAGE_CHUNK, RESERVE, SCRIPTS, without_flags
+from dss.backing_store.redis.scripts import (
+    CONTROL,
+    MESSAGE_CHUNK,
+    RESERVE,
+    SCRIPTS,
+    SWAP_MARK,
+    without_flags,
+)
 from dss.backing_store.redis.sentinel import SentinelServer
 from dss.backing_store.redis.server import RedisServer
 from dss.backing_store.redis.settings import CHECKED_SETTINGS, parse_info, usage_of, warnings_of
@@ -94,6 +102,7 @@ class RedisStore(OperationQueue):
         self.scheme = place.scheme
         self._prefix = f"dss:{{{cluster_id}}}:"
         self._expiries = f"{self._prefix}expiries"
+        self._marks = Marks(self._prefix, self.tenancy)
         self._can_sweep = False
         self._sweep_at = time.monotonic() + SWEEP_EVERY_S
         self._timeout_s = timeout_ms / 1000
@@ -157,6 +166,7 @@ class RedisStore(OperationQueue):
             and pipeline.is_open
             and self._shas
             and now - self._used_at <= IDLE_S
+            and now < self.tenancy.check_at
             and now - self._clock_read_at <= CLOCK_RESYNC_S
         ):
             self._send(pipeline)
@@ -209,7 +219,11 @@ class RedisStore(OperationQueue):
         try:
             async with asyncio.timeout(self._timeout_s):
                 pipeline = await self._connected()
+                if time.monotonic() >= self.tenancy.check_at:
+                    await self._marks.verify(pipeline, self._shas[SWAP_MARK])
         except FAILURES as error:
+            if isinstance(error, ResponseError) and (moved := _moved_to(error)):
+                self._server.redirect(moved[1], int(moved[2]))
             await self._reset(str(error) or TIMED_OUT)
             return
         if pipeline.is_open:
@@ -248,6 +262,7 @@ class RedisStore(OperationQueue):
 
     async def _connect(self) -> Pipeline:
         pipeline = self._pipeline = await self._open()
+        self.tenancy.check_at = 0.0
         await self._load_scripts(pipeline)
         await self._check_settings(pipeline)
         if not await self._read_clock(pipeline):

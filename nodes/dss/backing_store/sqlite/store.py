@@ -203,6 +203,8 @@ class SqliteStore(OperationQueue):
             if self._is_file_gone():  # The connection stays open, in case the file returns.
                 return [], f"backing store (sqlite, {self.path}): {_FILE_GONE}", False
             database = self._open()
+            if time.monotonic() >= self.tenancy.check_at:
+                tables.verify_mark(database, self.tenancy)
             self._inode = self._inode or os.stat(self.path).st_ino
             reading = all(op.kind in _READS for op in batch)
             database.execute("BEGIN" if reading else "BEGIN IMMEDIATE")

@@ -10,7 +10,7 @@ Schema version 1 (`PRAGMA user_version`) has these tables:
   hash ring (`epoch`), and the newest value version used in the slot (`sequence`).
 * `floors(slot, floor)`: after a data loss, values with a version up to `floor` count as missing.
   Older releases ignore this table, and can share the file with this release.
-* `meta(name, value)`: the cluster's id.
+* `meta(name, value)`: the cluster's id, and the installation's mark (tenancy.py).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 from dss.backing_store import batching, listing
@@ -25,6 +26,7 @@ from dss.backing_store.batching import Operation
 from dss.backing_store.ledger import NO_RENEWAL, Stamp
 from dss.backing_store.listing import KeyQuery, ScannedLine
 from dss.backing_store.ports import KeyPage, Owner, Stored
+from dss.backing_store.tenancy import Tenancy, parse_mark, stored_form
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
@@ -76,6 +78,28 @@ def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
     found = database.execute("SELECT value FROM meta WHERE name='cluster_id'").fetchone()[0]
     if found != cluster_id:
         raise ConfigProblem(f"it belongs to cluster {found!r}, not {cluster_id!r}")
+
+
+def verify_mark(database: sqlite3.Connection, tenancy: Tenancy) -> None:
+    """Bring the file's mark up to date, or raise ConfigProblem if it is foreign."""
+    mark = _read_mark(database)
+    if (wanted := tenancy.wanted(mark)) != mark:
+        with suppress(sqlite3.OperationalError):  # A full disk can still serve reads.
+            database.execute("INSERT OR IGNORE INTO meta VALUES ('installation', '')")
+            database.execute(
+                "UPDATE meta SET value=? WHERE name='installation' AND value=?",
+                (stored_form(wanted), stored_form(mark)),
+            )
+        mark = _read_mark(database)
+    if refusal := tenancy.check(mark):
+        raise ConfigProblem(refusal)
+
+
+def _read_mark(database: sqlite3.Connection) -> str:
+    stored, is_used = database.execute(
+        "SELECT (SELECT value FROM meta WHERE name='installation'), EXISTS (SELECT 1 FROM slots)"
+    ).fetchone()
+    return parse_mark(stored or "", is_used=is_used)
 
 
 def apply(

@@ -338,6 +338,16 @@ def _add_store(commands: Commands) -> None:
         help="promote the server even if it may lack acknowledged writes, which are then lost",
     )  # fmt: skip
     add_yes(promote)
+    adopt = add_command(
+        store, "adopt", "dss.cli.cluster.store:adopt",
+        "take over the backing store of another installation, with its values",
+        "That installation's cache stops working. The command needs an admin token if "
+        "authentication is enabled. The action is audited.",
+    )  # fmt: skip
+    adopt.add_argument(
+        "installation", metavar="ID", help="that installation, from dss store status"
+    )
+    add_yes(adopt)
 
 
 def _add_partitions(commands: Commands) -> None:

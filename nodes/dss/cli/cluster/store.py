@@ -11,7 +11,7 @@ from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client
 from dss.cli.common.output import Output
 
-_PROMOTE_WAIT_MS: Final = 30_000
+_CHANGE_WAIT_MS: Final = 30_000
 _COLUMNS: Final = ("name", "role", "keys", "problem")
 
 
@@ -33,9 +33,21 @@ def promote(args: argparse.Namespace) -> int:
     confirm_promotion(args, args.name)
     body = {"server": args.name, "force": args.force}
     response = http_client(args).request(
-        "cache", "POST", "/v1/store/promote", body, wait_ms=_PROMOTE_WAIT_MS
+        "cache", "POST", "/v1/store/promote", body, wait_ms=_CHANGE_WAIT_MS
     )
     Output(args.json).show(response.json(), f"{args.name} is the primary")
+    return 0
+
+
+def adopt(args: argparse.Namespace) -> int:
+    """Take over another installation's store."""
+    if should_ask(args):
+        confirm(f"take the store from installation {args.installation}, whose cache then stops?")
+    body = {"installation": args.installation}
+    response = http_client(args).request(
+        "cache", "POST", "/v1/store/adopt", body, wait_ms=_CHANGE_WAIT_MS
+    )
+    Output(args.json).show(response.json(), "the backing store belongs to this cluster")
     return 0
 
 

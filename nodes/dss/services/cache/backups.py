@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
 from dss.backing_store.ports import StoreFull
@@ -48,9 +48,16 @@ async def _export_value(service: CacheService, key: str) -> SavedValue | None:
 
 
 class Importer:
-    """Stores the cache files that a lock node sends during a restore, one at a time."""
+    """Stores the cache files that a lock node sends during a restore, one at a time.
 
-    def __init__(self, service: CacheService, transport: Transport) -> None:
+    Args:
+        confirm: raises DssError unless the store belongs to the installation of this lock node.
+    """
+
+    def __init__(
+        self, service: CacheService, transport: Transport, confirm: Callable[[str], Awaitable[None]]
+    ) -> None:
+        self._confirm = confirm
         self._service = service
         self._transport = transport
         self._tasks = TaskSet()
@@ -67,9 +74,10 @@ class Importer:
     def _on_file(self, peer: Peer, body: bytes) -> Coroutine[Any, Any, bytes]:
         if self._tasks.is_running(RESTORE.name):
             raise Overloaded("the previous file of the backup is still being stored")
-        return self._import(decode_values(body))
+        return self._import(peer.node_id, decode_values(body))
 
-    async def _import(self, values: list[SavedValue]) -> bytes:
+    async def _import(self, sender: str, values: list[SavedValue]) -> bytes:
+        await self._confirm(sender)
         outcomes = await asyncio.gather(*map(self._add, values), return_exceptions=True)
         skipped = 0
         for saved, error in zip(values, outcomes, strict=True):

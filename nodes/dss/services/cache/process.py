@@ -310,6 +310,14 @@ class CacheProcess:
         )
         await self._restart()
 
+    def reset(self, reason: str) -> None:
+        """Stop serving at once, and start again with an empty cache."""
+        self._stop_serving(reason)
+        log.error("%s", reason)
+        if self._restart_task is not None:
+            self._restart_task.cancel()
+        self._restart_task = self._tasks.spawn(self._restart(self._target_nodes), "cache-restart")
+
     def set_nodes(self, nodes: Collection[str]) -> None:
         """Change this node's list of cache nodes (CACHE_PEERS).
 
@@ -442,12 +450,7 @@ class CacheProcess:
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
         self._apply_configured_nodes()
         if up and self._agreement.must_stop_for(node_id) and not self._failure:
-            self._stop_serving(self._agreement.problem())
-            log.error("%s", self._failure)
-            if self._restart_task is not None:
-                self._restart_task.cancel()
-            restart = self._restart(self._target_nodes)
-            self._restart_task = self._tasks.spawn(restart, "cache-restart")
+            self.reset(self._agreement.problem())
         if node_id not in self.peers or (
             up and self._agreement.conflicting_list(node_id) is not None
         ):

@@ -11,9 +11,11 @@ from unittest.mock import Mock, patch
 from redis.exceptions import ConnectionError as Disconnected
 from redis.exceptions import ResponseError
 
+from dss.backing_store.redis.marks import Marks
 from dss.backing_store.redis.pair import probe
 from dss.backing_store.redis.pair.history import History
 from dss.backing_store.redis.pair.keeper import Keeper
+from dss.backing_store.tenancy import Tenancy
 from dss.core.metadata.commands import StoreRoles
 
 HISTORY = History("")
@@ -122,6 +124,8 @@ class Server:
                 self.source = None if host == "NO" else (host, port)
             case ("ACL", "WHOAMI"):
                 return "default"
+            case ("HMGET", *_):
+                return [None]
             case ("EXISTS", _):
                 return bool(self.history)
             case ("LREM", _, 0, entry):
@@ -176,7 +180,8 @@ class Pair:
         self.a.other, self.b.other = self.b, self.a
         self.moved, self.lost = Mock(), Mock()
         servers = {"a": self.a, "b": self.b}
-        self.keeper = Keeper(servers, self.record, HISTORY, self.moved, self.lost, tls=tls)
+        marks = Marks("dss:", Tenancy())
+        self.keeper = Keeper(servers, self.record, HISTORY, marks, self.moved, self.lost, tls=tls)
 
     @property
     def roles(self):

@@ -137,6 +137,7 @@ SIGNATURES: Final = {
     "GET /v1/cache:stats": Signature("get_cache_stats"),
     "GET /v1/cache:stream": Signature("open_cache_stream"),
     "GET /v1/store": Signature("get_store"),
+    "POST /v1/store/adopt": Signature("adopt_store"),
     "POST /v1/store/promote": Signature("promote_store_server"),
 
     "GET /healthz": Signature("check_liveness"),

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dss.backing_store.ports import RoleRecord
+from dss.backing_store.redis.marks import Marks
 from dss.backing_store.redis.pair import actions
 from dss.backing_store.redis.pair.actions import Fenced
 from dss.backing_store.redis.pair.decide import (
@@ -82,13 +83,14 @@ class Keeper:
         servers: Mapping[str, RedisServer],
         record: RoleRecord,
         history: History,
+        marks: Marks,
         on_moved: Callable[[], None],
         on_loss: Callable[[], None],
         *,
         tls: bool,
     ) -> None:
         self.probes = {
-            name: Probe(server, history, self._on_probe) for name, server in servers.items()
+            name: Probe(server, history, marks, self._on_probe) for name, server in servers.items()
         }
         self.target = ""
         self._record = record
@@ -291,6 +293,7 @@ class Keeper:
             for name in sorted(self._seen(), key=lambda name: name != roles.primary):
                 pipeline = await self.probes[name].connect(SILENCE_S)
                 stack.push_async_callback(pipeline.close, "the step has ended", nowait=True)
+                await self.probes[name].check_mark(pipeline)
                 servers[name] = await actions.fence(pipeline, roles.term, self._history)
             yield servers
 

@@ -10,12 +10,14 @@ from typing import Final
 
 from redis.exceptions import RedisError, ResponseError
 
+from dss.backing_store.redis.marks import Marks
 from dss.backing_store.redis.pair.decide import Link
 from dss.backing_store.redis.pair.history import Copy, History
 from dss.backing_store.redis.pair.sync_backoff import SyncBackoff
 from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, Pipeline
 from dss.backing_store.redis.server import RedisServer
 from dss.backing_store.redis.settings import key_count, parse_info
+from dss.backing_store.tenancy import CHECK_INTERVAL_S, EMPTY
 from dss.base.store_status import USER_PREFIX
 
 INTERVAL_S: Final = 0.2
@@ -120,8 +122,6 @@ class Probe:
     """Polls one server, and calls `on_change` with each result.
 
     Attributes:
-        seen: the latest observation, or None while the server is unreachable.
-        problem: why the server is unreachable. It is empty before the first result.
         access_problem: why a new connection fails or lacks permissions, although `seen` is set.
         streak: the number of confirmed barriers in a row, or minus the number of unconfirmed ones.
         seen_at: the monotonic time of the latest observation.
@@ -130,16 +130,32 @@ class Probe:
     """
 
     def __init__(
-        self, server: RedisServer, history: History, on_change: Callable[[], None]
+        self, server: RedisServer, history: History, marks: Marks, on_change: Callable[[], None]
     ) -> None:
         self.server = server
-        self.seen: Observation | None = None
-        self.problem = self.access_problem = ""
+        self._seen: Observation | None = None
+        self._problem = self.access_problem = ""
+        self._marks, self._mark, self._mark_due = marks, EMPTY, 0.0
         self.syncs = SyncBackoff()
         self._history = history
         self.streak = 0
         self.seen_at = self.heard_at = self.receiving_at = time.monotonic()
         self._on_change = on_change
+
+    @property
+    def is_foreign(self) -> bool:
+        """True if the server's data is not this installation's. It then counts as unreachable."""
+        return self._seen is not None and not self._marks.tenancy.allows(self._mark)
+
+    @property
+    def seen(self) -> Observation | None:
+        """The latest observation, or None while the server is unreachable."""
+        return None if self.is_foreign else self._seen
+
+    @property
+    def problem(self) -> str:
+        """Why the server is unreachable. It is empty before the first result."""
+        return self._marks.tenancy.describe(self._mark) if self.is_foreign else self._problem
 
     @property
     def link(self) -> Link:
@@ -152,6 +168,18 @@ class Probe:
         async with asyncio.timeout(timeout_s):
             return Pipeline(await self.server.connect(), timeout_s)
 
+    async def check_mark(self, pipeline: Pipeline) -> None:
+        """Raise RedisError if the server at the end of a new connection is foreign."""
+        if not (await observe(pipeline)).is_loading:
+            await self._read_mark(pipeline)
+        if self.is_foreign:
+            raise RedisError(self.problem)
+
+    async def _read_mark(self, pipeline: Pipeline) -> None:
+        with suppress(ResponseError):  # A replica of 0.2.0 refuses reads while it is disconnected.
+            self._mark = await self._marks.read(pipeline)
+            self._mark_due = time.monotonic() + CHECK_INTERVAL_S
+
     async def run(self) -> None:
         while True:
             started = time.monotonic()
@@ -161,7 +189,7 @@ class Probe:
                 problem = str(error) or TIMED_OUT
             if problem != TIMED_OUT and self.seen_at > started + INTERVAL_S:
                 continue  # A closed connection does not show that the server is gone.
-            self.seen, self.problem, self.streak = None, problem, 0
+            self._seen, self._problem, self.streak = None, problem, 0
             self.access_problem = ""
             self._on_change()
             await asyncio.sleep(INTERVAL_S)
@@ -187,29 +215,37 @@ class Probe:
 
     async def _poll(self) -> None:
         pipeline = await self.connect(SILENCE_S)
+        self._mark_due = 0.0
         try:
             while True:
                 due = time.monotonic() + INTERVAL_S
                 seen = await observe(pipeline)
                 if not seen.run_id:
                     raise RedisError("INFO has no run_id: a pair needs Redis or Valkey")
-                if not (seen.is_primary and seen.replicas):
-                    self.streak = 0
-                elif await is_confirmed(pipeline):
-                    self.streak = max(self.streak, 0) + 1
-                else:
-                    self.streak = min(self.streak, 0) - 1
-                with suppress(ResponseError):  # The server is up. A step would report the error.
-                    if not (seen.is_linked or seen.replicas):
-                        await seen.read_copy(pipeline, self._history)
-                    await self._limit_syncs(pipeline, seen)
-                    if seen.is_primary:
-                        has_standby = self.streak > 0 and not seen.is_alone
-                        await self._history.maintain(pipeline, seen.run_id, has_standby=has_standby)
+                if not seen.is_loading and (self.is_foreign or due >= self._mark_due):
+                    await self._read_mark(pipeline)
+                if self._marks.tenancy.allows(self._mark):
+                    await self._inspect(pipeline, seen)
                 self._record(seen)
                 await asyncio.sleep(due - time.monotonic())
         finally:
             await pipeline.close("the probe has ended", nowait=True)
+
+    async def _inspect(self, pipeline: Pipeline, seen: Observation) -> None:
+        """Test the replication, and read or maintain the history."""
+        if not (seen.is_primary and seen.replicas):
+            self.streak = 0
+        elif await is_confirmed(pipeline):
+            self.streak = max(self.streak, 0) + 1
+        else:
+            self.streak = min(self.streak, 0) - 1
+        with suppress(ResponseError):  # The server is up. A step would report the error.
+            if not (seen.is_linked or seen.replicas):
+                await seen.read_copy(pipeline, self._history)
+            await self._limit_syncs(pipeline, seen)
+            if seen.is_primary:
+                has_standby = self.streak > 0 and not seen.is_alone
+                await self._history.maintain(pipeline, seen.run_id, has_standby=has_standby)
 
     async def _limit_syncs(self, pipeline: Pipeline, seen: Observation) -> None:
         if not seen.is_primary:
@@ -220,7 +256,7 @@ class Probe:
             await pipeline.call("ACL", "SETUSER", USER_PREFIX + seen.run_id, rule)
 
     def _record(self, seen: Observation) -> None:
-        before, self.seen, self.problem = self.seen, seen, ""
+        before, self._seen, self._problem = self._seen, seen, ""
         now = self.seen_at = time.monotonic()
         if before is None or seen.barriers_seen != before.barriers_seen:
             self.heard_at = now

@@ -34,7 +34,9 @@ def describe(
     state: PairState
     if primary is None:
         state = "no_primary"
-        if is_stuck:
+        if all(probe.is_foreign for probe in probes.values()):
+            del advice[1:]
+        elif is_stuck:
             advice.append(_recovery(roles, views, servers))
     elif not primary.is_primary:
         state = "single"
@@ -73,7 +75,8 @@ def _why_alone(probes: Mapping[str, Probe], views: Views, serving: str) -> str:
     if primary.seen and primary.seen.replicas > 1:
         return f"a third server replicates from {serving}: stop it"
     if other is None:
-        return "start it, or check its address and password in MEMORY_URL"
+        is_down = not probes[name].is_foreign
+        return "start it, or check its address and password in MEMORY_URL" if is_down else ""
     if serving in views and unmatched_server(serving, views):
         return (
             f"{name} has data that {serving} lacks, and was not overwritten. To keep only that of "
@@ -95,7 +98,8 @@ def _server(name: str, probe: Probe, roles: StoreRoles, serving: str) -> PairSer
     seen = probe.seen
     if seen is None:
         reason = probe.problem.rstrip(".") or "no response yet"
-        return PairServer(name, "unreachable", None, f"is unreachable ({reason})")
+        problem = f"is refused: {reason}" if probe.is_foreign else f"is unreachable ({reason})"
+        return PairServer(name, "unreachable", None, problem)
     if seen.missing_settings:
         problem = f"must be restarted with {seen.missing_settings} to join the pair"
         return PairServer(name, "unconfigured", seen.keys, problem)

@@ -43,6 +43,7 @@ class PairStore(RedisStore):
             servers,
             record,
             History(self._prefix),
+            self._marks,
             self._on_moved,
             self._record_loss,
             tls=place.tls is not None,

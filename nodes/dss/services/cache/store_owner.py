@@ -1,0 +1,125 @@
+"""Tells a cache node's backing store which installation the node belongs to (see tenancy.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from dss.backing_store.tenancy import UNMARKED
+from dss.base.errors import Conflict, DssError, Unavailable
+from dss.base.levels import INSTALLATION_LEVEL
+from dss.base.tasks import BackgroundService
+from dss.config.nodes import NodeConfig
+from dss.core.metadata.commands import InstallationId
+from dss.services.cache.process import CacheProcess
+from dss.services.installation import Installation
+from dss.services.metadata.calls import INSTALLATION
+from dss.transport.ports import Peer, Transport
+
+POLL_INTERVAL_S: Final = 0.5
+BOOTSTRAP_POLL_S: Final = 0.025
+BOOTSTRAP_S: Final = 3.0
+"""For this long after a link changes, a node without an id polls often, so that a new cluster has
+marked its store by the time that it is ready.
+"""
+ADOPTION_TIMEOUT_S: Final = 10.0
+"""A pair may first have to choose a primary."""
+
+
+class StoreOwner(BackgroundService):
+    """Follows the lock nodes' installation id, and empties the cache if the store becomes foreign.
+
+    Args:
+        was_upgraded: True if the last process on this data directory was of an earlier release.
+    """
+
+    def __init__(
+        self,
+        cache: CacheProcess,
+        installation: Installation,
+        transport: Transport,
+        nodes: Callable[[], NodeConfig],
+        *,
+        was_upgraded: bool,
+    ) -> None:
+        super().__init__()
+        self._cache, self._tenancy = cache, cache.memory.tenancy
+        self._installation, self._transport, self._nodes = installation, transport, nodes
+        self._was_upgraded = was_upgraded
+        self._reports: dict[Peer, InstallationId] = {}
+        self._losses = 0
+        self._adopting = asyncio.Lock()
+        self._link_changed = asyncio.Event()
+        self._on_link()
+        transport.on_link(self._on_link)
+
+    async def confirm(self, lock_node: str) -> None:
+        """Raise Unavailable unless this node and the store are part of a lock node's restore."""
+        await self._refresh()
+        peer, own = self._transport.peer(lock_node), self._tenancy.own
+        if peer is None or own is None or self._reports.get(peer, InstallationId()) != own:
+            raise Unavailable("this node does not know the restored installation yet")
+        await self._cache.memory.slot_owner(0)
+
+    async def adopt(self, mark: str) -> None:
+        """Take over a store that has this mark, or raise Conflict. This is idempotent."""
+        tenancy, reason = self._tenancy, "another adoption is in progress"
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ADOPTION_TIMEOUT_S), self._adopting:
+                tenancy.adopted, reason = mark, "the store does not respond"
+                try:
+                    while reason := await self._store_problem():  # noqa: ASYNC110
+                        await asyncio.sleep(POLL_INTERVAL_S)
+                finally:
+                    tenancy.adopted = ""
+        if reason := reason or await self._store_problem():
+            raise Conflict("not_adopted", f"the store was not adopted: {reason}")
+
+    async def _store_problem(self) -> str:
+        self._tenancy.check_at = 0.0
+        try:
+            await self._cache.memory.slot_owner(0)
+        except DssError as error:
+            return error.message
+        return ""
+
+    def _on_link(self, *_: object) -> None:
+        peers = [peer for node in self._nodes().peers if (peer := self._transport.peer(node.id))]
+        hints = {self._installation.id, *(peer.lineage.installation for peer in peers)}
+        levels = [self._nodes().feature_level_max, *(peer.feature_level for peer in peers)]
+        if self._was_upgraded or min(levels) < INSTALLATION_LEVEL:
+            hints.add(UNMARKED)
+        self._tenancy.hints = hints
+        self._eager_until_s = time.monotonic() + BOOTSTRAP_S
+        self._link_changed.set()
+
+    async def _run(self) -> None:
+        while True:
+            self._link_changed.clear()
+            await self._refresh()
+            is_eager = not self._installation.id and time.monotonic() < self._eager_until_s
+            with suppress(TimeoutError):
+                async with asyncio.timeout(BOOTSTRAP_POLL_S if is_eager else POLL_INTERVAL_S):
+                    await self._link_changed.wait()
+
+    async def _refresh(self) -> None:
+        """Request the id from each lock node whose current process has not reported one."""
+        found = (self._transport.peer(node.id) for node in self._nodes().raft_peers)
+        peers = {peer.node_id: peer for peer in found if peer is not None}
+        reports = {p: one for p, one in self._reports.items() if one.id and p in peers.values()}
+        pending = [node for node, peer in peers.items() if peer not in reports]
+        responses, _ = await INSTALLATION.call_each(self._transport, pending, b"")
+        self._reports = reports | {peers[node]: one for node, one in responses.items()}
+        votes, known = list(self._reports.values()), self._installation.id
+        if not votes and any(peer.feature_level < INSTALLATION_LEVEL for peer in peers.values()):
+            votes = [InstallationId()]  # An earlier release lacks the RPC.
+        if votes:
+            own = max(votes, key=lambda one: (bool(one.id), votes.count(one), one.id == known))
+            self._tenancy.set_own(own)
+            self._installation.adopt(own.id or known)
+        if self._losses != self._tenancy.losses:
+            self._losses = self._tenancy.losses
+            self._cache.reset("the backing store or this node now belongs to another installation")
