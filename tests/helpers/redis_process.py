@@ -19,6 +19,9 @@ PAIR_SETTINGS = ("--appendonly", "yes", "--appendfsync", "always", "--min-replic
 class RedisProcess:
     """Runs inside a `with` block. Its data is in `folder`, and its log beside that folder."""
 
+    prefix: Sequence[str] = ()
+    """A program that runs the server, with its arguments."""
+
     def __init__(self, folder: Path, settings: Sequence[str] = PAIR_SETTINGS) -> None:
         self.folder, self.settings, self.port = folder, list(settings), free_port()
         self.address = f"127.0.0.1:{self.port}"
@@ -35,7 +38,9 @@ class RedisProcess:
         self.folder.mkdir(parents=True, exist_ok=True)
         place = ["--bind", "127.0.0.1", "--port", str(self.port), "--dir", str(self.folder)]
         with self.folder.with_suffix(".log").open("ab") as log:
-            self.process = subprocess.Popen([server_program(), *self.settings, *place], stdout=log)
+            self.process = subprocess.Popen(
+                [*self.prefix, server_program(), *self.settings, *place], stdout=log
+            )
 
     def stop(self, number: signal.Signals = signal.SIGKILL, *, lose_disk: bool = False) -> None:
         self.process.send_signal(number)

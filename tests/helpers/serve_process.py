@@ -15,6 +15,8 @@ class Serve:
     """One data directory and port, on which the server can be started repeatedly."""
 
     def __init__(self, folder: Path) -> None:
+        self.prefix: list[str] = []
+        """A program that runs the server, with its arguments."""
         self.data = folder / "data"
         self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
@@ -25,7 +27,7 @@ class Serve:
         command = [sys.executable, "-m", "dss.cli.main", "serve", f"--data-dir={self.data}"]
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
-                [*command, f"--port={self.port}", *options],
+                [*self.prefix, *command, f"--port={self.port}", *options],
                 env=environment() | env,
                 stdout=log,
                 stderr=log,

@@ -1,0 +1,158 @@
+"""Every mistake with every directory: DSS gives advice, and no surviving write is lost.
+
+A test makes the mistake, starts DSS, and writes as far as DSS allows. It then undoes the mistake,
+or follows the advice if the data is gone.
+"""
+
+import shutil
+import subprocess
+
+import pytest
+from mistake_lab import ClusterLab, ServeLab, copy_directory
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+FINE = ""
+"""DSS becomes healthy without help."""
+NO_LOCKS = "no lock node has any data|queues of an existing cluster"
+LOST = "members replace|dss recover"
+OLDER = "lacks writes that this node has acknowledged"
+OWNER = "belongs to node"
+IDS = r"installation [0-9a-f]{16}, but .* [0-9a-f]{16}"
+WRITABLE = "cannot be written"
+PROMOTE = r"store promote \S+ --force"
+DOWN = "is unreachable"
+LOCKS, QUEUES = "lock-1+lock-2+lock-3", "queue-1+queue-2+queue-3"
+BOTH = "redis-1+redis-2"
+
+MISTAKES = ("missing", "empty", "older", "swapped", "foreign", "read-only")
+ADVICE = {
+    # lab, directories, the peer for a swap: what DSS says after each mistake; None skips the cell
+    ("serve", "lock-1", "queue-1"):    (NO_LOCKS, NO_LOCKS, OLDER, OWNER, IDS, WRITABLE),
+    ("serve", "queue-1", "cache-1"):   (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
+    ("serve", "cache-1", "lock-1"):    (FINE, FINE, FINE, f"{OWNER}|{NO_LOCKS}", FINE, WRITABLE),
+    ("serve", "store", ""):            (FINE, FINE, FINE, None, IDS, "readonly|unable to open"),
+    ("cluster", "lock-1", "lock-2"):   (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
+    ("cluster", "lock-2", "queue-2"):  (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
+    ("cluster", "queue-1", "queue-2"): (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
+    ("cluster", "cache-1", "cache-2"): (FINE, FINE, FINE, OWNER, FINE, WRITABLE),
+    ("cluster", "redis-1", "redis-2"): (PROMOTE, PROMOTE, FINE, FINE, IDS, DOWN),
+    ("cluster", "redis-2", ""):        (FINE, FINE, FINE, None, IDS, DOWN),
+    ("cluster", LOCKS, ""):            (NO_LOCKS, None, OLDER, None, IDS, None),
+    ("cluster", QUEUES, ""):           (LOST, None, OLDER, None, IDS, None),
+    ("cluster", BOTH, ""):             (None, None, None, None, IDS, None),
+}  # fmt: skip
+CELLS = [
+    pytest.param(
+        kind, names.split("+"), peer, mistake, advice, id=f"{kind}-{names}-{mistake}",
+        marks=[pytest.mark.smoke] if (kind, names, mistake) == ("serve", "lock-1", "older") else [],
+    )
+    for (kind, names, peer), row in ADVICE.items()
+    for mistake, advice in zip(MISTAKES, row, strict=True)
+    if advice is not None
+]  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def labs():
+    prepared = {}
+    yield prepared
+    for each in prepared.values():
+        shutil.rmtree(each.folder)
+
+
+@pytest.fixture
+def lab(kind, labs, tmp_path_factory):
+    found = labs.get(kind)
+    try:
+        if found is None:
+            found = (ServeLab if kind == "serve" else ClusterLab)(tmp_path_factory.mktemp(kind))
+            found.prepare()
+            labs[kind] = found
+        found.reset()
+        yield found
+    finally:
+        found.stop()
+
+
+def make(mistake, lab, name, peer):
+    """Make a mistake with a directory, and return the function that undoes it."""
+    path, aside = lab.data / name, lab.data / f"aside-{name}"
+
+    def swap():
+        path.rename(aside)
+        (lab.data / peer).rename(path)
+        aside.rename(lab.data / peer)
+
+    def put_back():
+        shutil.rmtree(path, ignore_errors=True)
+        aside.rename(path)
+
+    if mistake == "swapped":
+        swap()
+        return swap
+    if mistake == "read-only":
+        subprocess.run(["chmod", "-R", "a-w", path], check=True)
+        return lambda: subprocess.run(["chmod", "-R", "u+w", path], check=True)
+    path.rename(aside)
+    if mistake == "empty":
+        path.mkdir()
+    elif mistake != "missing":
+        copy_directory(lab.folder / mistake / name, path)
+    return put_back
+
+
+@pytest.mark.parametrize(("kind", "names", "peer", "mistake", "advice"), CELLS)
+def test_mistake_is_undone__every_write_is_there(lab, kind, names, peer, mistake, advice):
+    undo = [make(mistake, lab, name, peer) for name in names]
+    lab.start()
+    if advice:
+        lab.wait_for_advice(advice)
+    else:
+        lab.wait("the start", lab.is_healthy)
+    lab.write("meanwhile", timeout_s=3)
+    if names == ["store"] and not advice:
+        lab.keys.remove("meanwhile")  # Putting the store back deletes the key's only copy.
+    if mistake == "foreign" and names[0].startswith("redis"):
+        [key] = lab.redis[names[0]].call("KEYS", "*:line:*")
+        assert key.endswith(":foreign")
+    lab.stop(*names, *[peer] * (mistake == "swapped"))
+    for each in undo:
+        each()
+    lab.start()
+    lab.assert_has_everything()
+
+
+@pytest.mark.parametrize(("kind", "name"), [row[:2] for row in ADVICE if "+" not in row[1]])
+def test_directory_is_deleted_while_running__the_advice_recovers_the_rest(lab, kind, name):
+    lab.start()
+    lab.wait("the start", lab.is_healthy)
+    shutil.rmtree((lab.data / name).rename(lab.data / "deleted"))
+    has_log = name.startswith(("lock", "queue"))
+    if has_log or name == "store":
+        lab.wait_for_advice("was deleted, moved or replaced")
+    lab.write("meanwhile", timeout_s=3)
+    lab.stop(name)
+    if kind == "serve" and name in ("queue-1", "store"):  # There was no other copy.
+        gone = lab.keys if name == "store" else lab.messages
+        assert "meanwhile" not in gone
+        gone.clear()
+    if has_log and kind == "serve":
+        lab.wait_for_advice("dss recover")
+        assert lab.dss("recover", f"--data-dir={lab.data}"), lab.output[-1]
+    lab.start()
+    if has_log and kind == "cluster":
+        command = lab.wait_for_advice(f"members replace {name}").split()
+        lab.wait("the replacement", lambda: lab.dss(*command))
+    lab.assert_has_everything()
+
+
+@pytest.mark.parametrize(("kind", "names"), [("serve", "store"), ("cluster", BOTH)])
+def test_foreign_store_is_adopted_as_advised__its_values_are_served(lab, kind, names):
+    for name in names.split("+"):
+        make("foreign", lab, name, "")
+    lab.start()
+    lab.wait_for_advice(IDS)
+    assert lab.dss(*lab.wait_for_advice(r"store adopt \w+").split()), lab.output[-1]
+    lab.keys = {"foreign"}
+    lab.assert_has_everything()
