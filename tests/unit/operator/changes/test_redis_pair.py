@@ -1,5 +1,6 @@
 """The operator creates, migrates, restarts and heals a Redis pair. pair_lab.py checks the data."""
 
+import msgspec
 import pytest
 from changes_lab import NEW, PAIRED, scenario
 from pair_lab import CLAIMS, FIRST, SECOND, PairLab, host_of, serving
@@ -255,3 +256,15 @@ async def test_own_certificate_lacks_the_servers_names__one_redis_until_it_has_l
     lab.nodes.frozen.clear()
     await lab.converge()
     assert lab.status["redis"] == REPLICATED
+
+
+@scenario
+async def test_second_server_has_data_that_the_first_lacks__scaling_down_keeps_its_volume():
+    lab = await serving()
+    advice = f"to keep only that of {FIRST}, run: dss store promote {FIRST} --force"
+    report = msgspec.structs.replace(lab.nodes.report(), state="alone", advice=advice)
+    lab.nodes.report, before = lambda: report, lab.uids(CLAIMS)
+    lab.want(redis=ONE)
+    await lab.run_rounds(8)
+    assert lab.uids(CLAIMS) == before
+    assert "choose one copy" in lab.message("Progressing")
