@@ -160,6 +160,8 @@ async def run_page(page: Path, cluster: Cluster, folder: Path) -> None:
 RUNNABLE = [page for page in PAGES if any(each.language in RUN for each in examples(page))]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("page", RUNNABLE, ids=lambda page: str(page.relative_to(ROOT)))
 def test_page__examples_run_and_print_what_is_shown(
     page: Path, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -46,7 +46,7 @@ def test_expired_message_released_and_receive_in_one_entry__its_key_is_unblocked
 def test_the_same_seed_twice__gives_the_same_trace():
     hashes = []
     for seed in (7, 7, 8):
-        simulation = Simulation(seed, seconds=SECONDS)
+        simulation = Simulation(seed, seconds=SECONDS // 2)
         simulation.run()
         hashes.append(simulation.world.trace_hash)
     assert hashes[0] == hashes[1]

@@ -37,7 +37,7 @@ def s3(tmp_path_factory):
             yield variables
 
 
-@pytest.fixture(params=["folder", "s3"])
+@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.xdist_group("s3"))])
 def location(request, tmp_path):
     if request.param == "folder":
         return open_location(str(tmp_path / "a" / "b"), {})

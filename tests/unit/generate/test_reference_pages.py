@@ -19,6 +19,7 @@ from tools.mkdocs_hooks import on_page_markdown
 @pytest.mark.parametrize(
     "module", ["client", "client.sync", "guards", "celery", "dramatiq", "django"]
 )
+@pytest.mark.xdist_group("generated")  # that worker has already rendered the page
 def test_python_page__has_every_export(module: str) -> None:
     page = render_python_page()
     for name in importlib.import_module(f"dss.{module}").__all__:

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from fake_api import Killed
-from marks import slow_after
 from operator_lab import Lab
 from waiting import run
 
@@ -32,7 +31,9 @@ async def _converge(lab: Lab, wanted: dict[str, Any]) -> None:
 FAULTS = [409, 429, 500, 503, "lost", "timeout"]
 
 
-@pytest.mark.parametrize("fault", slow_after(1, FAULTS))
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.slow
+@pytest.mark.smoke(first_only=True)
 def test_call_fails_once__converges_all_the_same(fault: int | str) -> None:
     """Fail each call in turn, with two of the six fault types each."""
 

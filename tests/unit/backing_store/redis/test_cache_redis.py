@@ -91,6 +91,7 @@ def test_failover_by_replicaof__new_primary_found_by_its_name(
         begin = (await memory.acquire_slots("me", 1, [0]))[0]
         await memory.write(0, "k", stored(begin + 1))
         with redis.Redis("127.0.0.1", port) as old, redis.Redis("127.0.0.2", port) as new:
+            old.config_set("repl-diskless-sync-delay", 0)
             new.replicaof("127.0.0.1", port)
             await until(lambda: new.info("replication").get("master_link_status") == "up")
             assert old.wait(1, 5_000) == 1

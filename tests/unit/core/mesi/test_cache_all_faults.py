@@ -8,7 +8,6 @@ import pytest
 from cache_seeds import seeds
 from cache_simulation import judge, settle
 from cache_world import World
-from marks import slow_after
 
 from dss.core.mesi.ownership import OwnershipLease
 
@@ -51,7 +50,9 @@ def simulate_all_faults(seed: int) -> Counter[str]:
     return seen
 
 
-@pytest.mark.parametrize("first", slow_after(1, range(0, SEEDS, BATCH)))
+@pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
+@pytest.mark.slow
+@pytest.mark.smoke(first_only=True)
 def test_all_faults_together__no_stale_read_and_all_keys_recover(first: int) -> None:
     seen: Counter[str] = Counter()
     for seed in range(first, first + BATCH):

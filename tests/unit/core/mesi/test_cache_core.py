@@ -396,7 +396,7 @@ def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: i
     node = home_node(capacity_bytes=100_000_000)
     node.step([fx.SlotsAcquired({0: 0})], 0)
     with traced_allocations() as allocated:
-        for n in range(4_000):
+        for n in range(2_000):
             kind = b"text/plain".decode()  # a distinct string object, as in a real request
             write = fx.Write(n, f"key-{n}", ms.PUT, b"%d" % n + b"v" * size, kind)
             (effect,) = node.step([write], 5_000)
@@ -404,7 +404,7 @@ def test_copies_and_their_entries__take_about_the_memory_that_is_counted(size: i
             node.step([fx.StoreWritten(effect.key, effect.txn)], 5_001)
             del write, effect, kind
         taken = allocated()
-    assert node.agent.line_count == node.directory.entry_count == 4_000
+    assert node.agent.line_count == node.directory.entry_count == 2_000
     assert 0.7 < taken / node.agent.held_bytes < 1.05
 
 

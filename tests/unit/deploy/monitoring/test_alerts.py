@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import pytest
 import yaml
-from marks import slow_after
 
 from dss.deploy.model import DSSCluster
 from dss.deploy.monitoring.alerts import ALERTS, alerts, shared_alerts
@@ -363,9 +362,9 @@ def test_cases__every_alert_has_a_firing_and_a_silent_one():
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
-@pytest.mark.parametrize(
-    "shared", slow_after(1, [False, True]), ids=["one cluster", "many clusters"]
-)
+@pytest.mark.parametrize("shared", [False, True], ids=["one cluster", "many clusters"])
+@pytest.mark.slow
+@pytest.mark.smoke(first_only=True)
 def test_rules__fire_only_in_the_firing_cases(tmp_path, shared):
     chosen = shared_alerts() if shared else alerts(DSSCluster(), operator=True)
     for alert in chosen:

@@ -98,6 +98,8 @@ def test_node_started_while_unreachable__stops_serving_when_it_sees_an_older_lis
     asyncio.run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_list_changes_under_load__no_stale_read_and_no_lost_write(
     tmp_path: Path,
 ) -> None:
