@@ -6,6 +6,7 @@ import asyncio
 import time
 from pathlib import Path
 
+import pytest
 from cache_cluster import Cluster, Node
 from msgspec.structs import replace
 from waiting import until
