@@ -34,7 +34,7 @@ from dss.core.queues.machine import QueueMachine
 from dss.core.queues.receives import with_payload
 from dss.core.queues.records import CAUSES
 from simulation.plan import DRIFT_TOLERATED
-from simulation.queueing import flow_users, users
+from simulation.queueing import flow_users, restore_users, users
 from simulation.queueing.model import PartitionModel
 from simulation.queueing.promptness import Promptness
 from simulation.queueing.queue_model import ModelMessage, QueueModel, event_ms
@@ -99,6 +99,8 @@ class QueueWorkload:
         self._spawn(users.guesser(self))
         self._spawn(users.backlog_producer(self))
         self._spawn(users.backlog_consumer(self))
+        self._spawn(restore_users.recreator(self))
+        self._spawn(restore_users.restorer(self))
         for _ in range(self.sim.plan.clients):
             self._spawn(users.producer(self))
             self._spawn(users.consumer(self))

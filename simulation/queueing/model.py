@@ -18,6 +18,7 @@ import msgspec
 from dss.base.levels import (
     BASE_LEVEL,
     FLOW_CONTROL_LEVEL,
+    INSTALLATION_LEVEL,
     PAYLOAD_FILES_LEVEL,
     PROVISIONAL_LEVEL,
     QUEUES_LEVEL,
@@ -28,6 +29,7 @@ from dss.base.limits import (
     DUE_TIMES_MAX,
     INTERRUPTIONS_MAX,
     LOST_LEASES_MAX,
+    QUEUE_RESTORES_MAX,
     SWEEP_ITEMS_MAX,
 )
 from dss.core.machine import Result, Wake
@@ -38,6 +40,7 @@ from dss.core.queues.commands import (
     BulkResult,
     Configure,
     Delivered,
+    Drop,
     DropDead,
     Expire,
     Extend,
@@ -49,6 +52,9 @@ from dss.core.queues.commands import (
     Redrive,
     Reject,
     Release,
+    Restore,
+    Restored,
+    RestoredMessage,
     Send,
     SendBodies,
     SendUnique,
@@ -62,7 +68,7 @@ from dss.core.queues.commands import (
     decode_payload,
     encode_payloads,
 )
-from dss.core.queues.records import with_dead_headers
+from dss.core.queues.records import CAUSES, with_dead_headers
 from dss.core.queues.reports import FailureReport
 from simulation.queueing.queue_model import (
     ModelDeadLetter,
@@ -71,6 +77,7 @@ from simulation.queueing.queue_model import (
     event_ms,
     ttl_is_next,
 )
+from simulation.queueing.restore_users import UNIQUE_HASHES
 
 Settling = Ack | Nack | Fail | Reject | Release | Extend
 
@@ -94,6 +101,7 @@ class PartitionModel:
         self.acked: dict[int, bytes] = {}
         self.discarded: dict[int, bytes] = {}
         """The bodies of expired, withdrawn and purged messages, and of dropped dead letters."""
+        self.restored_bodies: Counter[bytes] = Counter()
         self.level = BASE_LEVEL
         self._newest = 0
         self._token = 0
@@ -176,7 +184,9 @@ class PartitionModel:
                 if command.wall_ms is not None:
                     self._wall_offset_ms = command.wall_ms - log_ms
             elif isinstance(command, Configure):
-                self._configure(command)
+                assert status == self._configure(command), f"{command}: {status}"
+            elif isinstance(command, Drop):
+                self._drop(command.queue, command.incarnation)
             elif not self._queues_exist(command):
                 assert status in (404, 503), f"{command}: {status}, and there is no queue"
             elif isinstance(command, Redrive) and self._has_limited_target(command):
@@ -188,7 +198,10 @@ class PartitionModel:
 
     def _queues_exist(self, command: Any) -> bool:
         target = command.to if isinstance(command, Redrive) else None
-        return command.queue in self.queues and (target is None or target in self.queues)
+        queue = self.queues.get(command.queue)
+        if queue is None or getattr(command, "incarnation", queue.incarnation) != queue.incarnation:
+            return False
+        return target is None or target in self.queues
 
     def _has_limited_target(self, command: Redrive) -> bool:
         target = command.to or command.queue
@@ -332,21 +345,66 @@ class PartitionModel:
 
     # --- command handlers ---
 
-    def _configure(self, command: Configure) -> None:
+    def _configure(self, command: Configure) -> int:
+        """Apply the command, and return its status."""
         name, settings = command.queue, command.settings
         assert self.level >= FLOW_CONTROL_LEVEL or not settings.has_flow_control, command
         queue = self.queues.get(name)
-        if queue is None:
-            queue = self.queues[name] = QueueModel(name, command.version, settings)
-        elif command.version > queue.version:
+        if queue is None or queue.incarnation < command.incarnation:
+            if queue and (queue.messages or queue.dead) and self.level >= INSTALLATION_LEVEL:
+                self.counts["replacements_refused"] += 1
+                return 409
+            self._drop(name, command.incarnation)
+            queue = self.queues[name] = QueueModel(
+                name, command.incarnation, command.version, settings
+            )
+        elif queue.incarnation == command.incarnation and command.version > queue.version:
             old, queue.version = queue.settings, command.version
             # These two settings are fixed at creation.
             queue.settings = msgspec.structs.replace(settings, ordered=old.ordered, fair=old.fair)
             if (old.rate, old.key_rate) != (settings.rate, settings.key_rate):
                 self.counts["buckets_changed"] += queue.flow.bucket_count
         else:
-            return
+            return 200
         queue.flow.configure(command.home in (None, self.partition), self.now_ms)
+        return 200
+
+    def _drop(self, name: str, incarnation: int) -> None:
+        if name in self.queues and self.queues[name].incarnation <= incarnation:
+            queue = self.queues.pop(name)
+            self.discarded |= {at: one.body for at, one in queue.messages.items()}
+            self.discarded |= {at: one.message.body for at, one in queue.dead.items()}
+
+    def _restore(self, queue: QueueModel, command: Restore) -> Restored:
+        assert self.level >= command.since_level, f"{command} at level {self.level}"
+        before = self._newest
+        for item in command.messages:
+            if item.position > queue.restores.get(command.id, 0):
+                queue.restores[command.id] = item.position
+                self._restore_one(queue, item)
+            else:
+                self.counts["restore_retries"] += 1
+        queue.restores = dict(list(queue.restores.items())[-QUEUE_RESTORES_MAX:])
+        position = queue.restores[command.id]
+        return Restored(self._newest - before, position, len(queue.messages), len(queue.dead))
+
+    def _restore_one(self, queue: QueueModel, item: RestoredMessage) -> None:
+        sent, unique_id = item.message, UNIQUE_HASHES.get(item.unique_hash or b"")
+        if unique_id and self._find_waiting(queue, unique_id):
+            return
+        self.restored_bodies[sent.body] += 1
+        if item.dead:
+            self._newest += 1
+            [self.sent[self._newest]] = encode_payloads([sent])
+            message = ModelMessage(sent.body, sent.key, priority=item.priority)
+            letter = ModelDeadLetter(message, self.now_ms, CAUSES[item.cause], item.reason)
+            queue.dead[self._newest] = letter
+        else:
+            priority = 0 if queue.settings.ordered else item.priority
+            options = MessageWithOptions(sent, item.delay_ms, item.ttl_ms, priority)
+            message = queue.messages[self._add(queue, options)]
+        message.failed, message.deliveries = item.tries, item.tries + item.uncounted
+        message.unique_id = unique_id
 
     def _add(self, queue: QueueModel, item: MessageWithOptions) -> int:
         self._newest += 1
@@ -588,6 +646,7 @@ _EXPECTED: Final[dict[type[msgspec.Struct], Callable[[PartitionModel, QueueModel
     AckReceiptRanges: lambda model, queue, command: model._settle(queue, command.expand()),
     SendWithOptions: PartitionModel._send_with_options,
     SendUnique: PartitionModel._send_with_options,
+    Restore: PartitionModel._restore,
     Receive: PartitionModel._receive,
     Withdraw: PartitionModel._withdraw,
     Purge: PartitionModel._purge,

@@ -65,14 +65,17 @@ class ModelDeadLetter(msgspec.Struct, frozen=True):
 class QueueModel:
     """The messages, dead letters and dedup ids that one queue is expected to hold."""
 
-    def __init__(self, name: str, version: int, settings: QueueSettings) -> None:
+    def __init__(self, name: str, incarnation: int, version: int, settings: QueueSettings) -> None:
         self.name = name
+        self.incarnation = incarnation
         self.version = version
         self.settings = settings
         self.messages: dict[int, ModelMessage] = {}
         self.dead: dict[int, ModelDeadLetter] = {}
         self.ids: dict[str, tuple[int, int]] = {}
         """Maps each dedup_id to its message's sequence number and send time (from the Raft log)."""
+        self.restores: dict[str, int] = {}
+        """The position that each recent restore has reached."""
         self._key_heads: dict[str, int] = {}
         """In an ordered queue, the sequence number of the first message with each ordering key."""
         self.flow = FlowModel(self)

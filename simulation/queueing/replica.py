@@ -49,6 +49,7 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
             _rows(queue.dead.in_order() if machine.level >= QUEUES_LEVEL else queue.dead.records()),
             list(queue.dedup_ids.entries(log_ms - queue.settings.dedup_window_ms)),
             sorted(queue.unique_ids.save()),
+            queue.restores,
             list(queue.messages.fair.order()) if queue.messages.fair else None,
         )
         for name, queue in sorted(machine._queues.items())

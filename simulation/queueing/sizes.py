@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Final
 from unittest import mock
 
-from dss.base.levels import BASE_LEVEL, PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
+from dss.base.levels import BASE_LEVEL, FLOW_CONTROL_LEVEL, PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
 from dss.base.limits import MIB
 from dss.engine.payloads import PayloadManager
 
@@ -30,7 +30,9 @@ class QueuePlan:
         self.due_items_max = rng.choice([2, 5, 1_000])
         self.sweep_items_max = rng.choice([3, 10, 1_000])
         self.maintain_every_ms = rng.choice([20, 100, 1_000])
-        self.old_level = rng.choice([BASE_LEVEL, QUEUES_LEVEL, PAYLOAD_FILES_LEVEL])
+        self.old_level = rng.choice(
+            [BASE_LEVEL, QUEUES_LEVEL, PAYLOAD_FILES_LEVEL, FLOW_CONTROL_LEVEL]
+        )
         """The feature level of the release from which the nodes are upgraded."""
         self.upgrade_share = rng.choice([0.3, 0.6, 1.25])
         """The duration of a rolling upgrade, as a fraction of the fault phase."""

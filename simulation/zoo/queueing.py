@@ -422,6 +422,20 @@ def older_receipts_end_at_level_4() -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def restore_position_lost_in_a_snapshot() -> Iterator[None]:
+    """Planted bug: a replica forgets how far a restore has come, so a retry adds duplicates."""
+    with after_restore(lambda machine, queue: queue.restores.clear()):
+        yield
+
+
+@contextlib.contextmanager
+def new_incarnation_deletes_messages() -> Iterator[None]:
+    """Planted bug: at every feature level, `Configure` replaces a queue that holds messages."""
+    with mock.patch("dss.core.queues.machine.INSTALLATION_LEVEL", 2**31):
+        yield
+
+
 BUGS: Final[tuple[Callable[[], Any], ...]] = (
     release_counts_as_an_attempt,
     tries_lost_in_a_snapshot,
@@ -452,4 +466,6 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     secret_lost_in_a_snapshot,
     secret_is_used_below_level_4,
     older_receipts_end_at_level_4,
+    restore_position_lost_in_a_snapshot,
+    new_incarnation_deletes_messages,
 )

@@ -114,6 +114,7 @@ ROUTES = {
     "POST /v1/queues/{name}/messages": ("queue.send", {"body": 1}),
     "POST /v1/queues/{name}/receive": ("queue.receive", {"wait_ms": 0}),
     **{f"POST /v1/queues/{{name}}/{op}": ("queue.receive", RECEIPT) for op in SETTLEMENTS},
+    "POST /v1/queues/{name}/restore": (ADMIN, None),
     "POST /v1/queues/{name}/purge": ("queue.manage", None),
     "POST /v1/queues/{name}/withdraw": ("queue.manage", {"id": "0-1"}),
     "POST /v1/queues/{name}/dead/redrive": ("queue.manage", {"all": True}),

@@ -762,6 +762,12 @@ TRACEBACK_CHARS_MAX: Final = 4_096
 """The traceback of a failed attempt keeps about its last 25 frames. Queue nodes hold each distinct
 traceback in memory.
 """
+QUEUE_RESTORES_MAX: Final = 16
+"""How many restores from different backups a queue remembers, so that they can be resumed. The
+value is a replicated rule of feature level 6.
+"""
+RESTORE_BODY_BYTES_MAX: Final = BODY_BYTES_MAX + 512 * KIB
+"""A request of `dss queue restore` must fit the largest message, with its headers and failure."""
 RETRY_FAILURES_MAX: Final = 5_000
 """How many distinct failures the waiting messages of a queue keep in one partition. Further retries
 keep no reason, so that a failing backlog cannot use up the memory for sends. The value is a

@@ -10,6 +10,7 @@ from aws_mock import ROLE, aws_mock
 from backup_states import States
 
 from dss.backup.locations import open_location
+from dss.backup.saved_queue import SavedQueue
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, StorageFailed
 from dss.cli.kube import job
 from dss.cli.main import main as dss
@@ -36,6 +37,16 @@ def test_web_identity__backs_up_and_reads_back_with_one_exchange_each(aws, capsy
     assert dss(["restore", "--from", made, "--check"]) == 0
     assert "verified: queues 1, messages 3" in capsys.readouterr().out
     assert [each["RoleArn"] for each in aws.exchanges] == [ROLE, ROLE]
+
+
+@pytest.mark.parametrize("level", [1, 2, 5])
+def test_one_queue__is_read_from_s3_with_its_lease_ended(level, monkeypatch, capsys):
+    monkeypatch.setattr("dss.cli.backup.commands.StateFetcher", lambda *_: Cluster(level))
+    assert dss(["backup", "--to", URL, "--json"]) == 0
+    folder = open_location(json.loads(capsys.readouterr().out)["location"], os.environ)
+    items = [saved.item for saved in SavedQueue(folder, "q")]
+    found = [(item.message.body, item.tries, item.delay_ms) for item in items]
+    assert found == [(b"leased", 0, 0), (b"ready", 0, 0), (b"later", 0, 1_000)]
 
 
 def test_credentials_about_to_expire__are_renewed_with_the_rotated_token(aws):

@@ -39,6 +39,7 @@ from dss.api.queues.operations import (
     WithdrawRequest,
     note_settlement,
 )
+from dss.api.queues.restore import restore_route
 from dss.api.queues.schemas import (
     BatchResults,
     QueueDetail,
@@ -313,6 +314,7 @@ def routes(service: QueueService) -> list[Route]:
             request=DropDeadRequest, response=Count, errors=write_errors, action=QUEUE_MANAGE,
             summary="Delete dead letters",
         ),
+        restore_route(service),
         stream_route(service),
         *queue_ring.routes(service),
     ]  # fmt: skip

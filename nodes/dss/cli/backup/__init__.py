@@ -1,1 +1,1 @@
-"""`dss backup` and `dss restore`."""
+"""`dss backup`, `dss restore` and `dss queue restore`."""

@@ -53,7 +53,8 @@ def add_restore(commands: Commands) -> None:
     """Add `dss restore`."""
     restore = add_parser(
         commands, "restore", "prepare a new cluster's data from a backup",
-        "Run this before the nodes start for the first time. Existing data is never overwritten.",
+        "Run this before the nodes start for the first time. Existing data is never overwritten. "
+        "To restore one queue into a running cluster, use `dss queue restore`.",
     )  # fmt: skip
     restore.add_argument("--from", dest="source", required=True, metavar="LOCATION/NAME",
                          help="the backup's path or URL, as printed by dss backup")  # fmt: skip

@@ -15,10 +15,12 @@ from dss.base.limits import (
     QUEUE_LENGTH_MAX,
     VISIBILITY_MS_DEFAULT,
 )
+from dss.base.names import has_dot_segment
 from dss.cli.common.options import (
     add_aliases,
     add_command,
     add_group,
+    add_wait,
     add_yes,
     bounded_int,
     interval,
@@ -99,6 +101,7 @@ def add_queue(commands: Commands) -> None:
     _add_send_arguments(parsers["send"])
     _add_consumer_arguments(parsers)
     _add_admin_arguments(parsers)
+    _add_restore(queue)
     add_aliases(queue)
 
 
@@ -292,6 +295,33 @@ def _add_admin_arguments(parsers: Parsers) -> None:
     )
     parsers["purge"].add_argument("--dead", action="store_true",
                                   help="delete all dead letters instead")  # fmt: skip
+
+
+def _add_restore(commands: Commands) -> None:
+    restore = add_command(
+        commands, "restore", "dss.cli.backup.queue_restore:restore",
+        "restore one queue from a backup into the running cluster",
+        "Existing messages and settings are kept. If the command is interrupted, run it again: it "
+        "adds no message twice. It needs an admin token.",
+    )  # fmt: skip
+    restore.add_argument("queue", metavar="QUEUE", help="the queue's name in the backup")
+    restore.add_argument("--from", dest="source", required=True, metavar="LOCATION/NAME",
+                         help="the backup's path or URL, as printed by dss backup")  # fmt: skip
+    restore.add_argument("--as", dest="target", type=_queue_name, metavar="OTHER",
+                         help="restore under this name (default: QUEUE)")  # fmt: skip
+    restore.add_argument("--append", action="store_true",
+                         help="allow a queue that holds messages or dead letters")  # fmt: skip
+    restore.add_argument(
+        "--again", action="store_true",
+        help="also add the messages that an earlier restore from this backup has added",
+    )  # fmt: skip
+    add_wait(restore, 30.0, "how long to retry a request while the cluster is unavailable or full")
+
+
+def _queue_name(text: str) -> str:
+    if has_dot_segment(text):
+        raise argparse.ArgumentTypeError(f"the name {text!r} has an empty, '.' or '..' segment")
+    return text
 
 
 def _seconds_or_empty(text: str) -> float | str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import repeat
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 
@@ -285,6 +285,42 @@ class SendUnique(SendWithOptions, frozen=True, omit_defaults=True):
     since_level: ClassVar[int] = FLOW_CONTROL_LEVEL
 
 
+RESTORE_LEVEL: Final = 6
+"""The lowest feature level at which a queue can be restored into a running cluster."""
+
+
+class RestoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """A message or dead letter from a backup. See `Record` and `Failure` for most fields."""
+
+    message: Message
+    position: Annotated[int, msgspec.Meta(ge=1, lt=2**53)]
+    original: tuple[Counter, Counter] | None = None
+    """The message's sequence number and time of sending, if the queue may still hold it."""
+    delay_ms: LongDelayMs = 0
+    ttl_ms: TtlMs | None = None
+    priority: Priority = 0
+    unique_hash: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)] | None = None
+    tries: Annotated[int, msgspec.Meta(ge=0, le=2 * QUEUE_DELIVERIES_MAX)] = 0
+    uncounted: Annotated[int, msgspec.Meta(ge=0, lt=2**53)] = 0
+    dead: bool = False
+    cause: Annotated[int, msgspec.Meta(ge=0, le=4)] = 0
+    reason: Reason = ""
+    report: FailureReport | None = None
+    moved_from: Counter | None = None
+    """`Failure.incarnation`, if the message was moved to this queue after failing in another."""
+
+
+class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Append those messages whose position the restore `id` has not reached in this partition."""
+
+    since_level: ClassVar[int] = RESTORE_LEVEL
+
+    queue: Name
+    incarnation: Counter
+    id: DedupId
+    messages: Annotated[tuple[RestoredMessage, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
+
+
 Sequences = Annotated[tuple[Counter, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
 
 
@@ -552,6 +588,7 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "drop_dead": DropDead,
     "expire": Expire,
     "set_clock": SetClock,
+    "restore": Restore,
 }
 
 
@@ -578,6 +615,15 @@ class SentWithOptions(msgspec.Struct, frozen=True, gc=False):
     sequences: tuple[int, ...]
     duplicates: tuple[int, ...] = ()
     """The positions in the request of the messages that were duplicates."""
+
+
+class Restored(msgspec.Struct, frozen=True, gc=False):
+    """The result of `Restore`, with the position reached and what the queue now holds."""
+
+    added: int
+    position: int
+    messages: int
+    dead: int
 
 
 DeadHeaders = tuple[tuple[str, str], ...]

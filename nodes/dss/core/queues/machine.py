@@ -15,8 +15,8 @@ The machine holds only an index of the messages. It puts their payloads into a b
 the engine spills them to files (core/payloads.py). No state change depends on a payload, so it does
 not matter which payloads a replica has spilled.
 
-The command handlers are in sends.py, receives.py, settlements.py and dead_letters.py. Choosing a
-partition, long polling and reading spilled payloads belong to the queue service.
+The command handlers are in sends.py, restores.py, receives.py, settlements.py and dead_letters.py.
+Choosing a partition, long polling and reading spilled payloads belong to the queue service.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ from dss.core.queues.commands import (
     Redrive,
     Reject,
     Release,
+    Restore,
     Send,
     SendBodies,
     SendUnique,
@@ -62,7 +63,8 @@ from dss.core.queues.partition import DONE, problem
 from dss.core.queues.queue import Queue
 from dss.core.queues.receives import Receives
 from dss.core.queues.records import DELAYED, LEASED, Counters, Record
-from dss.core.queues.sends import DEDUP_SWEEP_IDS, Sends
+from dss.core.queues.restores import Restores
+from dss.core.queues.sends import DEDUP_SWEEP_IDS
 from dss.core.queues.settlements import Settlements
 from dss.core.queues.timers import NEVER_MS
 from dss.core.queues.unique import unique_hash
@@ -78,7 +80,7 @@ _REPLACED: Final = (
 """The attributes that are replaced when a snapshot is restored."""
 
 
-class QueueMachine(Sends, Receives, Settlements):
+class QueueMachine(Restores, Receives, Settlements):
     """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
     def __init__(self, partition: int) -> None:
@@ -95,6 +97,7 @@ class QueueMachine(Sends, Receives, Settlements):
             SendBodies: self._send,
             SendWithOptions: self._send_with_options,
             SendUnique: self._send_with_options,
+            Restore: self._restore,
             Withdraw: self._withdraw,
             Purge: self._purge,
             Receive: self._receive,

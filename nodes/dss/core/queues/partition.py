@@ -1,7 +1,7 @@
 """The state of a partition, and the message state transitions that all commands share.
 
-The command handlers are mixins on top of `Partition`, in sends.py, receives.py, settlements.py and
-dead_letters.py.
+The command handlers are mixins on top of `Partition`, in sends.py, restores.py, receives.py,
+settlements.py and dead_letters.py.
 """
 
 from __future__ import annotations

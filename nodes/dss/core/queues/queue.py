@@ -24,6 +24,7 @@ class Queue:
     Attributes:
         keys: the per-key order, or None if the queue is not ordered.
         flow: the limits, or None if the queue is neither fair nor limited.
+        restores: the position that each recent restore has reached, oldest first (restores.py).
     """
 
     __slots__ = (
@@ -36,6 +37,7 @@ class Queue:
         "messages",
         "name",
         "ready_clock",
+        "restores",
         "settings",
         "unique_ids",
         "version",
@@ -68,6 +70,7 @@ class Queue:
         self.ready_clock = ReadyClock(self.messages)
         self.unique_ids = UniqueIds(partition)
         self.flow: Flow | None = None
+        self.restores: dict[str, int] = {}
 
     def configure_flow(self, is_home: bool, now_ms: int) -> Flow | None:
         """Apply the limits in `settings`, and return `flow`."""

@@ -22,6 +22,7 @@ from dss.core.queues.commands import (
     Message,
     MessageWithOptions,
     Purge,
+    Restore,
     Send,
     SendBodies,
     SendUnique,
@@ -119,15 +120,15 @@ class Sends(Partition):
     def _append(self, queue: Queue, messages: Sequence[Message], options: _Columns) -> None:
         """Add new messages to the queue.
 
-        `options` has a value per message for the priority column, and durations from now for the
-        delay and TTL columns. It may omit columns.
+        `options` has a value per message for any further columns. Those of the delay and TTL
+        columns are durations from now.
         """
         count, now_ms = len(messages), self._log_ms
         sequences = range(self._sequence + 1, self._sequence + 1 + count)
         columns: _Columns = {}
         for number, values in options.items():
             if any(values):
-                start = 0 if number == blocks.PRIORITY else now_ms
+                start = now_ms if number in (blocks.NOT_BEFORE, blocks.EXPIRES) else 0
                 if number == blocks.NOT_BEFORE and self._has_wall_clock:
                     number, start = blocks.VISIBLE_AT, now_ms + self._wall_offset_ms
                 columns[number] = [start + each if each else 0 for each in values]
@@ -199,7 +200,7 @@ class Sends(Partition):
             if headers is not None:
                 queue.messages.set_failure(sequence, Failure(headers=headers))
 
-    def _wrong_incarnation(self, command: Send | SendBodies | SendWithOptions) -> Result:
+    def _wrong_incarnation(self, command: Send | SendBodies | SendWithOptions | Restore) -> Result:
         """Return the error for a send whose queue is not configured here yet, or was recreated."""
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:

@@ -19,6 +19,8 @@ from dss.core.queues.commands import (
     DeadHeaders,
     Message,
     MessageWithOptions,
+    Restore,
+    RestoredMessage,
     Send,
     SendBodies,
     SendWithOptions,
@@ -128,7 +130,7 @@ def buffered_memory(size: int, messages: int) -> int:
     return size + messages * (BUFFER_ENTRY_BYTES + 16)
 
 
-def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
+def messages_memory(messages: Iterable[Message | MessageWithOptions | RestoredMessage]) -> int:
     """Estimate the memory of messages while they are being sent."""
     total = 0
     for item in messages:
@@ -139,7 +141,7 @@ def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
     return total
 
 
-def send_memory(command: Send | SendBodies | SendWithOptions) -> int:
+def send_memory(command: Send | SendBodies | SendWithOptions | Restore) -> int:
     """Estimate the memory of a send's messages."""
     if isinstance(command, SendBodies):
         command = command.expand()

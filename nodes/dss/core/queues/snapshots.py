@@ -74,8 +74,9 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     ids: list[msgspec.Raw]
     """The deduplication ids, as encoded lists of `DedupEntry`."""
     unique_ids: list[msgspec.Raw] = []
-    """Encoded lists of (sequence number, hash). This field and the next are omitted if unused."""
+    """Encoded lists of (sequence number, hash). From here on, unused last fields are omitted."""
     flow: FlowState | None = None
+    restores: dict[str, int] = {}
 
 
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
@@ -120,14 +121,18 @@ def state_pieces(
         yield array_header(len(queues))
         for queue in queues:
             head = (queue.name, queue.incarnation, queue.version, queue.settings, queue.counters)
-            optional = 2 if queue.flow else 1 if queue.unique_ids.sequences else 0
+            has_ids = bool(queue.unique_ids.sequences)
+            optional = 3 if queue.restores else 2 if queue.flow else int(has_ids)
             yield begin_array((*head, queue.dedup_ids.expired_ms), 3 + optional)
             yield from _index_pieces(queue.messages)
             yield from _index_pieces(queue.dead)
             yield from array_pieces(queue.dedup_ids.chunk_count, queue.dedup_ids.chunks(), bytes)
             if optional:
                 yield from _chunked(len(queue.unique_ids.sequences), queue.unique_ids.save())
+            if optional >= 2:
                 yield from _flow_pieces(queue, log_ms)
+            if queue.restores:
+                yield msgspec.msgpack.encode(queue.restores)
         yield from buffered
         yield from tail
 
@@ -145,6 +150,7 @@ def _chunked(count: int, items: Iterator[object]) -> Iterator[bytes]:
 def _flow_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
     flow, fair = queue.flow, queue.messages.fair
     if flow is None:
+        yield msgspec.msgpack.encode(None)
         return
     head = (log_ms, flow.is_home, flow.meter.save(), pack(flow.bucket))
     if fair is None:
@@ -203,6 +209,7 @@ def load_queue(queue: Queue, saved: QueueState) -> None:
             index.failures.add(msgspec.structs.replace(one.failure, report=report), 1, one.messages)
         for block in state.blocks:
             index.load(block)
+    queue.restores = saved.restores
     queue.dedup_ids.expired_ms = saved.ids_expired_ms
     for chunk in saved.ids:
         queue.dedup_ids.add(decode_chunk(chunk))

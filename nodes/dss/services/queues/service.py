@@ -21,6 +21,7 @@ from dss.services.queues.admin.history import History, QueueSample
 from dss.services.queues.admin.maintenance import Maintenance
 from dss.services.queues.admin.management import Management
 from dss.services.queues.admin.peek import PeekedItem, Peeker, PeekRequest, Positions
+from dss.services.queues.admin.restore import Restorer
 from dss.services.queues.admin.statistics import Statistics, Stats
 from dss.services.queues.capacity import Capacity
 from dss.services.queues.levels import Levels
@@ -95,6 +96,7 @@ class QueueService:
         self._reconciler = Reconciler(view, partitions)
         self._view = view
         self.unix_ms = consensus.unix_ms
+        self.restorer = Restorer(partitions, view, self._registry, self._maintenance, self.unix_ms)
         budget = ReceiveBudget(resources, lambda: self.capacity.largest_copy)
         self.payloads = PayloadLoader(consensus, partitions.machines)
         self._receiver = Receiver(

@@ -345,6 +345,17 @@ OPERATIONS: Final = {
         {200: Reply("The dead letters were sent again.", {"count": 1})},
         request={"match": {"contains": "timed out"}},
     ),
+    "POST /v1/queues/{name}/restore": OperationDoc(
+        "`dss queue restore` calls this route with batches in an internal format. A retry adds no "
+        "message twice. The route needs feature level 6.",
+        {
+            200: Reply(
+                "The batch is stored durably.",
+                {"incarnation": 7, "added": 16, "position": 16, "messages": 15, "dead": 1},
+            )
+        },
+        request="(a MessagePack batch)",
+    ),
     "POST /v1/queues/{name}/dead/drop": OperationDoc(
         "The dead letters are deleted permanently. Other messages are not affected.",
         {200: Reply("The dead letters were deleted.", {"count": 1})},

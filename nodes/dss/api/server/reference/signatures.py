@@ -114,6 +114,7 @@ SIGNATURES: Final = {
         "list_dead_letter_reasons", browsing.ReasonsRequest
     ),
     "POST /v1/queues/{name}/dead/redrive": Signature("redrive_dead_letters"),
+    "POST /v1/queues/{name}/restore": Signature("restore_queue"),
     "POST /v1/queues/{name}/dead/drop": Signature("drop_dead_letters"),
     "GET /v1/queues:stream": Signature("open_queue_stream"),
     "GET /v1/ring": Signature("get_ring", {"detail": bool}),

@@ -25,7 +25,7 @@ from dss.base.limits import (
 )
 from dss.core.machine import Result
 from dss.core.queues import views
-from dss.core.queues.commands import Redrive, Send, SendBodies, SendWithOptions
+from dss.core.queues.commands import Redrive, Restore, Send, SendBodies, SendWithOptions
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.sizes import send_memory
 from dss.services.queues.capacity import Capacity, Report, Usage
@@ -62,7 +62,7 @@ class Admission:
 
         Implements engine.ports.Admission.
         """
-        if not isinstance(command, (Send, SendBodies, SendWithOptions)):
+        if not isinstance(command, (Send, SendBodies, SendWithOptions, Restore)):
             return self._check_redrive(group, command) if type(command) is Redrive else None
         added = send_memory(command)
         tight = [report for report in self._capacity.reports() if _is_tight(report, added)]
@@ -202,9 +202,13 @@ def _is_tight(report: Report, added: int) -> bool:
 
 
 def _is_duplicate(
-    machine: QueueMachine | None, command: Send | SendBodies | SendWithOptions
+    machine: QueueMachine | None, command: Send | SendBodies | SendWithOptions | Restore
 ) -> bool:
     """Return True if every message in `command` is a duplicate, so that none will be stored."""
+    if isinstance(command, Restore):
+        queue = machine.queue(command.queue) if machine else None
+        reached = queue.restores.get(command.id, 0) if queue else 0
+        return all(item.position <= reached for item in command.messages)
     return (
         machine is not None
         and isinstance(command, SendWithOptions)

@@ -11,11 +11,12 @@ from waiting import run
 from dss.base.errors import DssError, Overloaded
 from dss.base.limits import DISK_RESERVE_BYTES, MIB
 from dss.core.queues import sizes
-from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings
+from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings, RestoredMessage
 from dss.core.queues.receipts import receipt
 from dss.observe.metrics import Registry
 from dss.services.queues import metrics
 from dss.services.queues.admin.peek import PeekRequest
+from dss.services.queues.admin.restore import RestoreRequest, SavedMessage
 from dss.services.queues.capacity import REPORT_EVERY_S, Usage
 from dss.services.queues.send.admission import OMITTED_REASON
 
@@ -392,5 +393,21 @@ def test_redrive_into_a_fair_queue__is_refused_while_the_memory_is_full(monkeypa
         await service.settlements.ack("fair", [running])
         assert (await send(service, "other", Message(b"1"))).status == 200
         assert await service.management.redrive("fair", None, None) == 1
+
+    run_with_limit(scenario)
+
+
+def test_full_memory__a_restore_is_refused_but_its_retries_and_status_are_not():
+    async def scenario(world, services):
+        async def restore(*positions):
+            saved = [SavedMessage(RestoredMessage(LARGE, at), 0, 0) for at in positions]
+            request = RestoreRequest("id", (await services[0].get("jobs")).incarnation, saved)
+            return await services[0].restorer.restore("jobs", request)
+
+        await restore(1)
+        await fill(services[0])
+        with pytest.raises(DssError, match="too little memory"):
+            await restore(2)
+        assert ((await restore(1)).added, (await restore()).position) == (0, 1)
 
     run_with_limit(scenario)

@@ -1,0 +1,44 @@
+"""The route to which `dss queue restore` sends a backup's messages."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+from aiohttp import web
+
+from dss.api.common.problem import result_response
+from dss.api.common.requests import BodyTimeout, field_error, path_name, read_body
+from dss.api.common.routes import Route
+from dss.base.limits import BODY_BYTES_MAX, BODY_MS_MAX, RESTORE_BODY_BYTES_MAX
+from dss.services.queues.admin.restore import RestoreRequest, RestoreStatus
+from dss.services.queues.service import QueueService
+
+
+def restore_route(service: QueueService) -> Route:
+    """Return the route. It needs an admin token, because it ignores the queue's size limits."""
+
+    async def restore(request: web.Request) -> web.Response:
+        name = path_name(request)
+        try:
+            batch = msgspec.msgpack.decode(await _read_batch(request), type=RestoreRequest)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise field_error(str(error), "the body is not from `dss queue restore`") from error
+        return result_response(200, await service.restorer.restore(name, batch))
+
+    return Route(
+        method="POST", path="/v1/queues/{name}/restore", handler=restore, request=bytes,
+        response=RestoreStatus, errors=(404, 409, 429, 503, 504), admin=True,
+        summary="Add a backup's messages and dead letters to a queue",
+    )  # fmt: skip
+
+
+async def _read_batch(request: web.Request) -> bytes:
+    length = request.content_length or 0
+    if not BODY_BYTES_MAX < length <= RESTORE_BODY_BYTES_MAX:
+        return await read_body(request)
+    try:
+        async with asyncio.timeout(BODY_MS_MAX / 1_000):
+            return await request.content.readexactly(length)
+    except (TimeoutError, EOFError, web.RequestPayloadError):
+        raise BodyTimeout("the body did not arrive in full; nothing was done") from None

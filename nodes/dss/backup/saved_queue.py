@@ -1,0 +1,124 @@
+"""Reads one queue from a backup, with one partition's index and one payload file in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from difflib import get_close_matches
+from heapq import merge
+from itertools import count
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from dss.backup.archive import read_manifest, read_part
+from dss.backup.locations import Location
+from dss.base.errors import ConfigProblem, CorruptData, NotFound
+from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
+from dss.base.levels import FEATURE_LEVEL
+from dss.core.metadata.machine import MetaMachine
+from dss.core.payloads import Payloads
+from dss.core.queues.commands import RestoredMessage, decode_payload
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.records import DEAD, DELAYED, LEASED, Record, with_dead_headers
+from dss.core.restoring import loaded
+from dss.services.queues.admin.restore import SavedMessage
+from dss.storage.manifest import Part
+from dss.storage.payloads import decode_file
+
+NAMES_LISTED_MAX: Final = 50
+
+
+class SavedQueue:
+    """A queue in a backup. Raises NotFound if the backup has no queue of that name.
+
+    Iterating yields the messages and dead letters, always in the same order, with positions from 1.
+    It verifies each file that it needs, and raises CorruptData if one is damaged.
+    """
+
+    def __init__(self, folder: Location, name: str) -> None:
+        self.folder = folder
+        self.manifest = manifest = read_manifest(folder)
+        if manifest.feature_level > FEATURE_LEVEL:
+            raise ConfigProblem(
+                f"the backup is at feature level {manifest.feature_level}, but this dss supports "
+                f"up to {FEATURE_LEVEL}: use release {manifest.release} or later"
+            )
+        [part] = [part for part in manifest.parts if part.group == META_GROUP]
+        metadata = MetaMachine()
+        metadata.restore(read_part(folder, part))
+        if name not in metadata.queues:
+            names = get_close_matches(name, metadata.queues, NAMES_LISTED_MAX, cutoff=0)
+            more = len(metadata.queues) - len(names)
+            raise NotFound(
+                f"backup {manifest.name} has no queue {name!r}. Its queues are: "
+                + (", ".join(map(repr, names)) or "none")
+                + (f" and {more:,} more" if more else "")
+            )
+        self.entry = metadata.queues[name]
+
+    def __iter__(self) -> Iterator[SavedMessage]:
+        positions = count(1)
+        for part in self.manifest.parts:
+            if part.group >= FIRST_PARTITION_GROUP:
+                try:
+                    yield from self._read_partition(part, positions)
+                except (msgspec.MsgspecError, ValueError) as error:
+                    where = f"{self.folder.address}/{part.file}"
+                    raise CorruptData(f"{where}: {error}: use another backup") from error
+
+    def _read_partition(self, part: Part, positions: Iterator[int]) -> Iterator[SavedMessage]:
+        with loaded(part.group, read_part(self.folder, part)) as machine:
+            assert isinstance(machine, QueueMachine)
+            queue = machine.queue(self.entry.name)
+            if queue is None or queue.incarnation != self.entry.incarnation:
+                return
+            hashes = dict(queue.unique_ids.save())
+            file: Payloads = {}
+            # Dead letters keep their place among the messages, to which a redrive returns them.
+            rows = merge(queue.messages.records(), queue.dead.records(), key=attrgetter("sequence"))
+            for row in rows:
+                [payload] = machine.payloads.get((row.sequence,))
+                if payload is None:
+                    if row.sequence not in file:
+                        file.clear()
+                        file = self._read_file(part, row.sequence)
+                    payload = file[row.sequence]
+                item = _item(row, payload, part.log_ms, next(positions), hashes.get(row.sequence))
+                yield SavedMessage(item, machine.partition, row.visible_at_ms)
+
+    def _read_file(self, part: Part, sequence: int) -> Payloads:
+        """Return the payloads of the file that holds a message."""
+        for file in part.payloads:
+            _, after, through, _ = file.file.split("-")
+            if int(after) < sequence <= int(through):
+                payloads = decode_file(part.group, read_part(self.folder, file))[2]
+                if sequence in payloads:
+                    return payloads
+        raise ValueError(f"message {sequence} has no payload")
+
+
+def _item(
+    row: Record, payload: bytes, log_ms: int, position: int, unique_hash: bytes | None
+) -> RestoredMessage:
+    """Describe a message as of log time `log_ms`. A lease ends without counting as an attempt."""
+    if row.state == LEASED:
+        row.discount_tries(1)
+    failure = row.failure
+    hidden_until_ms = row.due_ms if row.state == DELAYED else row.not_before_ms
+    return RestoredMessage(
+        with_dead_headers(decode_payload(payload), failure.headers),
+        position,
+        original=(row.sequence, row.sent_ms),
+        delay_ms=0 if row.visible_at_ms else max(0, hidden_until_ms - log_ms),
+        ttl_ms=max(1, row.expires_ms - log_ms) if row.expires_ms else None,
+        priority=row.priority,
+        unique_hash=unique_hash,
+        tries=row.tries,
+        uncounted=row.uncounted,
+        dead=row.state == DEAD,
+        cause=failure.cause,
+        reason=failure.reason,
+        report=failure.report,
+        moved_from=failure.incarnation if failure.moved else None,
+    )

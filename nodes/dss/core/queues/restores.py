@@ -1,0 +1,107 @@
+"""The command that adds a backup's messages and dead letters to a queue of a running cluster.
+
+A restore numbers its messages, and sends them in that order. Each partition remembers the highest
+position that it has seen, and skips everything up to it. Unlike a `dedup_id`, that record does not
+expire, and takes no memory per message.
+"""
+
+from __future__ import annotations
+
+from itertools import groupby
+from operator import attrgetter
+
+from dss.base.limits import QUEUE_RESTORES_MAX
+from dss.core.machine import Result
+from dss.core.queues import blocks
+from dss.core.queues.commands import Restore, Restored, RestoredMessage, encode_payloads
+from dss.core.queues.partition import ROW_EFFORT
+from dss.core.queues.queue import Queue
+from dss.core.queues.records import (
+    DEAD,
+    NO_FAILURE,
+    UNKNOWN_MS,
+    Failure,
+    Record,
+    dead_headers_of,
+    key_hash,
+)
+from dss.core.queues.sends import Sends
+from dss.core.queues.sizes import metadata_size
+
+
+class Restores(Sends):
+    """The handler for `Restore`."""
+
+    def _restore(self, command: Restore) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None or queue.incarnation != command.incarnation:
+            return self._wrong_incarnation(command)
+        position, new = queue.restores.get(command.id, 0), []
+        for item in command.messages:
+            if item.position > position:
+                position = item.position
+                if not self._holds(queue, item):
+                    new.append(item)
+        for is_dead, items in groupby(new, attrgetter("dead")):
+            (self._add_letters if is_dead else self._add_messages)(queue, list(items))
+        if position:
+            queue.restores[command.id] = position
+            if len(queue.restores) > QUEUE_RESTORES_MAX:
+                del queue.restores[next(iter(queue.restores))]
+        self.effort += ROW_EFFORT * len(command.messages)
+        return 200, Restored(len(new), position, len(queue.messages), len(queue.dead))
+
+    def _holds(self, queue: Queue, item: RestoredMessage) -> bool:
+        """Return True if the queue has the original message, or one with its unique id."""
+        if item.original is not None:
+            sequence, sent_ms = item.original
+            found = queue.messages.get(sequence) or queue.dead.get(sequence)
+            if found and (found.sent_ms, found.size) == (sent_ms, len(item.message.body)):
+                return True
+        return bool(item.unique_hash and self._find_waiting(queue, item.unique_hash))
+
+    def _add_messages(self, queue: Queue, items: list[RestoredMessage]) -> None:
+        first = self._sequence + 1
+        self._append(
+            queue,
+            [item.message for item in items],
+            {
+                blocks.NOT_BEFORE: [item.delay_ms for item in items],
+                blocks.EXPIRES: [item.ttl_ms or 0 for item in items],
+                blocks.PRIORITY: [0 if queue.keys else item.priority for item in items],
+                blocks.TRIES: [item.tries for item in items],
+                blocks.UNCOUNTED: [item.uncounted for item in items],
+            },
+        )
+        for sequence, item in enumerate(items, first):
+            if (failure := _failure(item)) != NO_FAILURE:
+                queue.messages.set_failure(sequence, failure)
+            if item.unique_hash and not item.tries + item.uncounted:
+                queue.unique_ids.add(sequence, item.unique_hash)
+
+    def _add_letters(self, queue: Queue, items: list[RestoredMessage]) -> None:
+        sequences = range(self._sequence + 1, self._sequence + 1 + len(items))
+        queue.dead.extend(
+            Record(
+                sequence,
+                self._log_ms,
+                len(item.message.body),
+                metadata_size(item.message),
+                due_ms=self._log_ms or UNKNOWN_MS,
+                tries=item.tries,
+                priority=item.priority,
+                key=key_hash(item.message.key),
+                uncounted=item.uncounted,
+                state=DEAD,
+                failure=_failure(item),
+            )
+            for sequence, item in zip(sequences, items, strict=True)
+        )
+        self.payloads.add(sequences, encode_payloads([item.message for item in items]))
+        self._sequence += len(items)
+        self._in_use[queue.name] = queue
+
+
+def _failure(item: RestoredMessage) -> Failure:
+    headers, is_moved = dead_headers_of(item.message), item.moved_from is not None
+    return Failure(item.cause, item.reason, is_moved, headers, item.moved_from or 0, item.report)

@@ -1,0 +1,157 @@
+"""Routes the messages of `dss queue restore` to partitions.
+
+A partition recognizes only the messages that it has seen itself (core/queues/restores.py). A
+message's partition therefore depends on nothing that can change while the queue exists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import replace
+
+from dss.base.errors import Conflict, NotFound, RemoteError
+from dss.base.limits import BATCH_ITEMS_MAX, DELAY_MS_MAX
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.commands import Counter, DedupId, Restore, Restored, RestoredMessage
+from dss.core.queues.flow import limited_target
+from dss.core.queues.records import DEAD_QUEUE
+from dss.engine.levels import is_too_new
+from dss.services.metadata.view import MetadataView
+from dss.services.queues.admin.maintenance import Maintenance
+from dss.services.queues.registry import Registry
+from dss.services.queues.replicas.partitions import Partitions
+from dss.services.queues.replicas.reconcile import configure
+from dss.services.queues.types import as_kind
+
+
+class SavedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A message or dead letter, as it was read from a backup."""
+
+    item: RestoredMessage
+    partition: Counter
+    visible_at_ms: Counter
+    """The Unix time at which the message's delay ends. If it is 0, `item.delay_ms` applies."""
+
+
+class RestoreRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The next messages of a restore. A request without messages only reads the status."""
+
+    id: DedupId
+    incarnation: Counter = 0
+    messages: Annotated[list[SavedMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
+
+
+class RestoreStatus(msgspec.Struct, frozen=True):
+    """The state of a restore in the request's partitions, or in all if it had no messages."""
+
+    incarnation: int
+    """Distinguishes the queue from deleted queues of the same name."""
+    added: int
+    """The number of messages and dead letters that this request has added."""
+    position: int
+    """The highest position that the restore has reached, or 0 if it has not started."""
+    messages: int
+    """The number of messages that the queue holds."""
+    dead: int
+    """The number of dead letters that the queue holds."""
+
+
+class Restorer:
+    """Executes restore requests, which are idempotent."""
+
+    def __init__(
+        self,
+        partitions: Partitions,
+        view: MetadataView,
+        registry: Registry,
+        maintenance: Maintenance,
+        unix_ms: Callable[[], int],
+    ) -> None:
+        self._partitions = partitions
+        self._view = view
+        self._registry = registry
+        self._maintenance = maintenance
+        self._unix_ms = unix_ms
+
+    async def restore(self, queue: str, request: RestoreRequest) -> RestoreStatus:
+        """Store a batch. After an error, the client must retry it before sending the next one."""
+        entry = await self._entry(queue, request)
+        self._maintenance.before_send(entry)
+        groups: dict[int, list[RestoredMessage]] = {}
+        for saved in request.messages:
+            partition = self._partition_for(entry, saved)
+            groups.setdefault(partition, []).append(self._adapted(saved, partition))
+        results = await asyncio.gather(
+            *(
+                self._submit(entry, each, request.id, groups.get(each, []))
+                for each in groups or range(self._partitions.count)
+            )
+        )
+        return RestoreStatus(
+            entry.incarnation,
+            sum(result.added for result in results),
+            max(result.position for result in results),
+            sum(result.messages for result in results),
+            sum(result.dead for result in results),
+        )
+
+    async def _entry(self, queue: str, request: RestoreRequest) -> QueueEntry:
+        entry = self._view.queues.get(queue)
+        if entry is not None and entry.incarnation == request.incarnation:
+            return entry
+        try:
+            entry = await self._registry.get_fresh(queue)
+        except NotFound:
+            # Report a low feature level first, because the client would create the queue next.
+            result = await self._partitions.submit(0, Restore(queue, 0, request.id))
+            if is_too_new(*result):
+                raise RemoteError(*result) from None
+            raise
+        if request.messages and entry.incarnation != request.incarnation:
+            raise Conflict("queue_changed", f"queue {queue!r} was deleted and recreated")
+        return entry
+
+    def _partition_for(self, entry: QueueEntry, saved: SavedMessage) -> int:
+        layout, key = self._partitions.layout(entry), saved.item.message.key
+        if saved.item.moved_from is not None and not entry.settings.ordered:
+            # A redrive can return the message to its original queue only within a partition.
+            partition = saved.partition % self._partitions.count
+            if entry.settings.has_flow_control and partition not in layout:
+                raise Conflict("limited_target", limited_target(entry.name))
+            return partition
+        if key is not None:
+            return self._partitions.partition_for(entry, key)
+        return (
+            saved.partition if saved.partition in layout else layout[saved.partition % len(layout)]
+        )
+
+    def _adapted(self, saved: SavedMessage, partition: int) -> RestoredMessage:
+        """Express a message's delay and origin in the terms of this cluster."""
+        item = saved.item
+        if saved.visible_at_ms:
+            delay_ms = max(0, min(saved.visible_at_ms - self._unix_ms(), DELAY_MS_MAX))
+            item = replace(item, delay_ms=delay_ms)
+        if item.original is not None and partition != saved.partition:
+            item = replace(item, original=None)
+        if item.moved_from is not None:
+            key, headers = item.message.key, item.message.headers or {}
+            origin = self._view.queues.get(headers.get(DEAD_QUEUE, ""))
+            if origin and (key is None or self._partitions.partition_for(origin, key) == partition):
+                return replace(item, moved_from=origin.incarnation)
+            return replace(item, moved_from=0)
+        return item
+
+    async def _submit(
+        self, entry: QueueEntry, partition: int, restore_id: str, items: list[RestoredMessage]
+    ) -> Restored:
+        command = Restore(entry.name, entry.incarnation, restore_id, tuple(items))
+        status, body = await self._partitions.submit(partition, command)
+        if status >= 400:
+            if body.get("code") == "not_configured":
+                await self._partitions.submit(partition, configure(entry))
+            raise RemoteError(status, body)
+        return as_kind(Restored, body)

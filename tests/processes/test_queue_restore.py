@@ -1,0 +1,236 @@
+"""`dss queue restore` against real nodes."""
+
+from __future__ import annotations
+
+import json
+import random
+import signal
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+import pytest
+from cluster_process import request
+from node_processes import NodeProcesses
+
+from dss.base.limits import MIB
+from dss.base.slots import point
+from dss.cli.backup import queue_restore
+from dss.cli.backup.target_queue import TargetQueue
+from dss.cli.common.http import CliError
+from dss.cli.main import main
+from dss.client import sync
+
+pytestmark = pytest.mark.slow
+
+
+class Nodes(NodeProcesses):
+    def call(self, method, path, body=None):
+        def once():
+            reply = request(method, f"{self.urls('queue')[-1]}/v1/queues/{path}", body)
+            assert reply.status < 300 or reply.status == 503, reply
+            return reply if reply.status < 300 else None
+
+        return self.until(once, path, 60).body
+
+    def fill(self, queue, messages, **settings):
+        self.call("PATCH", queue, settings)
+        for at in range(0, len(messages), 500):
+            sent = self.call("POST", f"{queue}/messages", {"messages": messages[at : at + 500]})
+            assert all(each["ok"] for each in sent["results"])
+
+    def receive(self, queue, count=1, then=None, **options):
+        wanted = {"max": count, "visibility_ms": 600_000}
+        taken = self.call("POST", f"{queue}/receive", wanted)["messages"]
+        if then and taken:
+            receipts = [each["receipt"] for each in taken]
+            self.call("POST", f"{queue}/{then}", {"receipts": receipts, **options})
+        return taken
+
+    def drain(self, queue):
+        taken = []
+        while self.call("GET", f"{queue}/stats")["ready"]:
+            taken += self.receive(queue, 1_000, "ack")
+        return taken
+
+
+@contextmanager
+def started(path, counts, **env):
+    nodes = Nodes(path, counts, env)
+    try:
+        nodes.start()
+        yield nodes
+    finally:
+        nodes.stop(signal.SIGKILL)
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with started(tmp_path_factory.mktemp("nodes"), (1, 1, 1), PARTITIONS="4") as nodes:
+        yield nodes
+
+
+class Cli:
+    def __init__(self, nodes, capsys, path):
+        self.nodes, self._capsys, self._path = nodes, capsys, path
+
+    def __call__(self, *words, code=0):
+        found = main([*words, "--json", "--endpoints", self.nodes.url("lock-1")])
+        out, err = self._capsys.readouterr()
+        assert found == code, out + err
+        return out + err if code else json.loads(out)
+
+    def back_up(self):
+        self.backup = self("backup", "--to", str(self._path))["location"]
+
+    def restore(self, *words, code=0):
+        return self("queue", "restore", "--from", self.backup, *words, code=code)
+
+
+@pytest.fixture
+def cli(nodes, capsys, tmp_path):
+    return Cli(nodes, capsys, tmp_path)
+
+
+def bodies(messages):
+    return [each["body"] for each in messages]
+
+
+def without(found, *fields):
+    return {key: value for key, value in found.items() if key not in fields}
+
+
+@pytest.mark.parametrize("kind", ["paused", "ordered", "fair"])
+def test_deleted_queue__returns_with_its_settings_messages_and_dead_letters(nodes, cli, kind):
+    rng, hour_ms = random.Random(kind), 3_600_000
+    messages = [
+        {
+            "body": number, "key": rng.choice([*"abcdef", None]), "headers": {"n": str(number)},
+            "priority": 0 if kind == "ordered" else rng.choice([0, 7]),
+            "delay_ms": rng.choice([0] * 9 + [hour_ms]), "ttl_ms": rng.choice([None, 2 * hour_ms]),
+        }
+        for number in range(100)
+    ]  # fmt: skip
+    unique = {"body_base64": "AP8=", "unique_id": "u", "delay_ms": hour_ms}
+    nodes.fill(kind, [*messages, unique], max_deliveries=7, **{kind: kind != "paused"})
+    nodes.receive(kind, 3, "reject", reason="bad", report={"traceback": "stack"})
+    nodes.receive(kind, 2, "nack", reason="later", delay_ms=hour_ms)
+    receipts = [each["receipt"] for each in nodes.receive(kind, 2)]
+    nodes.call("PATCH", kind, {kind: True})
+    cli.back_up()
+    nodes.call("POST", f"{kind}/release", {"receipts": receipts})
+
+    def contents():
+        pages = [nodes.call("GET", f"{kind}/{path}?limit=1000") for path in ("messages", "dead")]
+        return without(nodes.call("GET", kind), "version"), [
+            {
+                k: round(v / hour_ms) if k.endswith("_ms") else v
+                for k, v in without(one, "id").items()
+            }
+            for page in pages
+            for one in page.get("messages") or page["items"]
+        ]
+
+    before = contents()
+    nodes.call("DELETE", kind)
+    result = cli.restore(kind)
+    assert (result["messages"], result["dead"], result["different_settings"]) == (98, 3, {})
+    assert contents() == before
+    assert nodes.call("POST", f"{kind}/messages", unique)["duplicate"]
+
+
+def test_purged_queue__keeps_what_it_has_and_gets_the_rest_once(nodes, cli):
+    nodes.fill("purged", [{"body": number} for number in range(4)])
+    nodes.receive("purged", 1, "reject")
+    nodes.receive("purged")
+    cli.back_up()
+    nodes.call("POST", "purged/purge")
+    nodes.fill("purged", [{"body": "new"}], max_dead_letters=1)
+    assert "--append" in cli.restore("purged", code=1)
+    assert "--max-dead-letters 2" in cli.restore("purged", "--append", code=1)
+    settings = nodes.call("PATCH", "purged", {"max_dead_letters": 2})
+    assert cli.restore("purged", "--append")["skipped"] == 2
+    assert nodes.call("GET", "purged") == settings
+    assert bodies(nodes.drain("purged")) == ["new", 2, 3]
+    assert cli.restore("purged")["added"] == 0
+    cli.restore("purged", "--again", "--append")
+    assert bodies(nodes.drain("purged")) == [2, 3]
+
+
+def test_dead_letter_queue__can_be_redriven_and_may_be_missing(nodes, cli):
+    nodes.fill("failed", [])
+    nodes.fill("source", [{"body": 1, "key": "k"}], dead_letter_queue="failed", ordered=True)
+    nodes.receive("source", 1, "reject")
+    cli.back_up()
+    nodes.call("PATCH", "source", {"dead_letter_queue": None})
+    nodes.call("DELETE", "failed")
+    different = cli.restore("source", "--as", "copy")["different_settings"]
+    assert different == {"dead_letter_queue": "failed"}
+    cli.restore("failed")
+    cli("queue", "redrive", "failed")
+    assert [(one["body"], one.get("headers")) for one in nodes.drain("source")] == [(1, None)]
+
+
+def test_large_messages__get_their_chunks_back_and_a_copy_gets_its_own(nodes, cli):
+    key, stub = "celery/message/{}/0", b"\0dss-large " + b"a" * 32 + b" 4\ntask"
+    nodes.fill("large", [])
+    with sync.connect(nodes.endpoints()) as client:
+        client.queue("large").send(bytes(MIB - 200))
+        nodes.receive("large", 1, "reject", reason="x" * 1_000)
+        client.queue("large").send(stub)
+        client.cache.set(key.format("a" * 32), b"data", ttl=600)
+        cli.back_up()
+        client.cache.delete(key.format("a" * 32))
+        nodes.call("DELETE", "large")
+        for name in ("large-copy", "large"):
+            assert cli.restore("large", "--as", name)["added"] == 2
+            [message] = client.queue(name).receive()
+            assert (message.data == stub) == (name == "large")
+            assert client.cache.get(key.format(message.data.split()[1].decode())) == b"data"
+
+
+def test_unknown_name_or_damaged_backup__nothing_is_written(nodes, cli):
+    nodes.fill("intact", [{"body": 1}])
+    cli.back_up()
+    assert "Its queues are: 'intact'" in cli.restore("intakt", code=1)
+    max(Path(cli.backup).glob("*.state")).write_bytes(b"")
+    assert "is damaged" in cli.restore("intact", "--as", "never", code=1)
+    assert request("GET", f"{nodes.url('queue-1')}/v1/queues/never").status == 404
+
+
+def test_low_feature_level__nothing_is_written(nodes, cli, tmp_path):
+    nodes.fill("newer", [{"body": 1}])
+    cli.back_up()
+    with started(tmp_path / "old", (1, 1, 0), PARTITIONS="1", FEATURE_LEVEL_MAX="5") as cli.nodes:
+        assert "needs feature level 6" in cli.restore("newer", code=1)
+        assert request("GET", f"{cli.nodes.url('queue-1')}/v1/queues/newer").status == 404
+
+
+def test_interruption_failover_and_fewer_partitions__each_key_returns_once_in_order(
+    nodes, cli, tmp_path, monkeypatch
+):
+    messages = [{"body": [n, "x" * 900], "key": str(n % 50)} for n in range(4_000)]
+    nodes.fill("wide", messages, partitions=4)
+    cli.back_up()
+    add, sizes = TargetQueue.add, []
+
+    def is_for_first_partition(raw):
+        key = msgspec.msgpack.decode(raw)[0]["message"]["key"]
+        return point(f"wide\0{key}".encode()) % 3 == 0
+
+    def faulty(self, incarnation, batch):
+        sizes.append(len(batch))
+        if len(sizes) == 2:
+            cli.nodes.kill("queue-1")
+        if len(sizes) == 4:
+            add(self, incarnation, list(filter(is_for_first_partition, batch)))
+            raise CliError("interrupted")
+        return add(self, incarnation, batch)
+
+    monkeypatch.setattr(TargetQueue, "add", faulty)
+    with started(tmp_path / "new", (1, 3, 0), PARTITIONS="3") as cli.nodes:
+        assert "run the command again" in cli.restore("wide", code=1)
+        monkeypatch.setattr(queue_restore, "BATCH_BYTES", 300_000)
+        assert cli.restore("wide")["different_settings"] == {"partitions": 4}
+        found = sorted(cli.nodes.drain("wide"), key=lambda each: each["key"])
+    assert bodies(found) == bodies(sorted(messages, key=lambda each: each["key"]))
