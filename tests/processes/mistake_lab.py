@@ -35,8 +35,7 @@ class Lab:
             self.wait("the start", self.is_healthy)
             caches = list(self.data.glob("cache-*"))
             self.wait("the id", lambda c=caches: all(read_lineage(one).installation for one in c))
-            self.write(copy)
-            assert copy in self.messages & self.keys
+            self.wait("the first writes", lambda name=copy: self.write(name))
             self.token = self.next_token()
             self.stop()
             copy_directory(self.data, self.folder / copy)
@@ -63,6 +62,7 @@ class Lab:
             self.messages.add(name)
         if 200 <= request("PUT", key, name, timeout=timeout_s).status < 300:
             self.keys.add(name)
+        return name in self.messages & self.keys
 
     def next_token(self):
         with sync.connect(self.url("lock")) as client, client.lock("orders") as held:
@@ -70,8 +70,8 @@ class Lab:
 
     def assert_has_everything(self):
         self.wait("the recovery", self.is_healthy)
-        self.write("afterwards")
-        assert "afterwards" in self.messages & self.keys
+        # The status may predate the restart of a Redis server.
+        self.wait("new writes", lambda: self.write("afterwards") and self.is_healthy())
         with sync.connect(self.url("lock")) as client:
             for name in self.messages:
                 assert client.queue(name).receive(wait=20)[0].body == name

@@ -38,7 +38,7 @@ ADVICE = {
     ("cluster", "cache-1", "cache-2"): (FINE, FINE, FINE, OWNER, FINE, WRITABLE),
     ("cluster", "redis-1", "redis-2"): (PROMOTE, PROMOTE, FINE, FINE, IDS, DOWN),
     ("cluster", "redis-2", ""):        (FINE, FINE, FINE, None, IDS, DOWN),
-    ("cluster", LOCKS, ""):            (NO_LOCKS, None, OLDER, None, IDS, None),
+    ("cluster", LOCKS, ""):            (f"{NO_LOCKS}|{IDS}", None, OLDER, None, IDS, None),
     ("cluster", QUEUES, ""):           (LOST, None, OLDER, None, IDS, None),
     ("cluster", BOTH, ""):             (None, None, None, None, IDS, None),
 }  # fmt: skip

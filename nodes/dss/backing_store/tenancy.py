@@ -29,7 +29,8 @@ class Tenancy:
         own: what the lock nodes have reported, or None before their first response.
         hints: marks that are probably this installation's. They let a node start without the lock
             nodes, but are never written.
-        adopted: the foreign mark that an administrator wants replaced.
+        adopted: the foreign mark that an administrator wants replaced. It outlasts the adoption,
+            because a pair's other server has that mark until it has copied the primary.
         is_in_use: True while this node uses the store.
         losses: how often this node has had to give up the store that it was using.
         check_at: the monotonic time from which the mark must be read again.
@@ -54,8 +55,11 @@ class Tenancy:
 
     def allows(self, mark: str) -> bool:
         """Return True if this node may use a server or file that has this mark."""
+        return mark == self.adopted or self._is_own(mark)
+
+    def _is_own(self, mark: str) -> bool:
         own = self.own
-        if mark in (EMPTY, UNCLAIMED, self.adopted):
+        if mark in (EMPTY, UNCLAIMED):
             return True
         if mark == UNMARKED:  # A flush or an eviction also removes the mark of a store in use.
             return self.is_in_use or (mark in self.hints if own is None else not own.is_restored)
@@ -67,7 +71,7 @@ class Tenancy:
 
     def wanted(self, mark: str) -> str:
         """Return the mark that the store should have instead of `mark`, which may be the same."""
-        if not self.allows(mark):
+        if not self._may_serve(mark):
             return mark
         if self.own is not None and self.own.id:
             return self.own.id
@@ -79,7 +83,7 @@ class Tenancy:
 
     def check(self, mark: str) -> str:
         """Record the mark of the store that serves requests. Return why it is refused, or ""."""
-        if not self.allows(mark):
+        if not self._may_serve(mark):
             self._give_up()
             return self.describe(mark)
         if not self.is_in_use or (self.own is not None and self.own.id):
@@ -104,8 +108,13 @@ class Tenancy:
         this = f"installation {self.own.id}" if self.own.id else "another one"
         return f"its data belongs to {owner}, but this is {this}. {step}"
 
+    def _may_serve(self, mark: str) -> bool:
+        """Return False also if the former installation has taken an adopted store back."""
+        return self._is_own(mark) or (mark == self.adopted and not self.is_in_use)
+
     def _give_up(self) -> None:
-        self.losses += self.is_in_use
+        if self.is_in_use:
+            self.losses, self.adopted = self.losses + 1, ""
         self.is_in_use, self._accepted, self.check_at = False, "", 0.0
 
 

@@ -85,6 +85,11 @@ def test_second_installation__is_refused_until_it_adopts_the_store(tmp_path, kin
             with pytest.raises(StoreUnavailable, match="belongs to installation bbbb"):
                 await live.acquire_slots("live", 1, [0])
             assert (await drill.read(0, "session"), live.tenancy.losses) == (value, 1)
+            live.tenancy.adopted = DRILL.id  # The adoption was a mistake.
+            await live.acquire_slots("live", 1, [0])
+            for _ in range(2):
+                with pytest.raises(StoreUnavailable, match="belongs to installation aaaa"):
+                    await drill.acquire_slots("drill", 1, [0])
         finally:
             for store in stores:
                 await store.stop()

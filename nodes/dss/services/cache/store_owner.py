@@ -51,7 +51,6 @@ class StoreOwner(BackgroundService):
         self._was_upgraded = was_upgraded
         self._reports: dict[Peer, InstallationId] = {}
         self._losses = 0
-        self._adopting = asyncio.Lock()
         self._link_changed = asyncio.Event()
         self._on_link()
         transport.on_link(self._on_link)
@@ -66,17 +65,13 @@ class StoreOwner(BackgroundService):
 
     async def adopt(self, mark: str) -> None:
         """Take over a store that has this mark, or raise Conflict. This is idempotent."""
-        tenancy, reason = self._tenancy, "another adoption is in progress"
+        self._tenancy.adopted, reason = mark, "the store does not respond"
         with suppress(TimeoutError):
-            async with asyncio.timeout(ADOPTION_TIMEOUT_S), self._adopting:
-                tenancy.adopted, reason = mark, "the store does not respond"
-                try:
-                    while reason := await self._store_problem():  # noqa: ASYNC110
-                        await asyncio.sleep(POLL_INTERVAL_S)
-                finally:
-                    tenancy.adopted = ""
+            async with asyncio.timeout(ADOPTION_TIMEOUT_S):
+                while reason := await self._store_problem():  # noqa: ASYNC110
+                    await asyncio.sleep(POLL_INTERVAL_S)
         if reason := reason or await self._store_problem():
-            raise Conflict("not_adopted", f"the store was not adopted: {reason}")
+            raise Conflict("not_adopted", f"the store is not adopted yet: {reason}")
 
     async def _store_problem(self) -> str:
         self._tenancy.check_at = 0.0
