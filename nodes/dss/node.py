@@ -30,7 +30,12 @@ from dss.api.common.auth import Guard
 from dss.api.common.plaintext import PlaintextClients
 from dss.api.common.request_memory import RequestMemory
 from dss.api.common.routes import Route
-from dss.api.common.stream import ADMISSION_CHECK, close_streams, evict_streams
+from dss.api.common.stream import (
+    ADMISSION_CHECK,
+    close_streams,
+    evict_foreign_streams,
+    evict_streams,
+)
 from dss.api.common.token_monitor import TokenMonitor
 from dss.api.server import app as web_app
 from dss.api.server.connections import Site
@@ -273,7 +278,6 @@ class Node:
         self._services.append(self._heartbeats)
         host = self._make_host(data_dir, links) if config.role != "cache" else None
         self.installation = links.gate = Installation(config, data_dir.incarnation, links)
-        self.installation.on_change = links.check_peers
         if host is not None:
             self.installation.on_reverted = lambda why: host.on_fatal_error(EntriesLost(why))
         self._services.append(self.installation)
@@ -312,6 +316,7 @@ class Node:
             traffic=self._traffic,
             tls=lambda: tls_status.report(plaintext, plaintext_peers()) if plaintext else None,
             problems=self._problems,
+            installation=lambda: self.installation.id,
         )
         node_status.register_metrics(self.registry, self._problems)
         member_metrics.register(self.registry, self._nodes, self._peer_lists, links)
@@ -377,6 +382,7 @@ class Node:
                 links.links(),
                 "http" if self._shared else scheme,  # the internal ports have no TLS
                 self._heartbeats.problems_of,
+                self.installation.id,
             ),
             guard=self._tokens.guard if self._tokens is not None else None,
             shutdown=self._ending,
@@ -384,7 +390,14 @@ class Node:
             tls=self._tls,
             disk=self._disk,
             memory=RequestMemory(request_bytes) if config.role == "cache" else None,
+            installation=lambda: self.installation.id,
         )
+
+        def on_installation_change() -> None:
+            links.check_peers()
+            evict_foreign_streams(app)
+
+        self.installation.on_change = on_installation_change
         app.on_shutdown.append(close_streams)
         if self._host is not None and (disk := self._disk) is not None:
             disk.on_stalled = lambda: evict_streams(app, "this node has a stalled disk")

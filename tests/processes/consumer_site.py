@@ -15,6 +15,7 @@ from dss.client import TaskFailed, Worker, sync
 from dss.client.queues import leases
 
 KIND, QUEUE, ATTEMPTS = os.environ["KIND"], os.environ["QUEUE"], int(os.environ["ATTEMPTS"])
+SETTINGS = json.loads(os.environ.get("SETTINGS", "{}"))
 WAIT_S = 90
 leases.LEASE_S = float(os.environ["LEASE"])
 
@@ -43,7 +44,10 @@ class Consume:
 
 class OwnWorker:
     def __init__(self):
-        self.worker = sync.Worker(sync.connect(), queue=QUEUE, concurrency=1)
+        options = {"processes": 1} if KIND == "worker-processes" else {}
+        self.worker = sync.Worker(
+            sync.connect(), queue=QUEUE, concurrency=1, queue_settings=SETTINGS, **options
+        )
         self.task = self.worker.task("job", retries=ATTEMPTS - 1, result_ttl=600)(job)
 
     def send(self, name):
@@ -64,7 +68,7 @@ class BlockingAsyncWorker(OwnWorker):
     """Receives several tasks at once, each of which blocks the event loop."""
 
     def work(self):
-        worker = Worker(queue=QUEUE)
+        worker = Worker(queue=QUEUE, queue_settings=SETTINGS)
 
         @worker.task("job", retries=ATTEMPTS - 1, result_ttl=600)
         async def blocking(name):
@@ -78,7 +82,7 @@ class DjangoTasks:
         import django
         from django.conf import settings
 
-        options = {"concurrency": 1, "retries": ATTEMPTS - 1}
+        options = {"concurrency": 1, "retries": ATTEMPTS - 1, "queue_settings": SETTINGS}
         backend = {"BACKEND": "dss.django_tasks.DssBackend", "QUEUES": [QUEUE], "OPTIONS": options}
         settings.configure(USE_TZ=True, TASKS={"default": backend})
         django.setup()
@@ -111,7 +115,7 @@ class Dramatiq:
 
         from dss.dramatiq import DssBroker
 
-        self.broker = DssBroker()
+        self.broker = DssBroker(queue_settings=SETTINGS)
         self.broker.add_middleware(Results(backend=RedisBackend(url=os.environ["RESULTS"])))
         dramatiq.set_broker(self.broker)
         self.actor = dramatiq.actor(job, queue_name=QUEUE, store_results=True)
@@ -145,6 +149,7 @@ class Celery:
 
         self.app = celery.Celery(broker=f"dss:///{QUEUE.partition('/')[0]}", backend="dss://")
         self.app.conf.update(broker_transport="dss.celery:Transport", task_acks_late=True)
+        self.app.conf.broker_transport_options = {"queue_settings": SETTINGS}
         self.task = self.app.task(job)
 
     def send(self, name):

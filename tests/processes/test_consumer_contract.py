@@ -1,22 +1,16 @@
 """The rules for every consumer: `consume()`, `Worker`, Django tasks, Dramatiq and Celery."""
 
-import json
 import os
 import signal
-import subprocess
-import sys
 import time
 from collections import Counter
-from contextlib import contextmanager, suppress
-from pathlib import Path
-from uuid import uuid4
+from contextlib import contextmanager
 
 import pytest
-from cluster_process import Cluster, environment
+from cluster_process import Cluster
+from consumer_lab import TIMEOUT_S, Site
 from memory_servers import redis_server
 from waiting import wait_until
-
-from dss.client import sync
 
 pytestmark = pytest.mark.slow
 
@@ -28,74 +22,6 @@ PREFETCHED = {
 KINDS = list(PREFETCHED)
 MAIN_KINDS = KINDS[:5]
 OTHERS = ["a", "b", "c", "d", "e"]
-TIMEOUT_S = 90
-
-
-class Site:
-    """Runs `consumer_site` as processes, on a queue of its own."""
-
-    def __init__(self, kind, cluster, folder, results_url):
-        self.kind, self.folder = kind, folder
-        self.client = sync.connect(cluster.endpoints())
-        suffix = "/celery" if kind.startswith("celery") else ""
-        self.queue = self.client.queue(f"contract-{uuid4().hex[:8]}{suffix}")
-        self._env = environment() | {
-            "KIND": kind, "QUEUE": self.queue.name, "RESULTS": results_url, "TMPDIR": str(folder),
-            "DSS_ENDPOINTS": ",".join(map(cluster.url, cluster.all_names())),
-            "PYTHONPATH": str(Path(__file__).parent),
-        }  # fmt: skip
-        self._processes = []
-        (folder / "runs").touch()
-
-    def configure(self, attempts):
-        self.queue.create(max_deliveries=attempts)
-        self._env["ATTEMPTS"] = str(attempts)
-        self._producer = self._start("client", 15, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-
-    def worker(self, lease_s=15):
-        return self._start("work", lease_s)
-
-    def _start(self, role, lease_s, **pipes):
-        code = f"import consumer_site; consumer_site.main({role!r})"
-        if role == "work" and self.kind == "celery-gevent":
-            code = f"from gevent import monkey; monkey.patch_all(); {code}"
-        process = subprocess.Popen(
-            [sys.executable, "-c", code], cwd=self.folder, env=self._env | {"LEASE": str(lease_s)},
-            text=True, start_new_session=True, **pipes,
-        )  # fmt: skip
-        self._processes.append(process)
-        return process
-
-    def call(self, *command):
-        print(json.dumps(command), file=self._producer.stdin, flush=True)
-        return json.loads(self._producer.stdout.readline())
-
-    def send(self, *names):
-        for name in names:
-            self.call("send", name)
-
-    def runs(self, worker=None):
-        lines = map(str.split, (self.folder / "runs").read_text().splitlines())
-        return Counter(name for name, pid in lines if worker is None or int(pid) == worker.pid)
-
-    def wait_for_run(self, name):
-        wait_until(f"{name} starts", lambda: self.runs()[name], TIMEOUT_S)
-
-    def has(self, **counts):
-        return counts.items() <= self.queue.stats().items()
-
-    def wait_for(self, **counts):
-        wait_until(f"the queue has {counts}", lambda: self.has(**counts), TIMEOUT_S)
-
-    def open_gate(self):
-        (self.folder / "gate").touch()
-
-    def close(self):
-        for process in self._processes:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.communicate()
-        self.client.close()
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +43,7 @@ def results_url(tmp_path_factory):
 @pytest.fixture
 def site(kind, nodes, results_url, tmp_path):
     wait_until("the nodes are ready", nodes.all_ready, TIMEOUT_S)
-    made = Site(kind, nodes, tmp_path, results_url)
+    made = Site(kind, ",".join(map(nodes.url, nodes.all_names())), tmp_path, results_url)
     yield made
     made.close()
 

@@ -96,6 +96,8 @@ class Bindings:
         self._client = client
         self._cache = client.cache
         self._records = Records(client.queue(prefix + RECORDS_QUEUE), Binding)
+        self._installation = client.queue(prefix + RECORDS_QUEUE)._installation
+        self._resets = self._installation.resets
         self._may_read_records = True
         self._prefix = prefix
         self._own: set[Binding] = set()
@@ -112,6 +114,7 @@ class Bindings:
     async def all_of(self, exchange: str) -> set[Binding]:
         """Return the bindings of an exchange, including recorded ones that the cache has lost."""
         table, _ = await self._read(exchange)
+        await self._restore_after_reset()
         if _COMPLETE not in table:
             # Only the lock nodes can confirm that there are no records. A broadcast to running
             # consumers must work without them.
@@ -207,16 +210,29 @@ class Bindings:
             self._renewing.cancel()
 
     async def _renew(self, is_consumed: Callable[[str], bool]) -> None:
+        was_reset = asyncio.Event()
         while True:
-            await asyncio.sleep(RENEW_S)
+            with suppress(TimeoutError), self._installation.watch(was_reset.set):
+                await asyncio.wait_for(was_reset.wait(), RENEW_S)
+            was_reset.clear()
             for binding in [one for one in self._own if is_consumed(one.queue)]:
                 try:
+                    await self._restore_after_reset()
                     if binding in self._own:
                         await self._record(binding, await self._store(binding))
                 except DssError as error:
                     _log.warning(
                         "the binding of queue %r was not renewed: %s", binding.queue, error
                     )
+
+    async def _restore_after_reset(self) -> None:
+        """Store the durable bindings in a new installation. kombu declares each only once."""
+        if self._resets != (resets := self._installation.resets):
+            self._may_read_records = True
+            for binding in list(self._own):
+                if binding in self._own and not binding.temporary:
+                    await self.add(binding, may_defer=False)
+            self._resets = resets
 
     async def _store(self, binding: Binding) -> Table:
         def with_binding(table: Table) -> Table:

@@ -42,8 +42,10 @@ dedup_scope: Final[ContextVar[Iterator[str] | None]] = ContextVar(
     "dss_celery_dedup_scope", default=None
 )
 """If set, each send takes a value. Sends of one task with the same value are deduplicated."""
-applied_settings: Final[set[str]] = set()
-"""The queues whose `queue_settings` the worker has applied. The set outlives a reconnection."""
+applied_settings: Final[dict[str, int]] = {}
+"""The queues whose `queue_settings` the worker has applied, each with the client's count of resets
+at that time. It outlives a reconnection.
+"""
 
 _log = logging.getLogger("dss.client")
 
@@ -150,11 +152,13 @@ class Queues:
             await self[name].create(**declared)
 
     async def apply_settings(self, name: str) -> None:
-        """Apply `queue_settings` to a queue, unless the worker has received from it before."""
-        if name in self._settings and self._prefix + name not in applied_settings:
-            await self._prepare(name)
-            await _configuring(apply_settings(self[name], self._settings[name]))
-            applied_settings.add(self._prefix + name)
+        """Apply `queue_settings` to a queue, once per worker and installation."""
+        if name in self._settings:
+            queue = self[name]
+            if applied_settings.get(queue.name) != (resets := queue._installation.resets):
+                await self._prepare(name)
+                await _configuring(apply_settings(queue, self._settings[name]))
+                applied_settings[queue.name] = resets
         while self._unchecked:
             if (other := self._unchecked.pop()) not in self.declared:
                 await warn_if_missing(self[other])
@@ -163,11 +167,16 @@ class Queues:
         """Return the result of `request`. If its queue is missing, create the queue and retry."""
         if name in self._incomplete:
             await self._prepare(name)
-        try:
-            return await request()
-        except NotFound:
+        created_at = -1
+        while True:
+            try:
+                return await request()
+            except NotFound:
+                resets = self[name]._installation.resets
+                if created_at == resets:  # A long poll may outlast several installations.
+                    raise
+                created_at = resets
             await self.create(name)
-            return await request()
 
 
 async def _configuring(request: Awaitable[None]) -> None:

@@ -329,6 +329,7 @@ class Connection(AsyncOnly):
             locks = Locks(to_locks, partial(LockEvents, http, nodes), affinity, self._name)
             lock_router = LockRouter(to_locks.stream, nodes, locks.pool.pushed)
             to_locks.stream.on_broken = locks.pool.disconnected
+            nodes.installation.on_reset.add(locks.pool.disconnected)
             queues = channel_to(Channel, "queue", _QUEUE_STREAM, brief=True, hints=True)
             direct = partial(
                 Stream, nodes=nodes, path=_QUEUE_STREAM, role="queue", brief=True, hints=True

@@ -104,8 +104,10 @@ class DssBroker(Broker):
         queue_settings: Mapping[str, Mapping[str, Any]] | None = None,
     ) -> None:
         self._queue_settings = check_queue_settings(queue_settings)
-        self._applied: set[str] = set()
-        """The queues to which the worker has applied `queue_settings`."""
+        self._applied: dict[str, int] = {}
+        """The queues to which the worker has applied `queue_settings`, each with the client's count
+        of resets at that time.
+        """
         self._worker_threads: int | None = None
         self._prefix = "" if namespace is None else prefix_of(namespace)
         self._lease = lease_seconds(lease)
@@ -149,9 +151,13 @@ class DssBroker(Broker):
                 self._apply_settings(name)
 
     def _apply_settings(self, name: str) -> None:
-        if name in self._queue_settings and name not in self._applied:
+        if name not in self._queue_settings:
+            return
+        subscription = self._subscriptions.get(name)
+        resets = subscription.queue._installation.resets if subscription else 0
+        if self._applied.get(name) != resets:
             self.ask(name, partial(apply_settings, settings=self._queue_settings[name]))
-            self._applied.add(name)
+            self._applied[name] = resets
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         """Run the middleware's `after_*` hooks, and record which message they are running for.
@@ -333,6 +339,7 @@ class DssBroker(Broker):
             unknown_retries=self._unknown_retries, queue_name=queue_name,
             threads=self._worker_threads or prefetch,
             busy_elsewhere=partial(self._running_outside, queue_name),
+            apply_settings=partial(self._apply_settings, queue_name),
         )  # fmt: skip
 
     def _running_outside(self, queue_name: str) -> int:

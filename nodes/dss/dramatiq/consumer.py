@@ -68,6 +68,7 @@ class DssConsumer(Consumer):
         running: the receipts of the messages that an actor has started. Like `subscription`, the
             set outlives a consumer that Dramatiq restarts.
         busy_elsewhere: returns how many of the worker's `threads` run messages of other queues.
+        apply_settings: applies `queue_settings` again if the cluster has been reset.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class DssConsumer(Consumer):
         queue_name: str,
         threads: int,
         busy_elsewhere: Callable[[], int],
+        apply_settings: Callable[[], None],
     ) -> None:
         self._broker = broker
         self._run = run
@@ -96,6 +98,7 @@ class DssConsumer(Consumer):
         self._prefetch = prefetch
         self._threads = threads
         self._busy_elsewhere = busy_elsewhere
+        self._apply_settings = apply_settings
         self._timeout_s = timeout_s
         self._unknown_retries = unknown_retries
         self._waiting: deque[Received] = deque()
@@ -111,6 +114,7 @@ class DssConsumer(Consumer):
 
     def __next__(self) -> MessageProxy | None:
         if not self._waiting:
+            self._apply_settings()
             with self._changed:
                 if not self._changed.wait_for(self._has_capacity, self._timeout_s):
                     return None

@@ -123,6 +123,10 @@ class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The DSS release that the node runs."""
     boot_id: str
     """A random id that changes with every start of the process."""
+    installation_id: str = ""
+    """The random id that the cluster got when it was created or restored. Absent below feature
+    level 6, and until the node has learned it.
+    """
     feature_level: int
     """The highest feature level that the node is configured to support."""
     uptime_ms: int
@@ -247,7 +251,9 @@ class NodeReporter:
         traffic: Traffic,
         tls: Callable[[], NodeTls | None] = lambda: None,
         problems: Callable[[], list[str]] = list,
+        installation: Callable[[], str] = str,
     ) -> None:
+        self._installation = installation
         self._problems = problems
         self._tls = tls
         self._nodes = nodes
@@ -275,6 +281,7 @@ class NodeReporter:
             role=config.role,
             version=__version__,
             boot_id=self._boot_id,
+            installation_id=self._installation(),
             feature_level=config.feature_level_max,
             uptime_ms=int((time.monotonic() - self._started_s) * 1_000),
             ready=reason is None,

@@ -64,6 +64,10 @@ class ClusterView(msgspec.Struct, kw_only=True):
     """The role of the responding node: `lock`, `queue` or `cache`."""
     nodes: list[NodeView]
     """All configured nodes, including the responding node."""
+    installation_id: str = ""
+    """The random id that the cluster got when it was created or restored. Empty below feature level
+    6, and until the node has learned it.
+    """
 
 
 class LinkView(msgspec.Struct):
@@ -267,6 +271,7 @@ def cluster_view(
     links: Mapping[str, Mapping[str, Any]],
     scheme: str,
     problems_of: Callable[[str], list[str]] = lambda node_id: [],
+    installation_id: str = "",
 ) -> dict[str, Any]:
     """Build the body of `GET /v1/cluster` from the configured nodes and `Transport.links()`."""
     nodes = []
@@ -285,7 +290,11 @@ def cluster_view(
             )
         )
     view = ClusterView(
-        cluster_id=config.cluster_id, node_id=config.node_id, role=config.role, nodes=nodes
+        cluster_id=config.cluster_id,
+        node_id=config.node_id,
+        role=config.role,
+        nodes=nodes,
+        installation_id=installation_id,
     )
     body: dict[str, Any] = msgspec.to_builtins(view)
     return body

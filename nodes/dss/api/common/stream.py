@@ -7,8 +7,8 @@ and cache services. Each service implements its operations in a StreamSession.
 
 Close codes:
 
-* 1001: the node is shutting down, is cut off from the cluster, or has a stalled disk. Requests
-  without a response were not accepted.
+* 1001: the node is shutting down, is cut off from the cluster, has a stalled disk, or has joined
+  another installation. Requests without a response were not accepted.
 * 1002: a violation of RFC 6455.
 * 1003: a text message.
 * 1007: a message that does not follow this protocol.
@@ -45,6 +45,7 @@ from dss.base.compact_encoding import (
     SECRETS_HEADER,
 )
 from dss.base.errors import DssError, Indeterminate, Invalid
+from dss.base.installation import INSTALLATION_HEADER, differ
 from dss.base.limits import (
     STREAM_CLOSE_S,
     STREAM_HEARTBEAT_S,
@@ -87,6 +88,8 @@ ADMISSION_CHECK: Final = web.AppKey[Callable[[], DssError | None]]("refusal")
 """The aiohttp application key for a function that decides whether to accept a new WebSocket. It
 returns the error to reject the connection with, or None to accept it.
 """
+INSTALLATION_ID: Final = web.AppKey[Callable[[], str]]("installation_id")
+"""The aiohttp application key for a function that returns the node's installation id, or ""."""
 STREAM_METRICS: Final = web.AppKey("stream_metrics", StreamMetrics)
 """The aiohttp application key for the metrics that all its WebSockets update."""
 
@@ -114,6 +117,7 @@ class StreamConnection:
         "compact",
         "draining",
         "identity",
+        "installation",
         "reads_secrets",
         "timed_request",
         "transport",
@@ -126,6 +130,8 @@ class StreamConnection:
         self.transport = transport
         self.identity = ("", "", "")
         """The id, name and process in the client's handshake, each "" if it sent none."""
+        self.installation = ""
+        """The installation id that either side named in the handshake, or ""."""
         self._websocket = WebSocketConnection(
             transport,
             self._on_message,
@@ -321,6 +327,15 @@ def evict_streams(app: web.Application, reason: str = _ISOLATED_REASON) -> None:
     asyncio.get_running_loop().call_later(ISOLATION_GRACE_S, close_remaining)
 
 
+def evict_foreign_streams(app: web.Application) -> None:
+    """Close the WebSockets that were opened to another installation than the node's current one."""
+    own = app[INSTALLATION_ID]()
+    for connection in _connections_of(app):
+        if differ(own, connection.installation):
+            connection.draining = True
+            connection.evict(f"this node has joined installation {own}")
+
+
 async def close_streams(app: web.Application) -> None:
     """Close all remaining WebSockets immediately. Register this in `app.on_shutdown`."""
     await asyncio.gather(*(connection.stop() for connection in _connections_of(app)))
@@ -337,7 +352,8 @@ def session_handler(create_session: Callable[[StreamConnection], StreamSession])
         admission_check = request.app.get(ADMISSION_CHECK)
         if admission_check is not None and (error := admission_check()) is not None:
             raise error
-        response = await upgrade(request)
+        installation = request.app.get(INSTALLATION_ID, str)()
+        response = await upgrade(request, installation)
         transport = request.transport
         if transport is None or transport.is_closing():  # it closed during the handshake
             return response
@@ -350,6 +366,7 @@ def session_handler(create_session: Callable[[StreamConnection], StreamSession])
         connection.reads_secrets = SECRETS_HEADER in request.headers
         connection.wants_hints = HINTS_HEADER in request.headers
         connection.identity = parse_identity(request.headers)
+        connection.installation = installation or request.headers.get(INSTALLATION_HEADER, "")
         _connections.add(connection)
         session = create_session(connection)
         try:

@@ -12,13 +12,14 @@ from typing import Final
 
 from aiohttp import web
 
+from dss.base.installation import INSTALLATION_HEADER
 from dss.base.websocket import accept_key
 
 _VERSION: Final = "13"
 _KEY_BYTES: Final = 16
 
 
-async def upgrade(request: web.Request) -> web.StreamResponse:
+async def upgrade(request: web.Request, installation: str = "") -> web.StreamResponse:
     """Send the 101 response that switches the connection to WebSocket. No frame is read yet.
 
     Raises:
@@ -29,6 +30,8 @@ async def upgrade(request: web.Request) -> web.StreamResponse:
         "Connection": "Upgrade",
         "Sec-WebSocket-Accept": _accept(request),
     }
+    if installation:
+        headers[INSTALLATION_HEADER] = installation
     response = web.StreamResponse(status=101, headers=headers)
     response.force_close()
     await response.prepare(request)

@@ -31,7 +31,7 @@ from dss.api.common.plaintext import PlaintextClients
 from dss.api.common.problem import problem_response, result_response
 from dss.api.common.request_memory import REQUEST_MEMORY, RequestMemory
 from dss.api.common.routes import Handler, Route
-from dss.api.common.stream import STREAM_METRICS, drain_streams
+from dss.api.common.stream import INSTALLATION_ID, STREAM_METRICS, drain_streams
 from dss.api.server import console, console_proxy
 from dss.api.server.connections import Site
 from dss.api.server.disk_watchdog import DISK_HEADER
@@ -45,6 +45,7 @@ from dss.base.errors import (
     Unavailable,
     WrongRole,
 )
+from dss.base.installation import INSTALLATION_HEADER, WrongInstallation, differ
 from dss.base.limits import BODY_BYTES_MAX
 from dss.base.names import has_dot_segment
 from dss.config.nodes import NodeConfig
@@ -160,6 +161,7 @@ def build_app(
     tls: Tls | None = None,
     disk: DiskMonitor | None = None,
     memory: RequestMemory | None = None,
+    installation: Callable[[], str] = str,
 ) -> web.Application:
     """Build a node's HTTP application.
 
@@ -173,6 +175,7 @@ def build_app(
         tls: verifies the nodes to which console requests are forwarded. None if TLS is off.
         disk: refuses client requests while the disk is stalled. None on a cache node.
         memory: limits the size of the client requests in flight. Only a cache node has it.
+        installation: returns the node's installation id, or "" while it has none.
     """
     shutdown = shutdown or ShutdownFlag()
     traffic = traffic or Traffic(registry)
@@ -181,6 +184,7 @@ def build_app(
     all_routes = [*routes, *node_routes]
     app = web.Application(client_max_size=BODY_BYTES_MAX)
     app[STREAM_METRICS] = traffic.streams
+    app[INSTALLATION_ID] = installation
     app[AUDIT_LOG] = AuditLog()
     if memory is not None:
         app[REQUEST_MEMORY] = memory
@@ -191,6 +195,9 @@ def build_app(
         if is_for_clients:
             handler = _unless_stalled(handler, disk) if disk else handler
             handler = memory.limit(handler) if memory and route.request else handler
+        # A client finds out from /v1/cluster that its endpoint has a new installation.
+        if route.path.startswith(GUARDED_PREFIX) and route.path != "/v1/cluster":
+            handler = _unless_foreign(handler, config.node_id, installation)
         handler = _instrumented(
             handler,
             route.path,
@@ -243,6 +250,21 @@ def _unless_stalled(handler: Handler, disk: DiskMonitor) -> Handler:
     def handle(request: web.Request) -> Awaitable[web.StreamResponse]:
         if (refusal := disk.refusal()) is not None:
             raise refusal
+        return handler(request)
+
+    return handle
+
+
+def _unless_foreign(handler: Handler, node_id: str, installation: Callable[[], str]) -> Handler:
+    def handle(request: web.Request) -> Awaitable[web.StreamResponse]:
+        expected, own = request.headers.get(INSTALLATION_HEADER, ""), installation()
+        if expected != own and differ(expected, own):
+            raise WrongInstallation(
+                f"{node_id} belongs to installation {own}, but the request is for "
+                f"{expected!a:.40}. Check the client's endpoints and the nodes' addresses. If the "
+                "cluster was replaced on purpose, start the client again",
+                installation_id=own,
+            )
         return handler(request)
 
     return handle
@@ -538,6 +560,7 @@ def _unmatched(config: NodeConfig, routes: Sequence[Route]) -> Handler:
                     f"{role} nodes: {addresses}",
                     role=role,
                     urls=urls,
+                    installation_id=request.app[INSTALLATION_ID](),
                 )
             if has_dot_segment(path[1:]):
                 if segments[1] == "cache":

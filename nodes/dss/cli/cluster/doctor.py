@@ -179,6 +179,9 @@ class _Doctor:
         # Run a little longer than the window, so that the samples span all of it.
         deadline = started + self._window_s + 2 * self._interval_s
         while True:
+            if self._client.follow_reset():
+                self._window, self._record = SampleWindow(self._policy.window_ms), Record()
+                self._nodes = _LockNodes(self._client)
             for sample in self._nodes.sample_all():
                 self._window.add(sample)
             diagnoses = self._diagnose()

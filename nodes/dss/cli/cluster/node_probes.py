@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
+from dss.base.installation import WrongInstallation, differ
 from dss.base.node_problems import describe
 from dss.cli.common.http import CliError, HttpClient, Problem, parse_node_list
 
@@ -31,7 +32,15 @@ def probe_cluster(client: HttpClient) -> tuple[dict[str, Any], dict[str, Probe]]
         cluster = client.cluster()
         urls = [node["url"] for node in parse_node_list(cluster)]
         probes += pool.map(probe, [url for url in urls if url not in client.endpoints])
-    return cluster, {one["id"]: one for one in probes if one is not None}
+    found: dict[str, Probe] = {}
+    for one in filter(None, probes):
+        if not differ(cluster.get("installation_id", ""), one["installation"]):
+            found[one["id"]] = one
+            continue
+        client.foreign[one["url"]] = one["installation"]
+        if one["problem"]:  # It may be a node of this cluster with the wrong data directory.
+            found.setdefault(one["id"], one)
+    return cluster, found
 
 
 def reported_problems(node: dict[str, Any], probes: dict[str, Probe]) -> list[str]:
@@ -56,16 +65,19 @@ def cut_off_from(node_id: str, probes: dict[str, Probe]) -> list[str]:
 
 def _probe(client: HttpClient, url: str) -> Probe | None:
     found: Probe = {"url": url, "groups": [], "problem": "", "supports": None}
-    found |= {"disconnected": [], "uptime_ms": 0}
+    found |= {"disconnected": [], "uptime_ms": 0, "installation": ""}
     try:
         response = client.get_from(url, "/v1/cluster", _TIMEOUT_S)
         if response is None:
             return None
         view = response.json()
         found |= {"id": str(view["node_id"]), "role": view.get("role")}
+        found["installation"] = view.get("installation_id", "")
         found["disconnected"] = [node["id"] for node in view["nodes"] if not node.get("up")]
         _add_state(client, url, found)
     except Problem as refusal:
+        if refusal.code == WrongInstallation.code:
+            return found
         problems = describe([str(refusal.document.get("cause"))])
         if not problems or "node_id" not in refusal.document:
             return None

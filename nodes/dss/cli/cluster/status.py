@@ -81,6 +81,11 @@ def _collect_status(client: HttpClient) -> dict[str, Any]:
     problems += tls_problems(_tls_reports(views))
     # Such a node cannot be probed, and its links stay up, so it would only be shown as "linked".
     problems += [f"{url}: its certificate has expired. Renew it" for url in sorted(client.expired)]
+    problems += [
+        f"{url} belongs to installation {other}, not {cluster['installation_id']}. Check the "
+        "endpoints, and that node's data directory"
+        for url, other in sorted(client.foreign.items())
+    ]
     locks = [view for view in views if view["role"] == "lock"]
     leader = _leader(locks, probes)
     # Through a port-forward to a queue or cache node, no lock node can be probed. If that node is
@@ -91,6 +96,7 @@ def _collect_status(client: HttpClient) -> dict[str, Any]:
         problems.insert(0, _NO_LEADER)
     return {
         "cluster_id": cluster.get("cluster_id"),
+        "installation_id": cluster.get("installation_id") or None,
         "leader": leader and leader["id"],
         "term": leader and leader["term"],
         "problems": problems,
@@ -152,6 +158,8 @@ def _lines(summary: dict[str, Any]) -> list[str]:
         lines.append(f"leader {summary['leader']}, term {summary['term']}")
     elif _NO_LEADER in lines and any(view["served_by"] for view in summary["nodes"]):
         lines.append("the cache is still available, unless a server of a Redis pair fails too")
+    if installation := summary.get("installation_id"):
+        lines.append(f"installation {installation}")
     if linked := sum(view["state"] == "linked" for view in summary["nodes"]):
         lines.append(
             f"{linked} of {len(summary['nodes'])} nodes are not reachable from here; "

@@ -15,6 +15,7 @@ import http.client
 import json
 import re
 import ssl
+import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,6 +29,7 @@ from dss.base import error_text
 from dss.base.bearer import authorization, require_single_line
 from dss.base.endpoints import rebase_urls
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
+from dss.base.installation import INSTALLATION_HEADER, WrongInstallation
 from dss.base.redaction import redact, redact_url
 from dss.base.trust import (
     bundle_context,
@@ -107,7 +109,8 @@ class Response:
 class HttpClient:
     """Sends HTTP requests to the cluster's nodes.
 
-    It remembers which endpoint serves each node role (lock, queue or cache).
+    It remembers which endpoint serves each node role (lock, queue or cache). It stays with
+    the first installation that an endpoint reports, so that no command acts on two of them.
     """
 
     def __init__(
@@ -137,11 +140,16 @@ class HttpClient:
             name: text.encode().decode("latin-1") for name, text in extra_headers.items()
         }
         self._endpoint_by_role: dict[str, str] = {}
+        self._joined_at = ""
+        """The endpoint that has reported the client's installation id."""
+        self._was_refused = False
         self._probed: set[str] = set()
         self._unresponsive: set[str] = set()
         """Endpoints that failed to respond. Later requests try them last."""
         self.expired: set[str] = set()
         """Endpoints that have presented an expired certificate."""
+        self.foreign: dict[str, str] = {}
+        """The installation id of each probed URL that belongs to another installation."""
         # Ignore proxy settings and connect to the nodes directly, as the SDK does.
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}),
@@ -186,9 +194,11 @@ class HttpClient:
                 self._unresponsive.add(endpoint)
                 failures[endpoint] = error
             except Problem as problem:
-                if "cause" in problem.document:  # The fault is this node's own.
-                    refusal = problem
-                elif problem.code != "wrong_role":
+                if "cause" in problem.document or problem.code == WrongInstallation.code:
+                    refusal = problem  # Another node may not have this fault.
+                elif problem.code == "wrong_role":
+                    self._join_installation(endpoint, problem.document)
+                else:
                     raise
             else:
                 self._endpoint_by_role[role] = endpoint
@@ -289,7 +299,32 @@ class HttpClient:
         response = self.request("any", "GET", "/v1/cluster")
         parse_node_list(cluster := response.json())
         rebase_urls(cluster, response.endpoint)
+        self._join_installation(response.endpoint, cluster)
         return cluster
+
+    def _join_installation(self, endpoint: str, document: Mapping[str, Any]) -> None:
+        installation = document.get("installation_id")
+        if installation and endpoint in self.endpoints and not self._joined_at:
+            self._joined_at, self._headers[INSTALLATION_HEADER] = endpoint, str(installation)
+
+    def follow_reset(self) -> bool:
+        """Move to a new installation and return True, if the endpoints no longer have the old one.
+
+        This is for commands that run indefinitely. It sends requests only after a node's refusal.
+        """
+        was_refused, self._was_refused = self._was_refused, False
+        reported = {}
+        for url in self.endpoints if was_refused else ():
+            with contextlib.suppress(CliError):
+                if response := self.get_from(url, "/v1/cluster", _READ_TIMEOUT_S):
+                    reported[url] = response.json().get("installation_id")
+        old, new = self._headers.get(INSTALLATION_HEADER), reported.get(self._joined_at)
+        if not new or old in reported.values():
+            return False
+        print(f"installation {new} has replaced {old}: continuing with it", file=sys.stderr)
+        self._headers[INSTALLATION_HEADER] = str(new)
+        self._endpoint_by_role, self.foreign = {}, {}
+        return True
 
     def _discover(self, role: str) -> list[str]:
         """Return the advertised URLs of the nodes of `role`, or [] if the lookup fails."""
@@ -350,6 +385,8 @@ class HttpClient:
             # A proxy also returns 502 or 503 if the node died after executing the request.
             if error.code >= 500 and method != "GET" and not _is_from_node(document):
                 raise _indeterminate(f"{endpoint} returned HTTP {error.code}") from None
+            if document.get("code") == WrongInstallation.code:
+                self._was_refused = True
             raise Problem(error.code, document, endpoint) from None
         except urllib.error.URLError as error:
             if is_expired_certificate(error.reason):

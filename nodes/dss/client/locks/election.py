@@ -86,20 +86,22 @@ class Election(AsyncOnly):
         """
         every = seconds_of("every", every)
         seen = _LastSeen()
-        async with self._locks.events(self._request.names[0]).follow() as events:
-            event: dict[str, Any] | None = GAP
-            while True:
-                if event is None or event is GAP:
-                    try:
-                        now = await self.leader()
-                    except (*RETRYABLE, Indeterminate):
-                        pass  # no node responds, so keep the last known leader
-                    else:
-                        if seen.update(now):
-                            yield now
-                elif seen.change(event):
-                    yield seen.leader
-                event = await events.next(POLL_INTERVAL_S if events.connected else every)
+        while True:
+            async with self._locks.events(self._request.names[0]).follow() as events:
+                event: dict[str, Any] | None = GAP
+                while not events.is_obsolete:
+                    if event is None or event is GAP:
+                        try:
+                            now = await self.leader()
+                        except (*RETRYABLE, Indeterminate):
+                            pass  # no node responds, so keep the last known leader
+                        else:
+                            if seen.update(now):
+                                yield now
+                    elif seen.change(event):
+                        yield seen.leader
+                    event = await events.next(POLL_INTERVAL_S if events.connected else every)
+            seen.forget_tokens()
 
 
 class _LastSeen:
@@ -113,15 +115,19 @@ class _LastSeen:
         self._is_known = False
         self._newest = 0
 
+    def forget_tokens(self) -> None:
+        """Accept any token, because those of a new installation may be smaller."""
+        self._newest = 0
+
     def update(self, now: Leader | None) -> bool:
         """Record the leader that a poll found. Return True on the first poll or a leader change."""
-        if self._is_known and (now == self.leader or (now and now.token < self._newest)):
-            return False
-        self._is_known = True
-        self.leader = now
         if now:
+            if now.token < self._newest:
+                return False
             self._newest = now.token
-        return True
+        is_change = not self._is_known or now != self.leader
+        self._is_known, self.leader = True, now
+        return is_change
 
     def change(self, event: dict[str, Any]) -> bool:
         """Record a lock event, and return True if it changed the leader."""

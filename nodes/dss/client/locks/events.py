@@ -39,6 +39,7 @@ class LockEvents:
     Attributes:
         connected: True while the event stream is open. Otherwise the caller must poll the lock's
             state.
+        is_obsolete: True after a reset of the cluster, which restarts event numbers and tokens.
     """
 
     def __init__(self, http: aiohttp.ClientSession, nodes: Nodes, name: str) -> None:
@@ -48,6 +49,7 @@ class LockEvents:
         self._found: asyncio.Queue[dict[str, Any]] = asyncio.Queue(KEPT_MAX)
         self._since = ""
         self.connected = False
+        self.is_obsolete = False
 
     async def next(self, timeout_s: float) -> dict[str, Any] | None:
         """Return the next lock event, or None after the timeout.
@@ -65,11 +67,16 @@ class LockEvents:
         """Receive the lock's events in a background task until the `async with` block ends."""
         task = asyncio.create_task(self._run(), name="dss-lock-events")
         try:
-            yield self
+            with self._nodes.installation.watch(self._on_reset):
+                yield self
         finally:
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
+
+    def _on_reset(self) -> None:
+        self.is_obsolete = True
+        self._put(GAP)
 
     async def _run(self) -> None:
         retries = 0

@@ -68,7 +68,7 @@ class Locks:
                 client releases them in the background.
         """
         until_s = (clock_s() if fast is None else fast.started_s) + request.wait_s
-        renewed = crowded = False
+        crowded, renewed_at = False, -1
         while True:
             try:
                 session = request.own if fast is None else fast.session
@@ -96,10 +96,11 @@ class Locks:
                 raise  # the background cleanup frees the owner
             except DssError as error:
                 expired = error.code == "session_expired" and request.own is None
-                if not expired or renewed:
+                resets = self.channel.stream.installation.resets
+                if not expired or renewed_at == resets:  # one new session per installation
                     self.owners.free(owner, request.names)
                     raise
-                renewed = True
+                renewed_at = resets
             fast = None
 
     def _new_wait(

@@ -38,6 +38,7 @@ from dss.client.queues.settings import wire_settings
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler
 from dss.client.transport.channel import Channel
+from dss.client.transport.installation import Installation
 from dss.client.transport.older_nodes import OlderNode
 from dss.client.transport.retries import BACKOFF
 
@@ -449,6 +450,10 @@ class Queue:
     ) -> Any:
         args = {"queue": self.name, **args}
         return (await self._channel.call(op, args, on_late_response=on_late_response))[1]
+
+    @property
+    def _installation(self) -> Installation:
+        return self._channel.stream.installation
 
     def _is_flushed(self) -> bool:
         """Return True if the queue's stream is connected and has written all requests."""

@@ -12,6 +12,7 @@ import aiohttp
 import msgspec
 
 from dss.base.errors import DssError, WrongRole
+from dss.base.installation import WrongInstallation
 from dss.client.errors import describe_error, error_of, unreachable
 from dss.client.transport import health
 from dss.client.transport.discovery import Nodes
@@ -48,6 +49,7 @@ class Connector:
         self._refusals: dict[str, NoWebSocket] = {}
         self._failures: Counter[str] = Counter()
         self._has_timed_out = False
+        self._has_met_foreign = False
 
     async def connect(self, endpoints: Sequence[str]) -> Link | None:
         """Try `endpoints` in this order, and return the first working connection, or None."""
@@ -63,6 +65,9 @@ class Connector:
             async with asyncio.timeout(health.CONNECT_S):
                 return await self._open(endpoint)
         except NoWebSocket as error:
+            if reason := _foreign_reason(error):
+                self._note_foreign(endpoint, reason)
+                return None
             self._reasons[endpoint], self._refusals[endpoint] = str(error), error
             may_differ_by_node = error.status == 401 or error.status >= 500
             self._failures[endpoint] += 1 if may_differ_by_node else health.REFUSALS_MAX
@@ -83,17 +88,28 @@ class Connector:
         link = Link(self._role, endpoint, opened, early, self._next_id)
         works = False
         try:
-            works = self._probe is None or await link.passes(self._probe)
+            passes = self._probe is None or await link.passes(self._probe)
+            if await self._nodes.is_foreign(opened.installation):
+                self._note_foreign(endpoint, f"it belongs to installation {opened.installation}")
+            else:
+                works = passes
         finally:
             if not works:
                 link.release()
         return link if works else None
+
+    def _note_foreign(self, endpoint: str, reason: str) -> None:
+        self._reasons[endpoint], self._has_met_foreign = reason, True
+        self._failures[endpoint] += 1
+        self._health.avoid(endpoint)
 
     def _url(self, endpoint: str) -> str:
         return endpoint.rstrip("/") + self._path
 
     async def error(self) -> DssError:
         """Return the error for the callers, after `connect` has failed."""
+        if self._has_met_foreign:  # If the cluster was reset, the retry then succeeds.
+            await self._nodes.refresh()
         for endpoint, refusal in self._refusals.items():
             if refusal.status in (401, 403):
                 error = error_of(refusal.status, _problem(endpoint, refusal))
@@ -113,6 +129,15 @@ class Connector:
             elif refusal.status not in (401, 403):
                 return True
         return False
+
+
+def _foreign_reason(error: NoWebSocket) -> str:
+    """Return the node's explanation if it belongs to another installation, or else ""."""
+    with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError, KeyError):
+        problem = msgspec.json.decode(error.body, type=dict[str, Any])
+        if problem["code"] == WrongInstallation.code:
+            return str(problem["detail"])
+    return ""
 
 
 def _problem(endpoint: str, error: NoWebSocket) -> dict[str, Any]:

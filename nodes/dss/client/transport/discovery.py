@@ -19,9 +19,11 @@ import msgspec
 from dss.base.endpoints import local_endpoints, rebase_urls
 from dss.base.errors import DssError, Invalid, Unauthenticated, Unavailable
 from dss.base.ids import LOCK_GROUP
+from dss.base.installation import INSTALLATION_HEADER, differ
 from dss.base.redaction import redact_url, scrubbed
 from dss.client.transport.health import ATTEMPTS_MAX, REFUSALS_MAX, NodeHealth
 from dss.client.transport.hedging import race
+from dss.client.transport.installation import Installation
 
 REQUEST_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 """The timeout of one discovery request. All nodes are queried concurrently."""
@@ -53,17 +55,21 @@ class Nodes:
     """The addresses of a cluster's nodes by role (lock, queue or cache), in order of preference.
 
     Args:
-        http: the session for discovery requests. Its headers carry the bearer token.
+        http: the session for discovery requests. Its headers carry the bearer token, and
+            discovery adds the installation id to them.
         endpoints: the user's base URLs. If all are https://, discovered http:// addresses are
             skipped.
 
     Attributes:
         health: the recent failures of each role's URLs.
+        installation: the installation to which the nodes belong.
     """
 
     def __init__(self, http: aiohttp.ClientSession, endpoints: Sequence[str]) -> None:
         self.http = http
         self._given = list(endpoints)
+        self.installation = Installation()
+        self.installation.on_reset.add(self._forget)
         self.health = {role: NodeHealth() for role in ("lock", "queue", "cache")}
         self._advertised: dict[str, str] = {}
         """Maps each URL that a node advertises to the node's role."""
@@ -171,6 +177,7 @@ class Nodes:
         known = dict.fromkeys([*self._given, *self._by_role.get("lock", ())])
         views = await self._get_all(list(known), "/v1/cluster")
         self._is_token_accepted = bool(views)
+        views = await self._own_views(views)
         for url, view in views.items():
             rebase_urls(view, url)
             self._given_as[str(view.get("node_id"))] = url
@@ -204,6 +211,37 @@ class Nodes:
                 urls.insert(0, before[0])
             urls.sort(key=lambda url: url in known and url not in views)
             self._by_role[role] = urls
+
+    async def _own_views(self, views: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+        """Update the client's installation, and return the views that belong to it."""
+        own = self.installation
+        if own.successor(self._reported(views)):
+            # The current installation may be at a slow endpoint, or share a proxy with the new one.
+            urls = self._given * REFUSALS_MAX
+            again = await asyncio.gather(*(self._get(url, "/v1/cluster", 1) for url in urls))
+            for url, view in zip(urls, again, strict=True):
+                if view and _installation_of(view) == own.id:
+                    views[url] = view
+        own.update(self._reported(views))
+        if own.id:
+            self.http.headers[INSTALLATION_HEADER] = own.id
+        foreign = {url for url, view in views.items() if differ(own.id, _installation_of(view))}
+        self._given_as = {node: url for node, url in self._given_as.items() if url not in foreign}
+        return {url: view for url, view in views.items() if url not in foreign}
+
+    def _reported(self, views: dict[str, dict[str, Any]]) -> dict[str, str]:
+        return {url: one for url in self._given if (one := _installation_of(views.get(url, {})))}
+
+    def _forget(self) -> None:
+        self._by_role, self._given_as = {}, {}
+        for health in self.health.values():
+            health.clear()
+
+    async def is_foreign(self, installation: str) -> bool:
+        """Return True if a node that reports this id is not in the client's installation."""
+        if installation and not self.installation.id and self.were_reached():
+            await self.refresh()  # The cluster has chosen its id since the last discovery.
+        return differ(installation, self.installation.id)
 
     async def _get_all(self, urls: Sequence[str], path: str) -> dict[str, dict[str, Any]]:
         """GET `path` from all URLs concurrently, and return the response bodies by URL.
@@ -249,6 +287,10 @@ class Nodes:
                 return {}
 
         return await race([url + path] * (proxy_attempts if self.may_be_proxy(url) else 1), attempt)
+
+
+def _installation_of(view: dict[str, Any]) -> str:
+    return str(view.get("installation_id") or "")
 
 
 def _lock_group(status: dict[str, Any]) -> dict[str, Any]:

@@ -88,6 +88,10 @@ class NodeHealth:
         """Stop avoiding `url`, because it has accepted a connection."""
         self._until_s.pop(url, None)
 
+    def clear(self) -> None:
+        """Forget all failures."""
+        self._until_s = {}
+
     def avoided_s(self, url: str) -> float:
         """Return how much longer `url` is avoided, which is 0 for a healthy node."""
         return max(0.0, self._until_s[url] - clock_s()) if url in self._until_s else 0.0

@@ -15,6 +15,7 @@ from yarl import URL
 
 from dss.base import error_text
 from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavailable, WrongRole
+from dss.base.installation import WrongInstallation
 from dss.base.trust import system_context
 from dss.client.errors import RETRYABLE, Closed, describe_error, error_of, unreachable
 from dss.client.transport import health
@@ -154,6 +155,10 @@ class HttpTransport:
             problem = _problem(reply)
             if problem.code == "unknown_route" and not self._nodes.were_reached():
                 raise Invalid(f"endpoint {url} is not the base URL of a node: {problem.message}")
+            if problem.code == WrongInstallation.code:
+                self._health.avoid(url)
+                self._failed, reasons[url] = True, problem.message
+                continue
             if isinstance(problem, WrongRole):
                 continue
             if reply.status == 401:

@@ -34,6 +34,7 @@ from dss.client.transport.connector import Connector
 from dss.client.transport.discovery import Nodes
 from dss.client.transport.health import InFlight
 from dss.client.transport.http import http_session
+from dss.client.transport.installation import Installation
 from dss.client.transport.link import HEADER_BYTES, ONE_ITEM, Link, decode_responses, encode_request
 from dss.client.transport.websocket_handshake import Opened
 
@@ -129,6 +130,11 @@ class Stream:
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The stream's event loop while it is connected, and None otherwise."""
         return None if self._end is None else self._end.loop
+
+    @property
+    def installation(self) -> Installation:
+        """The installation to whose nodes the stream connects."""
+        return self._cluster().installation
 
     @property
     def is_flushed(self) -> bool:
@@ -289,6 +295,7 @@ class Stream:
         self.link, self._end, self._sent = link, link.end, link.sent
         self.opened, self.endpoint = link.opened, link.endpoint
         link.end.closed.add_done_callback(lambda closed: self._on_closed(link, closed.result()))
+        self.installation.on_reset.add(link.end.abort)
         link.activate(self._on_message, self._on_check)
 
     def _detach(self) -> None:
@@ -333,6 +340,7 @@ class Stream:
 
     def _on_closed(self, link: Link, close_code: int) -> None:
         self._retired.discard(link)
+        self.installation.on_reset.discard(link.end.abort)
         if link is self.link:
             if link.sent:  # The connection has ended before a move, so the leader may have changed.
                 self._move_to = ()

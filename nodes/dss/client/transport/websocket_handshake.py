@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, cast
 import aiohttp
 from yarl import URL
 
+from dss.base.installation import INSTALLATION_HEADER
 from dss.base.limits import STREAM_OUTBOX_BYTES_MAX
 from dss.base.websocket import WebSocketConnection, accept_key
 
@@ -36,7 +37,7 @@ class NoWebSocket(Exception):
         super().__init__(f"HTTP {status}")
         self.status = status
         self.body = body
-        """The response's body if the status is 401 or 403, which may be a problem document."""
+        """The response's body if the status is 401, 403 or 421. It may be a problem document."""
 
 
 class Target(NamedTuple):
@@ -57,6 +58,11 @@ class Opened:
     end: WebSocketConnection
     target: Target
     _response: aiohttp.ClientResponse
+
+    @property
+    def installation(self) -> str:
+        """The installation id that the node reported in the handshake, or ""."""
+        return self._response.headers.get(INSTALLATION_HEADER, "")
 
     def release(self) -> None:
         self.end.abort()
@@ -92,7 +98,7 @@ async def open_websocket(
             or response.headers.get(ACCEPT_HEADER) != accept_key(key)
             or connection is None
         ):
-            refused = response.status in (401, 403)
+            refused = response.status in (401, 403, 421)
             raise NoWebSocket(response.status, await response.read() if refused else b"")
         protocol, transport = connection.protocol, connection.transport
         if protocol is None or transport is None or transport.is_closing():

@@ -29,7 +29,7 @@ from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
-from dss.client.queues.settings import create_queue
+from dss.client.queues.settings import apply_settings, create_queue
 from dss.client.queues.subscription import Request, Subscription
 from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
 from dss.client.worker.capacity import Capacity
@@ -195,6 +195,8 @@ class QueueRunner:
             _log.info("queue %r: max_deliveries is %d now, for retries", self._queue.name, needed)
 
     async def _receive_messages(self) -> None:
+        installation = self._queue._installation
+        resets = installation.resets
         await retry_during_outage(self._queue, self._prepare)
         own_tasks = [task for task in self._tasks.values() if task.queue == self._queue.name]
         if any(task.retry_policy.result_ttl is not None for task in own_tasks):
@@ -204,11 +206,26 @@ class QueueRunner:
             self._queue.name, self._concurrency, ", ".join(self._tasks) or "no tasks",
         )  # fmt: skip
         while True:
-            async with self._capacity.reserve() as free:
-                if messages := await self._receive(free):
-                    await self._start_jobs(messages)
-                    continue
-            await self._wait_for_message()
+            try:
+                if resets != installation.resets:
+                    resets = installation.resets
+                    await retry_during_outage(self._queue, self._prepare_after_reset)
+                await self._receive_and_start()
+            except NotFound:
+                if resets == installation.resets:  # The queue was deleted on purpose.
+                    raise
+
+    async def _prepare_after_reset(self) -> None:
+        """Set up the queue as at the worker's start. A producer may have created it already."""
+        await apply_settings(self._queue, self._settings or {})
+        await self._prepare()
+
+    async def _receive_and_start(self) -> None:
+        async with self._capacity.reserve() as free:
+            if messages := await self._receive(free):
+                await self._start_jobs(messages)
+                return
+        await self._wait_for_message()
 
     async def _receive(self, free: int) -> deque[Message]:
         """Receive up to `free` messages. Wait for them only if no other queue needs the slots."""

@@ -71,7 +71,8 @@ ERRORS: Final = {
     409: "The current state does not allow the operation. `code` names the rule.",
     412: "`precondition_failed`: the value's version fails `If-Match` or `If-None-Match`.",
     413: "`too_large`: the body, or a value in it, exceeds its size limit.",
-    421: "`wrong_role`: this node does not serve the route. Use one of the nodes in `urls`.",
+    421: "`wrong_role`: this node does not serve the route. Use one of the nodes in `urls`. "
+    "`wrong_installation`: the header `DSS-Installation` names another installation.",
     422: "`invalid`: a parameter or field is missing, unknown or out of range. `detail` names it.",
     429: "A capacity limit was reached and nothing was changed. Retry after `retry_after_ms`.",
     500: "An internal error. The node's log has the cause.",
