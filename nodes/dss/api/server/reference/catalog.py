@@ -34,5 +34,5 @@ def routes_by_role(node_routes: Sequence[Route]) -> dict[str, list[Route]]:
     return {
         "lock": [*locks.routes(unused), *shared, *raft, *membership],
         "queue": [*queues.routes(unused), *shared, *raft],
-        "cache": [*cache.routes(unused), *store.routes(unused, unused), *shared],
+        "cache": [*cache.routes(unused), *store.routes(unused, unused, unused), *shared],
     }
