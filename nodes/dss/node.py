@@ -55,6 +55,7 @@ from dss.consensus.host import Host
 from dss.consensus.isolation import IsolationMonitor
 from dss.consensus.level_upgrader import LevelUpgrader
 from dss.consensus.members import RaftMembers
+from dss.consensus.readmission import Readmission
 from dss.consensus.seeding import Seeding, check_restorable, recover_interrupted_restore
 from dss.consensus.split_vote import SplitVote, split_vote_settings
 from dss.consensus.wall_clock import WallClock
@@ -68,13 +69,19 @@ from dss.observe.traffic import Traffic
 from dss.services import member_metrics
 from dss.services.cache.agreement import make_peer_list
 from dss.services.cache_restore import CacheRestore
-from dss.services.installation import Installation
+from dss.services.installation import Installation, Superseded
 from dss.services.peer_lists import PeerLists
 from dss.services.queues.capacity import log_budget
 from dss.services.watched_file import WatchedFile
 from dss.storage.cache_files import CacheSeed
 from dss.storage.disk_meter import DiskMeter
-from dss.storage.identity import IDENTITY_NAME, DataDir, access_errors
+from dss.storage.identity import (
+    IDENTITY_NAME,
+    REVERTED_NAME,
+    SUPERSEDED_NAME,
+    DataDir,
+    access_errors,
+)
 from dss.storage.presence import Presence
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotStore
@@ -237,9 +244,9 @@ class Node:
         finally:
             data_dir.close()
         error = self._host and self._host.fatal_error
-        if isinstance(error, EntriesLost):
-            data_dir.mark_reverted()
-            data_dir.check_not_reverted()
+        if isinstance(error, EntriesLost | Superseded):
+            data_dir.mark(REVERTED_NAME if isinstance(error, EntriesLost) else SUPERSEDED_NAME)
+            data_dir.check_usable()
         if isinstance(error, ConfigProblem):
             _write_termination_log(error)
             return EXIT_CONFIG
@@ -279,7 +286,8 @@ class Node:
         host = self._make_host(data_dir, links) if config.role != "cache" else None
         self.installation = links.gate = Installation(config, data_dir.incarnation, links)
         if host is not None:
-            self.installation.on_reverted = lambda why: host.on_fatal_error(EntriesLost(why))
+            self.installation.on_outdated = host.on_fatal_error
+            self.installation.has_data = lambda: bool(host.engine.groups or host.engine.recovered)
         self._services.append(self.installation)
         build: dict[str, Callable[[Host | None, Links, DataDir], _ReadStatus]] = {
             "lock": self._build_lock_role,
@@ -445,7 +453,7 @@ class Node:
 
     def _make_host(self, data_dir: DataDir, links: Links) -> Host:
         config = self.config
-        data_dir.check_not_reverted()
+        data_dir.check_usable()
         seed = Seed.open(Path(data_dir.path))
         wal, recovered = Wal.open(data_dir.files("wal"))
         snapshots = SnapshotStore(data_dir.files("snapshots"))
@@ -562,6 +570,7 @@ class Node:
         self._locks = locks
         self._members = RaftMembers(self.config, host, links)
         self._services += [bootstrap, metadata, locks, self._members, LevelUpgrader(host)]
+        self._services.append(Readmission(host, self._members))
         if (seed := CacheSeed.open(Path(data_dir.path))) is not None:
             restore = CacheRestore(seed, host, links, self.config)
             metadata.is_restoring = lambda: restore.is_pending

@@ -36,6 +36,7 @@ from dss.cli.demo.parser import add_demo
 from dss.cli.locks.parser import add_lock
 from dss.cli.queues.parser import add_queue
 from dss.cli.queues.worker_parser import add_worker
+from dss.cli.recovery.parser import add_recover
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
@@ -107,6 +108,7 @@ def _needs_posix(args: argparse.Namespace) -> bool:
         "dss.cli.cluster.processes:serve",
         "dss.cli.cluster.processes:down",
         "dss.cli.cluster.processes:node",
+        "dss.cli.recovery.commands:recover",
     )
 
 
@@ -228,6 +230,7 @@ def build_parser() -> argparse.ArgumentParser:
     add_administration(commands)
     add_backup(commands)
     add_restore(commands)
+    add_recover(commands)
     _add_completion(commands)
     return parser
 

@@ -46,6 +46,7 @@ log = logging.getLogger("dss.raft")
 GROUPS: Final = (META_GROUP, LOCK_GROUP)
 POLL: Final = Backoff(0.1, 2.0)
 CALL_TIMEOUT_MS: Final = 1_000
+_WITHOUT_QUORUM: Final = "(or dss recover, if most lock nodes are lost)"
 
 
 class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
@@ -98,7 +99,7 @@ def _occupied_reason(queue_nodes: dict[str, BootstrapStatus]) -> str:
     occupied = ", ".join(node for node, status in queue_nodes.items() if not status.empty)
     return occupied and (
         f"the lock nodes' own data: there are queues of an existing cluster on {occupied}. Put the "
-        "lock nodes' data directories back. If they are lost, see dss recover"
+        "lock nodes' data directories back. If they are lost, stop all nodes, and run dss recover"
     )
 
 
@@ -162,7 +163,7 @@ class Bootstrap:
         return (
             f"not a member yet: waiting for {self._coordinator} to bootstrap the cluster. If this "
             "node's data directory was lost, it must be re-admitted: dss members replace "
-            f"{self._config.node_id}"
+            f"{self._config.node_id} {_WITHOUT_QUORUM}"
         )
 
     async def partitions_of(self, backup: str) -> int | None:
@@ -289,7 +290,7 @@ class Bootstrap:
         if members:
             self.waiting_for = (
                 f"re-admission: {', '.join(members)} already belong to a cluster, so this "
-                f"node's data directory was lost: dss members replace {me}"
+                f"node's data directory was lost: dss members replace {me} {_WITHOUT_QUORUM}"
             )
             return
         if len(self._voters) % 2 == 0:

@@ -116,6 +116,17 @@ class RaftMembers:
             raise NotFound(f"{node_id} is not a member of the lock nodes' groups")
         return await self._in_all_groups(_Step(REMOVE, GROUPS[0], node_id))
 
+    async def readmit(self, node_id: str) -> None:
+        """Add `node_id` to every group, in place of its lost disk if a group still lists that.
+
+        The metadata group is last, because the node's vacancy ends once it has the metadata.
+        """
+        for group in reversed(GROUPS):
+            members = (await self._run_at_leader(_Step(VIEW, group)))["members"]
+            if any(each["node_id"] == node_id and each["lost_disk"] for each in members):
+                await self._run_at_leader(_Step(REMOVE, group, node_id))
+            await self._run_at_leader(_Step(ADD, group, node_id))
+
     def _refuse_other_roles(self, node_id: str) -> None:
         role = self._role_of(node_id)
         if role == "queue":

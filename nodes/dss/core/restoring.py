@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dss.base.ids import LOCK_GROUP, META_GROUP, GroupId, group_partition
 from dss.base.levels import RESTORED_LEVEL
 from dss.core.locks.machine import LockMachine
+from dss.core.machine import SnapshotData
 from dss.core.metadata.commands import Origin
 from dss.core.metadata.machine import MetaMachine
 from dss.core.queues.machine import QueueMachine
@@ -20,7 +21,7 @@ from dss.core.queues.machine import QueueMachine
 AnyMachine = MetaMachine | LockMachine | QueueMachine
 
 
-def machine_from(group: int, data: bytes) -> AnyMachine:
+def machine_from(group: int, data: SnapshotData | None) -> AnyMachine:
     """Load the snapshot `data` into a new metadata, lock or queue machine, depending on `group`."""
     machine: AnyMachine
     if group == META_GROUP:
@@ -29,11 +30,12 @@ def machine_from(group: int, data: bytes) -> AnyMachine:
         machine = LockMachine()
     else:
         machine = QueueMachine(group_partition(GroupId(group)))
-    machine.restore(data)
+    if data is not None:
+        machine.restore(data)
     return machine
 
 
-def loaded(group: int, data: bytes) -> AbstractContextManager[AnyMachine]:
+def loaded(group: int, data: SnapshotData | None) -> AbstractContextManager[AnyMachine]:
     """Load the snapshot `data` into a state machine that is freed when the `with` block ends."""
     return _freed(machine_from(group, data))
 

@@ -20,6 +20,7 @@ import contextlib
 import fcntl
 import os
 import secrets
+import shlex
 import shutil
 from pathlib import Path
 from typing import IO
@@ -242,10 +243,7 @@ class DataDir:
             )
 
     def check_lock_data(self, lock: int) -> None:
-        """Raise ConfigProblem if the lock nodes would bootstrap a new cluster beside old queues.
-
-        The queue nodes would then delete every queue that the new metadata does not list.
-        """
+        """Raise ConfigProblem if the lock nodes would bootstrap a new cluster beside old queues."""
         if any(has_data(self.path / f"lock-{n + 1}") for n in range(lock)):
             return
         for path in self.path.glob("queue-[0-9]/wal"):
@@ -255,7 +253,8 @@ class DataDir:
                 raise ConfigProblem(
                     f"{path.parent} belongs to an existing cluster, but no lock node has any data. "
                     f"Put {self.path / 'lock-1'} and any other lock directories back, because they "
-                    "define the queues. If they are lost, restore a backup into another --data-dir"
+                    "define the queues. If they are lost, run: dss recover --data-dir "
+                    + shlex.quote(str(self.path))
                 )
 
     def save_counts(self, lock: int, queue: int, cache: int) -> None:

@@ -7,11 +7,15 @@ data, so a cache node connects to any installation, and follows the lock nodes.
 
 Each node also remembers the latest start of each peer. A directory that has no record of such a
 start is an older copy, which may lack votes and acknowledged writes.
+
+After `dss recover`, lock and queue nodes connect only if they list the same recoveries. An empty
+node adopts its peers' list. A node with data that was left out of a recovery stops.
 """
 
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,22 +24,35 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dss.base.errors import ConfigProblem, CorruptData
 from dss.base.tasks import BackgroundService
 from dss.config.nodes import NodeConfig
+from dss.core.lineage import is_reverted, precedes
 from dss.core.metadata.commands import MEMBERS_MAX
+from dss.core.raft.follower import EntriesLost
+from dss.storage.advice import IF_LOST
 from dss.storage.lineage import read_lineage, write_lineage
-from dss.transport.ports import Lineage, Peer, Transport
+from dss.transport.ports import NO_LINEAGE, Lineage, Peer, Transport
 
 STARTS_MAX: Final = 32
 """A peer that has missed more of this node's starts cannot tell whether it was reverted."""
 SAVE_RETRY_S: Final = 5.0
+_LEFT_OUT: Final = "the cluster was recovered without {}, which can rejoin only if it is empty"
 
 
-def is_reverted(incarnation: str, starts: tuple[int, ...], seen: tuple[str, int] | None) -> bool:
-    """Return True if a peer has `seen` a start that the directory should list, but does not."""
-    if seen is None or seen[0] != incarnation or not starts:
+class Superseded(ConfigProblem):
+    """The cluster was recovered without this node's data."""
+
+
+def is_superseded(own: Lineage, other: Lineage) -> bool:
+    """Return True if the node with the lineage `own` must give way to the other node.
+
+    After two separate recoveries, neither node's data includes the other's. The node that started
+    last then gives way, so that a stray node cannot stop a running cluster.
+    """
+    if own.recoveries == other.recoveries or precedes(other.recoveries, own.recoveries):
         return False
-    return seen[1] > starts[0] and seen[1] not in starts
+    return precedes(own.recoveries, other.recoveries) or own.starts[-1:] > other.starts[-1:]
 
 
 class Installation(BackgroundService):
@@ -43,13 +60,15 @@ class Installation(BackgroundService):
 
     Attributes:
         is_first_start: True if the data directory has no record of an earlier start.
-        on_reverted: called with the evidence that this node's data directory is an older copy.
-        on_change: called when `id` has changed.
+        has_data: returns True if this node has any Raft group.
+        on_outdated: called with the evidence that this node's directory is reverted or superseded.
+        on_change: called when `id` has changed, or the links must be checked again.
     """
 
     def __init__(self, config: NodeConfig, incarnation: str, transport: Transport) -> None:
         super().__init__()
-        self.on_reverted: Callable[[str], None] = lambda reason: None
+        self.has_data: Callable[[], bool] = lambda: False
+        self.on_outdated: Callable[[Exception], None] = lambda error: None
         self.on_change: Callable[[], None] = lambda: None
         self._config, self._incarnation, self._transport = config, incarnation, transport
         self._path = Path(config.data_dir)
@@ -63,6 +82,10 @@ class Installation(BackgroundService):
         with suppress(OSError):
             write_lineage(self._path, started)
             self._saved = started
+        self._durable = self._saved
+        self._write_lock = threading.Lock()
+        self._followed = NO_LINEAGE
+        """On a cache node, the lineage of a lock node that has the latest recovery."""
 
     @property
     def id(self) -> str:
@@ -84,12 +107,13 @@ class Installation(BackgroundService):
         return min(self._refusals.values())
 
     def introduce(self, node_id: str) -> Lineage:
-        return Lineage(self.id, self._saved.starts, self._saved.peers.get(node_id))
+        saved = self._saved
+        return Lineage(self.id, saved.starts, saved.peers.get(node_id), saved.recoveries)
 
     def refusal(self, peer: Peer) -> str:
         if "cache" in (peer.role, self._config.role):
-            return ""
-        if reason := self._mismatch(peer):
+            return self._follow(peer) if peer.role == "lock" else ""
+        if reason := self._foreign(peer) or self._other_recovery(peer) or self._reverted(peer):
             if self._config.role_of(peer.node_id):
                 self._refusals[peer.node_id] = reason
             return reason
@@ -98,18 +122,49 @@ class Installation(BackgroundService):
             self._remember(peer.node_id, (peer.incarnation, peer.lineage.starts[-1]))
         return ""
 
-    def _mismatch(self, peer: Peer) -> str:
-        me, theirs, saved = self._config.node_id, peer.lineage, self._saved
-        if self.id and theirs.installation not in ("", self.id):
-            return (
-                f"{me} belongs to installation {self.id}, but {peer.node_id} to "
-                f"{theirs.installation}. Start the node that is wrong with its own data directory. "
-                "If that is lost, give it an empty one, and run dss members replace, or dss "
-                "recover if most nodes of its role are lost"
+    def _follow(self, peer: Peer) -> str:
+        """Keep a cache node away from the lock nodes that a recovery has left out."""
+        theirs, followed = peer.lineage, self._followed
+        is_related = theirs.installation == followed.installation or theirs == NO_LINEAGE
+        if is_related and is_superseded(theirs, followed):
+            return _LEFT_OUT.format(peer.node_id)
+        if theirs.recoveries and theirs.installation and theirs.recoveries != followed.recoveries:
+            self._followed = theirs
+            if is_related or followed == NO_LINEAGE:
+                asyncio.get_running_loop().call_soon(self.on_change)
+        return ""
+
+    def _foreign(self, peer: Peer) -> str:
+        if not self.id or peer.lineage.installation in ("", self.id):
+            return ""
+        return (
+            f"{self._config.node_id} belongs to installation {self.id}, but {peer.node_id} to "
+            f"{peer.lineage.installation}. Start the node that is wrong with its own data "
+            f"directory, unless that is lost. {IF_LOST}"
+        )
+
+    def _other_recovery(self, peer: Peer) -> str:
+        me, theirs = self._config.node_id, peer.lineage
+        if is_superseded(self.introduce(peer.node_id), theirs):
+            if self.has_data():
+                self.on_outdated(Superseded(f"{peer.node_id} was recovered without {me}"))
+                return _LEFT_OUT.format(me)
+            installation = self.id or theirs.installation
+            self._saved = replace(
+                self._saved, installation=installation, recoveries=theirs.recoveries
             )
+            self._is_dirty.set()
+            self.on_change()
+        if self._saved.recoveries != self._durable.recoveries:
+            # If this node received data first, a crash would make that data look superseded.
+            return f"{me} is joining the recovered cluster"
+        return "" if theirs.recoveries == self._saved.recoveries else _LEFT_OUT.format(peer.node_id)
+
+    def _reverted(self, peer: Peer) -> str:
+        me, theirs, saved = self._config.node_id, peer.lineage, self._saved
         if is_reverted(self._incarnation, saved.starts, theirs.seen):
             reason = f"{peer.node_id} has seen a newer copy of the data directory of {me}"
-            self.on_reverted(reason)
+            self.on_outdated(EntriesLost(reason))
             return reason
         if is_reverted(peer.incarnation, theirs.starts, saved.peers.get(peer.node_id)):
             return f"{peer.node_id} has an older copy of its data directory. Put the latest back"
@@ -121,12 +176,28 @@ class Installation(BackgroundService):
             self._saved = replace(self._saved, peers=dict(peers[-MEMBERS_MAX:]))
             self._is_dirty.set()
 
+    async def stop(self) -> None:
+        await super().stop()
+        if self._saved != self._durable:
+            with suppress(OSError):
+                await asyncio.to_thread(self._save)
+
+    def _save(self) -> None:
+        with self._write_lock:
+            saved = self._saved
+            # The directory may have been replaced, and the new one must keep its own lineage.
+            with suppress(CorruptData):
+                if read_lineage(self._path).starts not in ((), saved.starts):
+                    return
+            write_lineage(self._path, saved)
+            self._durable = saved
+
     async def _run(self) -> None:
         while True:
             await self._is_dirty.wait()
             self._is_dirty.clear()
             try:
-                await asyncio.to_thread(write_lineage, self._path, self._saved)
+                await asyncio.to_thread(self._save)
             except OSError:  # The disk monitor reports a full or broken disk.
                 await asyncio.sleep(SAVE_RETRY_S)
                 self._is_dirty.set()

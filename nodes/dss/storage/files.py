@@ -230,6 +230,28 @@ class OsFiles:
         return total, free
 
 
+class _ReadOnlyFile(OsFile):
+    def pwrite(self, data: bytes, offset: int) -> None:
+        """Discard the write."""
+
+    def allocate(self, size: int) -> None:
+        """Discard the write."""
+
+    def datasync(self) -> None:
+        """Do nothing, because nothing was written."""
+
+
+class ReadOnlyFiles(OsFiles):
+    """Discards the repairs that opening a log or a snapshot store makes."""
+
+    def open(self, name: str, create: bool) -> File:
+        path = os.devnull if create and not self.exists(name) else self._full(name)
+        return _ReadOnlyFile(os.open(path, os.O_RDONLY))
+
+    def remove(self, name: str) -> None:
+        """Keep the file."""
+
+
 def remove_if_exists(files: Files, name: str) -> None:
     """Remove the file `name` if it exists."""
     with contextlib.suppress(FileNotFoundError):

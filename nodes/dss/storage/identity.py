@@ -23,12 +23,15 @@ from typing import Final, NoReturn, TypeVar
 import msgspec
 
 from dss.base.errors import ConfigProblem, CorruptData
-from dss.storage.files import OsFiles, remove_if_exists
+from dss.storage.advice import IF_LOST
+from dss.storage.files import OsFiles, ReadOnlyFiles, remove_if_exists
 from dss.storage.seed import has_only_seed
 
 IDENTITY_NAME: Final = "identity.json"
 LOCK_NAME: Final = "lock"
 REVERTED_NAME: Final = "reverted"
+SUPERSEDED_NAME: Final = "superseded"
+RECOVERY_NAME: Final = "recovery"
 _FORMAT_VERSION: Final = 1
 _IDENTITY_BYTES_MAX: Final = 64 * 1024
 _Struct = TypeVar("_Struct", bound=msgspec.Struct)
@@ -100,21 +103,28 @@ class DataDir:
         OsFiles(self.path).sync_dir()
         return OsFiles(full)
 
-    def mark_reverted(self) -> None:
-        """Record that the directory lacks acknowledged writes. A later leader could not tell."""
+    def mark(self, name: str) -> None:
+        """Record that the directory is reverted or superseded. Later peers could not tell."""
         files = OsFiles(self.path)
-        files.open(REVERTED_NAME, create=True).close()
+        files.open(name, create=True).close()
         files.sync_dir()
 
-    def check_not_reverted(self) -> None:
-        """Raise ConfigProblem after `mark_reverted`: the node may have forgotten votes, too."""
-        if OsFiles(self.path).exists(REVERTED_NAME):
-            raise ConfigProblem(
-                f"DATA_DIR {self.path} lacks writes that this node has acknowledged, as an older "
-                "copy or snapshot does. Put the latest directory back. If that is lost, start the "
-                "node with an empty data directory, and run: dss members replace "
-                + self.identity.node_id
-            )
+    def check_usable(self) -> None:
+        """Raise ConfigProblem after `mark`, or after an interrupted `dss recover`."""
+        replace = f"dss members replace {self.identity.node_id}"
+        problems = {
+            RECOVERY_NAME: "is being recovered, and dss recover has not finished. Run it again",
+            SUPERSEDED_NAME: "was left out when the cluster was recovered. If dss recover has yet "
+            "to run on this survivor, run it now. Otherwise move the directory away, and start "
+            f"the node with an empty one. If it does not rejoin by itself, run: {replace}",
+            REVERTED_NAME: "lacks writes that this node has acknowledged, as an older copy or "
+            "snapshot does. Put the latest directory back. If that is lost, and most nodes of this "
+            "role are lost or reverted (as with dss serve), keep this one, and run dss recover. "
+            f"Otherwise start the node with an empty data directory, and run: {replace}",
+        }
+        for name, problem in problems.items():
+            if OsFiles(self.path).exists(name):
+                raise ConfigProblem(f"DATA_DIR {self.path} {problem}")
 
     def close(self) -> None:
         """Release the lock. The lock file is kept: removing it would race with the next holder."""
@@ -135,6 +145,27 @@ def access_errors() -> Iterator[None]:
             f"{error.filename}: {error.strerror}. Make the data directory and everything in it "
             f"readable and writable for user {os.geteuid()}"
         ) from error
+
+
+@contextlib.contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Keep nodes out of a data directory, if it exists. Raise ConfigProblem if one is running."""
+    with contextlib.ExitStack() as stack:
+        if path.exists():
+            if os.geteuid() == 0 and (path / IDENTITY_NAME).exists():
+                _check_owned_by_root(path / IDENTITY_NAME)
+            fd = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT, 0o600)
+            stack.callback(os.close, fd)
+            _lock(str(path), fd)
+        yield
+
+
+def _check_owned_by_root(path: Path) -> None:
+    if owner := path.stat().st_uid:
+        raise ConfigProblem(
+            f"{path} belongs to user {owner}, who could not read new files of root. Run this "
+            "command as that user"
+        )
 
 
 def _lock(path: str, fd: int) -> None:
@@ -163,21 +194,35 @@ def _load_or_create_identity(files: OsFiles, cluster_id: str, node_id: str) -> I
     remove_if_exists(files, IDENTITY_NAME + ".tmp")
     # A killed process may have left directory changes that are not on disk yet.
     files.sync_dir()
-    if files.exists(IDENTITY_NAME):
-        return _read(files, cluster_id, node_id)
+    found = _read(files, cluster_id, node_id)
+    if found is not None and found.cluster_id == cluster_id:
+        return found
+    # `dss restore` cannot know under which cluster id `dss serve` will run.
+    incarnation = found.incarnation if found else secrets.token_hex(16)
+    return create_identity(files, cluster_id, node_id, incarnation)
+
+
+def read_identity(path: Path, cluster_id: str, node_id: str) -> Identity | None:
+    """Return a directory's identity, or None if it is empty. Raise the errors of `DataDir.open`."""
+    return _read(ReadOnlyFiles(path), cluster_id, node_id) if path.exists() else None
+
+
+def _check_empty(files: OsFiles) -> None:
     for sub in sorted(os.listdir(files.where)):
         full = os.path.join(files.where, sub)
         if os.path.isdir(full) and sub != "lost+found" and os.listdir(full):
             raise CorruptData(
                 f"{files.where}/{IDENTITY_NAME} is missing, but {sub}/ has data, so its owner is"
-                " unknown. Restore the file, or re-admit this node with an empty data directory;"
-                " its peers have the data."
+                f" unknown. Restore the file if you can. {IF_LOST}"
             )
+
+
+def create_identity(files: OsFiles, cluster_id: str, node_id: str, incarnation: str) -> Identity:
     identity = Identity(
         format_version=_FORMAT_VERSION,
         cluster_id=cluster_id,
         node_id=node_id,
-        incarnation=secrets.token_hex(16),
+        incarnation=incarnation,
         created=datetime.now(UTC).isoformat(timespec="seconds"),
     )
     write_json_file(files, IDENTITY_NAME, identity)
@@ -205,14 +250,16 @@ def read_json_file(files: OsFiles, name: str, kind: type[_Struct]) -> _Struct:
         return msgspec.json.decode(file.pread(_IDENTITY_BYTES_MAX, 0), type=kind)
 
 
-def _read(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
+def _read(files: OsFiles, cluster_id: str, node_id: str) -> Identity | None:
+    if not files.exists(IDENTITY_NAME):
+        _check_empty(files)
+        return None
     name = f"{files.where}/{IDENTITY_NAME}"
     try:
         identity = read_json_file(files, IDENTITY_NAME, Identity)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise CorruptData(
-            f"{name} is damaged ({error}). Restore it from a copy, or re-admit this node with an"
-            " empty data directory; its peers have the data."
+            f"{name} is damaged ({error}). Restore it from a copy if you can. {IF_LOST}"
         ) from error
     if identity.format_version != _FORMAT_VERSION:
         raise ConfigProblem(
@@ -224,14 +271,12 @@ def _read(files: OsFiles, cluster_id: str, node_id: str) -> Identity:
         _raise_wrong_owner(files, f"cluster {identity.cluster_id!r}", "CLUSTER_ID", cluster_id)
     if identity.node_id != node_id:
         _raise_wrong_owner(files, f"node {identity.node_id!r}", "NODE_ID", node_id)
-    if is_other_cluster:  # `dss restore` cannot know under which id `dss serve` will run.
-        identity = msgspec.structs.replace(identity, cluster_id=cluster_id)
-        write_json_file(files, IDENTITY_NAME, identity)
     return identity
 
 
 def _raise_wrong_owner(files: OsFiles, owner: str, variable: str, value: str) -> NoReturn:
     raise ConfigProblem(
         f"DATA_DIR {files.where} belongs to {owner}, but {variable} is {value!r}: correct one of"
-        " them; the data of another node must never be reused"
+        " them; the data of another node must never be reused. Put this node's own directory back,"
+        f" unless it is lost. {IF_LOST}"
     )

@@ -11,7 +11,8 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import CorruptData
-from dss.storage.files import OsFiles
+from dss.storage.advice import IF_LOST
+from dss.storage.files import OsFiles, ReadOnlyFiles
 from dss.storage.identity import read_json_file, write_json_file
 
 LINEAGE_NAME: Final = "lineage.json"
@@ -23,6 +24,8 @@ class SavedLineage(msgspec.Struct, frozen=True):
     """The Unix times, in microseconds, of the latest starts on this directory, oldest first."""
     peers: dict[str, tuple[str, int]] = {}
     """The incarnation and the latest known start of each peer."""
+    recoveries: tuple[str, ...] = ()
+    """The ids of the cluster's latest recoveries, oldest first."""
 
 
 def read_lineage(path: Path) -> SavedLineage:
@@ -30,11 +33,11 @@ def read_lineage(path: Path) -> SavedLineage:
     if not (path / LINEAGE_NAME).exists():
         return SavedLineage()
     try:
-        return read_json_file(OsFiles(path), LINEAGE_NAME, SavedLineage)
+        return read_json_file(ReadOnlyFiles(path), LINEAGE_NAME, SavedLineage)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise CorruptData(
             f"{path / LINEAGE_NAME} is damaged ({error}). If this is the node's own and latest "
-            "directory, delete that file"
+            f"directory, and dss recover was never used, delete that file. {IF_LOST}"
         ) from error
 
 

@@ -14,6 +14,7 @@ from typing import Final
 from dss.base.errors import ConfigProblem
 from dss.base.tasks import BackgroundService
 from dss.storage import durable_mark
+from dss.storage.advice import IF_LOST
 from dss.storage.identity import IDENTITY_NAME
 from dss.storage.wal import Wal
 
@@ -55,7 +56,6 @@ class Presence(BackgroundService):
         self.on_missing(
             ConfigProblem(
                 f"{part} was deleted, moved or replaced while the node was running. Put it back "
-                "before the next start. If it is lost, replace this node (dss members replace), or "
-                "restore a backup if no other node has the data"
+                f"before the next start, unless it is lost. {IF_LOST}"
             )
         )

@@ -17,12 +17,11 @@ from dss.base.errors import ConfigProblem, CorruptData
 from dss.core.raft.messages import Configuration, Entry
 from dss.storage import segments as fmt
 from dss.storage import synced_records
+from dss.storage.advice import IF_LOST
 from dss.storage.durable_mark import DurableMark, Position
 from dss.storage.files import File, Files
 from dss.storage.group_logs import Checkpoint, GroupLog, GroupState
 from dss.storage.records import TERMINATOR, Reader, Record
-
-_REMEDY = "This node must be re-admitted with an empty data directory; its peers have the data."
 
 _HEADER_BYTES_MAX: Final = 4096
 """How much is read to get a segment's header: one page, although a header is under 100 bytes."""
@@ -203,7 +202,7 @@ def _decode_header(record: Record) -> fmt.Header | None:
 
 
 def _refuse(files: Files, name: str, offset: int, problem: str) -> NoReturn:
-    raise CorruptData(f"{files.where}/{name} at byte {offset}: {problem}. {_REMEDY}")
+    raise CorruptData(f"{files.where}/{name} at byte {offset}: {problem}. {IF_LOST}")
 
 
 class _Replay:

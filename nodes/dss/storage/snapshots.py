@@ -20,6 +20,7 @@ import msgspec
 from dss.base import limits
 from dss.base.errors import ConfigProblem, CorruptData, Invalid
 from dss.core.raft.messages import Configuration
+from dss.storage.advice import IF_LOST
 from dss.storage.files import File, Files, remove_if_exists
 from dss.storage.records import extend_crc
 
@@ -30,9 +31,6 @@ _U32: Final = struct.Struct("<I")
 _NAME: Final = re.compile(r"([0-9]{10})-([0-9]{16})\.snap")
 _BLOCK: Final = limits.SNAPSHOT_BLOCK_BYTES
 _HEADER_BYTES_MAX: Final = limits.MIB
-_REMEDY: Final = (
-    "This node must be re-admitted with an empty data directory; its peers have the data."
-)
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
@@ -371,7 +369,7 @@ class SnapshotStore:
 
     def _refuse(self, group: int, name: str, offset: int, problem: str) -> NoReturn:
         raise CorruptData(
-            f"{self.files.where}/{name} at byte {offset} (group {group}): {problem}. {_REMEDY}"
+            f"{self.files.where}/{name} at byte {offset} (group {group}): {problem}. {IF_LOST}"
         )
 
 

@@ -33,6 +33,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     starts: tuple[int, ...] = ()
     seen: tuple[str, int] | None = None
     """The receiver's incarnation and latest start, as the sender remembers them."""
+    recoveries: tuple[str, ...] = ()
 
 
 NO_LINEAGE: Final = Lineage()

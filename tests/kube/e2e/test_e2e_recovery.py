@@ -1,9 +1,10 @@
-"""An unresponsive machine is named within a minute, and a recreated cluster keeps its Secrets."""
+"""Recovery from a lost machine, from lost volumes, and from the deletion of a DSSCluster."""
 
 import time
 
 import pytest
-from e2e_dss import Cluster, small_spec
+from e2e_backups import plugin
+from e2e_dss import Cluster, Ledger, small_spec
 from e2e_kubectl import condition, log
 from e2e_operator import NODE_IMAGE
 from waiting import wait_until
@@ -54,6 +55,48 @@ def test_recreated_on_retained_volumes__keeps_tokens_and_ca_until_reclaim_is_del
     assert "SecretReplaced" not in {event["reason"] for event in cluster.events()}
     delete(cluster, "background")
     wait_until("the Secrets are gone", lambda: not secrets(cluster))
+
+
+def test_most_volumes_are_lost__recover_keeps_the_messages_and_all_members_rejoin(cluster):
+    def discard(*members):
+        names = [f"{kind}again-{each}" for each in members for kind in ("pvc/data-", "pod/")]
+        cluster.kubectl("-n", NAMESPACE, "delete", "--wait=false", *names)
+
+    queue = {"replicas": 3, "partitions": 2}
+    cluster.apply(small_spec(image=NODE_IMAGE, lock={"replicas": 3}, queue=queue))
+    cluster.wait_settled()
+    before, after = Ledger(cluster, "before"), Ledger(cluster, "after")
+    before.write(locks=1, messages=20)
+    assert "still has a quorum" in plugin(cluster, "recover").stderr
+    old = {pod["metadata"]["uid"] for pod in cluster.pods().values()}
+    discard("lock-1", "queue-1", "queue-2")
+
+    def are_empty():
+        new = [pod for pod in cluster.pods().values() if pod["metadata"]["uid"] not in old]
+        return [pod["status"]["phase"] for pod in new] == ["Running"] * 3
+
+    wait_until("the members have new volumes", are_empty, 300)
+    command = ("recover", "--lost", "lock-1", "lock-2")
+    generation = cluster.resource()["metadata"]["generation"]
+    assert "20 messages" in plugin(cluster, *command, "--dry-run").stdout
+    assert cluster.resource()["metadata"]["generation"] == generation
+    done = plugin(cluster, *command)
+    log(done.stderr + done.stdout)
+    assert done.returncode == 0
+
+    def is_left_out():
+        return "left out" in cluster.kubectl.run("-n", NAMESPACE, "logs", "again-lock-2").stdout
+
+    wait_until("the old member stops", is_left_out, 300)
+    discard("lock-1", "lock-2")
+    cluster.wait_settled()
+    after.write(locks=1, messages=5)
+    assert min(after.locks.values()) > before.locks.popitem()[1]
+    before.check()
+    after.check()
+    wait_until("the cache works", after.cache)
+    for pod in ("again-lock-2", "again-queue-1"):
+        assert [len(group["voters"]) for group in cluster.api.raft(pod)["groups"]] == [3, 3]
 
 
 def test_machine_lost__named_within_a_minute_and_no_volume_is_deleted(

@@ -9,10 +9,19 @@ from typing import TYPE_CHECKING, Final
 
 from dss import __version__
 from dss.cli.common.http import CliError
-from dss.cli.common.options import Parser, add_json, add_parser, add_yes, bounded_int, seconds
-from dss.cli.kube import actions, console, views
+from dss.cli.common.options import (
+    Parser,
+    add_json,
+    add_parser,
+    add_wait,
+    add_yes,
+    bounded_int,
+    seconds,
+)
+from dss.cli.kube import actions, console, recovery, views
 from dss.cli.kube.kubectl import Cluster, Kubectl, find_cluster
 from dss.cli.main import run_command
+from dss.cli.recovery.parser import add_decisions
 from dss.deploy.kube.names import REDIS_SERVERS
 
 if TYPE_CHECKING:
@@ -69,6 +78,7 @@ def build_parser() -> argparse.ArgumentParser:
     replace.add_argument("member", metavar="MEMBER", help="member id, such as lock-2 or queue-1")
     _add_promote(commands)
     _add_backup(commands)
+    _add_recover(commands)
     return parser
 
 
@@ -86,7 +96,7 @@ def _add_command(
     """Add a subcommand that is named after its handler function."""
     parser = add_parser(commands, handler.__name__.replace("_", "-"), summary, details)
     _add_target_options(parser, argparse.SUPPRESS)  # keep values given before the subcommand
-    if handler not in (views.logs, console.ui):
+    if handler not in (views.logs, console.ui, recovery.recover):
         add_json(parser)
     parser.set_defaults(handler=handler)
     return parser
@@ -138,6 +148,17 @@ def _add_promote(commands: Commands) -> None:
                          help="promote the server even if it may lack writes, which are then "
                          "lost")  # fmt: skip
     add_yes(promote)
+
+
+def _add_recover(commands: Commands) -> None:
+    recover = _add_command(
+        commands, recovery.recover, "rebuild a cluster that has lost most lock or queue volumes",
+        "Restarts all lock and queue nodes. Writes that only the lost volumes had are lost.",
+    )  # fmt: skip
+    recover.add_argument("--lost", nargs="+", action="extend", default=[], metavar="MEMBER",
+                         help="members whose volumes cannot be mounted or read")  # fmt: skip
+    add_decisions(recover)
+    add_wait(recover, 180.0, "how long to wait for a pod to start or stop")
 
 
 def _add_backup(commands: Commands) -> None:

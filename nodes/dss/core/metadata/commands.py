@@ -304,6 +304,8 @@ META_OPS: dict[str, type[msgspec.Struct]] = {
     "set_installation": SetInstallation,
 }
 
+VACANT = "vacant"
+"""The `incarnation` of a node that `dss recover` allows to rejoin, once and with any disk."""
 MEMBERS_MAX = 3 * NODES_PER_ROLE_MAX
 LOST_DISKS_MAX = 8
 DELETIONS_MAX = 256

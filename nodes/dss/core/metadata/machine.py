@@ -22,6 +22,7 @@ from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 from dss.core.metadata.commands import (
     LOST_DISKS_MAX,
     MEMBERS_MAX,
+    VACANT,
     AnnounceAddress,
     ChangeQueue,
     DeleteQueue,
@@ -204,6 +205,9 @@ class MetaMachine:
         self._state = None
         return self.version
 
+    def _is_vacant(self, member: Member) -> bool:
+        return member.incarnation == VACANT and self.level >= INSTALLATION_LEVEL
+
     def _register_node(self, command: RegisterNode) -> Result:
         member = self.members.get(command.node_id)
         if member is None:
@@ -213,6 +217,8 @@ class MetaMachine:
                 command.node_id, command.role, command.incarnation
             )
             self._bump_version()
+        elif self._is_vacant(member):
+            return self._replace_disk(ReplaceDisk(command.node_id, VACANT, command.incarnation))
         elif member.incarnation != command.incarnation:
             if command.incarnation not in member.lost_disks:
                 # Keep the newest entries, which are the most useful for diagnosis.
@@ -236,6 +242,8 @@ class MetaMachine:
                 return _error(404, "not_registered", f"{command.node_id} is not registered")
             if len(self.members) >= MEMBERS_MAX:
                 return _FULL
+            member = Member(command.node_id, command.role, "")
+        if command.role and self._is_vacant(member):  # The lock node has rejoined.
             member = Member(command.node_id, command.role, "")
         if member.address != command.address:
             placed = msgspec.structs.replace(member, address=command.address)

@@ -23,6 +23,7 @@ from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeConfig
 from dss.core.machine import join_items
 from dss.core.metadata.commands import (
+    VACANT,
     Address,
     AnnounceAddress,
     ChangeQueue,
@@ -315,7 +316,8 @@ class MetadataService:
         for member in list(machine.members.values()):
             link = links.get(member.node_id)
             is_gone = link is not None and not link["up"] and link["since_ms"] >= FORGET_AFTER_MS
-            if is_gone and member.node_id not in needed:
+            may_rejoin = (member.role, member.incarnation) == ("lock", VACANT)
+            if is_gone and member.node_id not in needed and not may_rejoin:
                 command = ForgetNode(member.node_id, member.incarnation)
                 status, _ = await self._consensus.call(META_GROUP, command)
                 if status == 200:

@@ -249,6 +249,7 @@ class MetadataView:
                         f"not registered: {response.body.get('message', response.status)}"
                     )
                 if lost_disk:
+                    self.problem += ". If most queue nodes are lost, run dss recover instead"
                     log.error("%s", self.problem)
                     self._changed()
                     await self._wait_until_replaced()

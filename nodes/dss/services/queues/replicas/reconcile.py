@@ -78,7 +78,7 @@ class Reconciler:
                     ConfigProblem(
                         f"this node has the queue {lost[0][0]!r}, which the lock nodes never "
                         "recorded, so their data is an older copy. Put their latest data "
-                        "directories back. If those are lost, see dss recover"
+                        "directories back. If those are lost, stop all nodes, and run dss recover"
                     )
                 )
 

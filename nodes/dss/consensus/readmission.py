@@ -1,0 +1,37 @@
+"""Adds the lock nodes to their Raft groups again after `dss recover`, as soon as they connect."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from dss.base.errors import DssError
+from dss.base.ids import META_GROUP
+from dss.base.tasks import BackgroundService
+from dss.consensus.host import Host
+from dss.consensus.members import RaftMembers
+from dss.core.metadata.commands import VACANT
+
+log = logging.getLogger("dss.raft")
+
+INTERVAL_S: Final = 1.0
+
+
+class Readmission(BackgroundService):
+    def __init__(self, host: Host, members: RaftMembers) -> None:
+        super().__init__()
+        self._host, self._members = host, members
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            if not self._host.is_leader(META_GROUP):
+                continue
+            for member in list(self._host.machine(META_GROUP).members.values()):
+                is_vacant = (member.role, member.incarnation) == ("lock", VACANT)
+                if is_vacant and self._host.links.peer(member.node_id) is not None:
+                    try:
+                        await self._members.readmit(member.node_id)
+                    except DssError as error:
+                        log.info("%s cannot rejoin yet: %s", member.node_id, error.message)

@@ -1,0 +1,20 @@
+"""Compares the histories of two data directories (services/installation.py)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+RECOVERIES_MAX: Final = 32
+"""How many ids of past recoveries a directory keeps. They must fit into a peer handshake."""
+
+
+def is_reverted(incarnation: str, starts: tuple[int, ...], seen: tuple[str, int] | None) -> bool:
+    """Return True if a peer has `seen` a start that the directory should list, but does not."""
+    if seen is None or seen[0] != incarnation or not starts:
+        return False
+    return seen[1] > starts[0] and seen[1] not in starts
+
+
+def precedes(recoveries: tuple[str, ...], others: tuple[str, ...]) -> bool:
+    """Return True if `others` continues `recoveries` with at least one further recovery."""
+    return recoveries[-1] in others[:-1] if recoveries else bool(others)

@@ -1,0 +1,11 @@
+"""What an administrator can do about a data directory that a node cannot use."""
+
+from __future__ import annotations
+
+from typing import Final
+
+IF_LOST: Final = (
+    "If most nodes of its role are intact, this node must be re-admitted with an empty data "
+    "directory (dss members replace); its peers have the data. Otherwise, as with dss serve, move "
+    "the node's directory away and run dss recover, or restore a backup."
+)

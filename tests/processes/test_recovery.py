@@ -1,0 +1,199 @@
+"""`dss recover` on real nodes: the data survives, the cluster heals, and old members stay out."""
+
+import shutil
+import signal
+
+import pytest
+from cluster_process import dss, request
+from node_processes import NodeProcesses
+from serve_process import Serve
+from waiting import wait_until
+
+from dss.base.errors import EXIT_CONFIG, EXIT_USAGE
+from dss.client import sync
+from dss.storage.lineage import read_lineage
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def make_nodes(tmp_path):
+    made = []
+
+    def make(counts, **env):
+        env = {"PARTITIONS": "3", "SNAPSHOT_EVERY_ENTRIES": "100"} | env
+        made.append(NodeProcesses(tmp_path / "data", counts, env))
+        made[0].start()
+        return made[0]
+
+    yield make
+    made[0].stop(signal.SIGKILL)
+    assert not any("Traceback" in line for lines in made[0].logs.values() for line in lines)
+
+
+def send(url, name, numbers):
+    """Send each number in a log entry of its own, and return a new fencing token."""
+    with sync.connect(url) as client:
+        client.queue(name).create()
+        for number in numbers:
+            client.queue(name).send(number)
+        with client.lock("orders") as lock:
+            return lock.token
+
+
+def drain(url, name, count):
+    found = []
+    with sync.connect(url) as client:
+        while len(found) < count and (batch := client.queue(name).receive(100, wait=20)):
+            found += [message.body for message in batch]
+            client.queue(name).ack(*batch)
+    return sorted(found)
+
+
+def recover(nodes, survivors, *options):
+    file = nodes.data_dir / "survivors.jsonl"
+    reports = [dss("recover", "--node", "--report", env=nodes.env_of(each)) for each in survivors]
+    assert not any(report.returncode for report in reports), reports
+    file.write_text("".join(report.stdout for report in reports))
+    command = ("recover", "--node", f"--survivors={file}", *options)
+    return [dss(*command, env=nodes.env_of(each)) for each in survivors]
+
+
+def assert_recovers(nodes, survivors, *options):
+    results = recover(nodes, survivors, *options)
+    assert not any(result.returncode for result in results), results
+    return results[0].stdout
+
+
+def wait_replicated(nodes):
+    """Wait until three nodes vote in every group, and have the same log."""
+
+    def is_replicated():
+        copies = {}
+        for name in nodes.names("lock") + nodes.names("queue"):
+            for group in request("GET", f"{nodes.url(name)}/v1/raft/status").body["groups"]:
+                if name in group["voters"] and len(group["voters"]) == 3:
+                    copies.setdefault(group["group_id"], []).append(group["last_index"])
+        return len(copies) == 5 and all(ends == ends[:1] * 3 for ends in copies.values())
+
+    nodes.wait_ready()
+    nodes.until(is_replicated, "full replication", 120)
+
+
+def lose(nodes, names):
+    nodes.stop(signal.SIGKILL)
+    for name in names:
+        (nodes.data_dir / name).rename(nodes.data_dir / f"lost-{name}")
+    return [name for name in nodes.names("lock") + nodes.names("queue") if name not in names]
+
+
+@pytest.mark.parametrize(
+    ("lost", "level"),
+    [
+        ("lock-1 lock-2 queue-1 queue-2", "5"),
+        ("lock-2 lock-3 queue-3", "newest"),
+        ("lock-1 queue-2 queue-3", "newest"),
+        ("lock-1 lock-2 lock-3", "newest"),
+    ],
+)
+def test_majority_is_lost__data_survives_and_empty_nodes_rejoin(make_nodes, lost, level):
+    nodes = make_nodes((3, 3, 0), FEATURE_LEVEL_MAX=level)
+    url = nodes.url("lock-3")
+    token = send(url, "jobs", range(350))
+    wait_replicated(nodes)
+    survivors = lose(nodes, lost.split())
+    if lost.count("lock") == 3:
+        survivors.insert(0, "lock-3")  # with an empty directory
+    for name in nodes.all_names():
+        del nodes.env_of(name)["FEATURE_LEVEL_MAX"]
+    summary = assert_recovers(nodes, survivors)
+    assert ("locks, which still have a quorum" in summary) == (lost.count("lock") == 1)
+    nodes.start()
+    wait_replicated(nodes)
+    for name in (survivors[0], survivors[-1]):
+        nodes.kill(name)
+    assert send(nodes.endpoints(), "jobs", range(350, 500)) > token
+    assert drain(nodes.endpoints(), "jobs", 500) == list(range(500))
+
+
+def test_old_quorum_and_second_recovery__stop_when_they_meet_the_cluster(make_nodes):
+    nodes, survivors = make_nodes((3, 3, 0)), ["lock-3", "queue-3"]
+    old = [name for name in nodes.all_names() if name not in survivors]
+    send(nodes.url("lock-1"), "jobs", [1])
+    wait_replicated(nodes)
+    assert "is in use" in dss("recover", "--node", "--report", env=nodes.env_of("lock-3")).stderr
+    assert dss("recover", "--node", env=nodes.env_of("lock-3")).returncode == EXIT_USAGE
+    for name in survivors:
+        nodes.kill(name)
+    assert all("may still have a quorum" in each.stderr for each in recover(nodes, survivors))
+    assert_recovers(nodes, survivors, "--force")
+    token = send(nodes.url("lock-1"), "jobs", [2])
+    for name in survivors:
+        nodes.start_node(name)
+    assert [nodes.wait_for_exit(name) for name in old] == [EXIT_CONFIG] * 4
+    assert "was left out" in dss("node", env=nodes.env_of("lock-1")).stderr
+    assert "already recovered" in recover(nodes, ["lock-1", "queue-1"], "--dry-run")[0].stderr
+    assert_recovers(nodes, ["lock-1", "queue-1"], "--force")
+    for name in ("lock-1", "queue-1"):
+        nodes.start_node(name)
+        assert nodes.wait_for_exit(name) == EXIT_CONFIG
+    for name in old:
+        shutil.rmtree(nodes.data_dir / name)
+        nodes.start_node(name)
+    wait_replicated(nodes)
+    assert send(nodes.url("lock-1"), "jobs", [3]) > token
+    assert drain(nodes.url("lock-1"), "jobs", 2) == [1, 3]
+
+
+def test_partition_without_a_copy__is_named_and_emptied_only_on_request(make_nodes):
+    nodes = make_nodes((1, 5, 0), PARTITIONS="4")
+    with sync.connect(nodes.url("lock-1")) as client:
+        client.queue("jobs").create(partitions=4)
+    rows = request("GET", f"{nodes.url('queue-1')}/v1/partitions").body["partitions"]
+    survivors = lose(nodes, rows[0]["replicas"])
+    for refused in recover(nodes, survivors):
+        assert refused.returncode == EXIT_CONFIG
+        assert "ALL messages in partitions 0" in refused.stdout
+    assert_recovers(nodes, survivors, "--accept-lost-partitions")
+    nodes.start()
+    with sync.connect(nodes.url("lock-1")) as client:
+        for number in range(40):
+            client.queue("jobs").send(number, key=str(number))
+    assert drain(nodes.url("lock-1"), "jobs", 40) == list(range(40))
+
+
+@pytest.mark.parametrize("is_reverted", [False, True])
+@pytest.mark.parametrize("name", ["lock-1", "queue-1"])
+def test_serve_loses_a_directory__the_rest_is_recovered(tmp_path, request, name, is_reverted):
+    serve = Serve(tmp_path)
+    request.addfinalizer(serve.kill)
+    command = ("recover", f"--data-dir={serve.data}")
+    serve.start(PARTITIONS="2", CLUSTER_ID="shop")
+    send(serve.url, "early", [1])
+    assert "is running" in dss(*command).stderr
+    serve.kill()
+    assert "still has a quorum" in dss(*command).stderr
+    older = shutil.copytree(serve.data / name, tmp_path / "older")
+    serve.start(CLUSTER_ID="shop")
+    token = send(serve.url, "late", [2])
+    with sync.connect(serve.url) as client:
+        client.cache.set("session", "ann")
+    serve.kill()
+    installation = read_lineage(serve.data / name).installation
+    shutil.rmtree(serve.data / name)
+    if is_reverted:
+        older.rename(serve.data / name)
+    serve.launch(CLUSTER_ID="shop")
+    wait_until("the advice", lambda: "dss recover" in serve.log(), 60)
+    serve.kill()
+    kept = {"early": [1] * (is_reverted or name == "lock-1"), "late": [2] * (name == "lock-1")}
+    done = dss(*command, *["--accept-lost-partitions"] * (not kept["early"]))
+    assert done.returncode == 0, done
+    serve.start(CLUSTER_ID="shop")
+    for queue, bodies in kept.items():
+        assert drain(serve.url, queue, len(bodies)) == bodies
+        assert send(serve.url, queue, [3]) > token
+        assert drain(serve.url, queue, 1) == [3]
+    with sync.connect(serve.url) as client:
+        assert client.cache.get("session") == "ann"
+    assert read_lineage(serve.data / name).installation == installation
