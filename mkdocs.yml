@@ -78,6 +78,7 @@ nav:
       - operations/maintenance.md
       - operations/upgrading.md
       - operations/backup.md
+      - operations/recovery.md
       - operations/monitoring.md
       - operations/failure-modes.md
       - operations/troubleshooting.md

@@ -6,11 +6,13 @@ import signal
 import pytest
 from cluster_process import dss, request
 from node_processes import NodeProcesses
+from redis_process import RedisProcess
 from serve_process import Serve
 from waiting import wait_until
 
 from dss.base.errors import EXIT_CONFIG, EXIT_USAGE
 from dss.client import sync
+from dss.core.ring.placement import place
 from dss.storage.lineage import read_lineage
 
 pytestmark = pytest.mark.slow
@@ -36,7 +38,7 @@ def send(url, name, numbers):
     with sync.connect(url) as client:
         client.queue(name).create()
         for number in numbers:
-            client.queue(name).send(number)
+            client.queue(name).send(number, headers={"padding": "x" * 1_000})
         with client.lock("orders") as lock:
             return lock.token
 
@@ -106,6 +108,7 @@ def test_majority_is_lost__data_survives_and_empty_nodes_rejoin(make_nodes, lost
         survivors.insert(0, "lock-3")  # with an empty directory
     for name in nodes.all_names():
         del nodes.env_of(name)["FEATURE_LEVEL_MAX"]
+    assert any(nodes.data_dir.glob("queue-*/snapshots/*.pay"))
     summary = assert_recovers(nodes, survivors)
     assert ("locks, which still have a quorum" in summary) == (lost.count("lock") == 1)
     nodes.start()
@@ -149,8 +152,7 @@ def test_partition_without_a_copy__is_named_and_emptied_only_on_request(make_nod
     nodes = make_nodes((1, 5, 0), PARTITIONS="4")
     with sync.connect(nodes.url("lock-1")) as client:
         client.queue("jobs").create(partitions=4)
-    rows = request("GET", f"{nodes.url('queue-1')}/v1/partitions").body["partitions"]
-    survivors = lose(nodes, rows[0]["replicas"])
+    survivors = lose(nodes, place(4, nodes.names("queue"), 3)[0])
     for refused in recover(nodes, survivors):
         assert refused.returncode == EXIT_CONFIG
         assert "ALL messages in partitions 0" in refused.stdout
@@ -197,3 +199,55 @@ def test_serve_loses_a_directory__the_rest_is_recovered(tmp_path, request, name,
     with sync.connect(serve.url) as client:
         assert client.cache.get("session") == "ann"
     assert read_lineage(serve.data / name).installation == installation
+
+
+@pytest.mark.parametrize("released", ["d3ef886"], indirect=True)
+def test_data_of_0_2_0__is_recovered_and_its_old_quorum_is_refused(make_nodes, released):
+    nodes, survivors = make_nodes((3, 3, 0), PYTHONPATH=str(released)), ["lock-2", "queue-2"]
+    url = nodes.url("lock-2")
+    token = send(url, "jobs", range(350))
+    wait_replicated(nodes)
+    for name in survivors:
+        nodes.kill(name)
+        del nodes.env_of(name)["PYTHONPATH"]
+    assert_recovers(nodes, survivors, "--force")
+    for name in survivors:
+        nodes.start_node(name)
+    send(nodes.url("lock-1"), "stray", [1])
+    queues = f"{nodes.url('queue-2')}/v1/queues"
+    nodes.until(lambda: request("GET", f"{queues}/jobs").status == 200, "the survivors serve", 60)
+    assert request("GET", f"{queues}/stray").status == 404
+    for name in set(nodes.all_names()) - set(survivors):
+        nodes.kill(name)
+    assert send(url, "jobs", [350]) > token
+    assert drain(url, "jobs", 351) == list(range(351))
+
+
+def test_survivor_missed_a_redis_failover__the_outdated_server_never_serves(make_nodes, tmp_path):
+    def pair():
+        reply = request("GET", f"{nodes.url('cache-1')}/v1/store")
+        return reply.body["pair"] if reply.status == 200 else {}
+
+    def put(value):
+        nodes.until(lambda: 0 < request("PUT", key, raw=value).status < 300, "a write", 60)
+
+    with RedisProcess(tmp_path / "a") as first, RedisProcess(tmp_path / "b") as second:
+        nodes = make_nodes((3, 1, 1), MEMORY_URL=f"redis+pair://{first.address},{second.address}/0")
+        key = f"{nodes.url('cache-1')}/v1/cache/session"
+        nodes.until(lambda: pair().get("state") == "replicated", "the pair replicates", 60)
+        put(b"1")
+        old, new = sorted((first, second), key=lambda each: each.address != pair()["primary"])
+        nodes.kill("lock-3")
+        old.stop()
+        put(b"2")
+        new.stop()
+        assert_recovers(nodes, lose(nodes, ["lock-1", "lock-2"]))
+        old.start()
+        nodes.start(wait=False)
+        nodes.until(lambda: pair().get("term"), "the cache has the roles", 60)
+        assert (pair()["primary"], request("GET", key).status) == ("", 503)
+        new.start()
+        promote = ("store", "promote", new.address, "--force", f"--endpoints={nodes.endpoints()}")
+        nodes.until(lambda: dss(*promote).returncode == 0, "the promotion", 60)
+        nodes.until(lambda: pair().get("state") == "replicated", "the pair heals", 60)
+        assert request("GET", key).body in (2, "2", b"2")

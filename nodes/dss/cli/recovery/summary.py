@@ -19,7 +19,7 @@ def describe(plan: Plan) -> Iterator[str]:
 def _kept(plan: Plan) -> Iterator[str]:
     for node, report in plan.reports.items():
         groups = [group for group in report.copies if plan.sources.get(group) is report]
-        names = {META_GROUP: "the metadata", LOCK_GROUP: "the lock history"}
+        names: dict[int, str] = {META_GROUP: "the metadata", LOCK_GROUP: "the lock history"}
         parts = " and ".join(names[group] for group in groups if group in names)
         if groups and not parts:
             numbers = ", ".join(str(group - FIRST_PARTITION_GROUP) for group in groups)
