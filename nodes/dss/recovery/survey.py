@@ -10,6 +10,7 @@ from pathlib import Path
 
 from dss import __version__
 from dss.base.errors import ConfigProblem
+from dss.base.ids import META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import QueueEntry
@@ -42,6 +43,8 @@ def survey(config: NodeConfig, progress: Progress) -> Report:
         with loaded(group, snapshot_of(path, state)) as machine:
             copies[group] = _describe(state, machine, replay(state, machine))
     written = max(map(os.path.getmtime, path.glob("wal/*.wal")), default=0)
+    metadata = copies[META_GROUP].metadata if META_GROUP in copies else None
+    recorded = metadata.installation.id if metadata and metadata.installation else ""
     return Report(
         release=__version__,
         cluster_id=config.cluster_id,
@@ -50,7 +53,7 @@ def survey(config: NodeConfig, progress: Progress) -> Report:
         incarnation=identity.incarnation if identity else secrets.token_hex(16),
         nonce=secrets.token_hex(8),
         written=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(written)),
-        installation=lineage.installation,
+        installation=recorded or lineage.installation,
         recoveries=lineage.recoveries,
         starts=lineage.starts,
         peers=lineage.peers,
