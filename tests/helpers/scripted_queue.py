@@ -8,6 +8,7 @@ from functools import partialmethod
 
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
+from dss.client.transport.installation import Installation
 
 
 def message(receipt, **fields):
@@ -27,6 +28,7 @@ class ScriptedQueue:
 
     def __init__(self, name="jobs"):
         self.name, self.ready, self.delay_s = name, [], 0
+        self._installation = Installation()
         self.errors, self.requests, self.options = {}, defaultdict(list), {}
 
     async def receive(self, max, **options):
