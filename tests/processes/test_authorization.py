@@ -11,6 +11,7 @@ import re
 from urllib.parse import quote
 
 import aiohttp
+import msgspec
 import pytest
 from cluster_process import Cluster, request
 from raw_stream import RawStream
@@ -114,7 +115,7 @@ ROUTES = {
     "POST /v1/queues/{name}/messages": ("queue.send", {"body": 1}),
     "POST /v1/queues/{name}/receive": ("queue.receive", {"wait_ms": 0}),
     **{f"POST /v1/queues/{{name}}/{op}": ("queue.receive", RECEIPT) for op in SETTLEMENTS},
-    "POST /v1/queues/{name}/restore": (ADMIN, None),
+    "POST /v1/queues/{name}/restore": (ADMIN, msgspec.msgpack.encode({"id": "x"})),
     "POST /v1/queues/{name}/purge": ("queue.manage", None),
     "POST /v1/queues/{name}/withdraw": ("queue.manage", {"id": "0-1"}),
     "POST /v1/queues/{name}/dead/redrive": ("queue.manage", {"all": True}),
@@ -262,7 +263,7 @@ async def try_route(http, base, line):
     for name in names_for(f"{template}{body}"):
         path = re.sub("NAME|{name}|{key}", quote(name, safe=""), template)
         url = base + re.sub(r"{\w+}", "999", path)
-        data = body if body is None else json.dumps(body).replace(NAME, name)
+        data = json.dumps(body).replace(NAME, name) if isinstance(body, dict) else body
         for token in (None, "wrong", *TOKENS):
             headers = bearer_of(token) if token else {}
             async with http.request(method, url, data=data, headers=headers) as response:
