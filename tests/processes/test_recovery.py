@@ -4,7 +4,7 @@ import shutil
 import signal
 
 import pytest
-from cluster_process import dss, request
+from cluster_process import Cluster, dss, request
 from node_processes import NodeProcesses
 from redis_process import RedisProcess
 from serve_process import Serve
@@ -12,8 +12,11 @@ from waiting import wait_until
 
 from dss.base.errors import EXIT_CONFIG, EXIT_USAGE
 from dss.client import sync
+from dss.core.raft.messages import NOOP, Entry
 from dss.core.ring.placement import place
+from dss.storage.files import OsFiles
 from dss.storage.lineage import read_lineage
+from dss.storage.wal import Wal
 
 pytestmark = pytest.mark.slow
 
@@ -251,3 +254,22 @@ def test_survivor_missed_a_redis_failover__the_outdated_server_never_serves(make
         nodes.until(lambda: dss(*promote).returncode == 0, "the promotion", 60)
         nodes.until(lambda: pair().get("state") == "replicated", "the pair heals", 60)
         assert request("GET", key).body in (2, "2", b"2")
+
+
+def test_up_has_its_newest_groups_on_different_lock_nodes__all_rejoin(tmp_path, request):
+    cluster = Cluster(tmp_path / "data", (3, 1, 1), {"PARTITIONS": "2"})
+    request.addfinalizer(cluster.stop)
+    cluster.start()
+    token = send(cluster.endpoints(), "jobs", [1])
+    cluster.stop()
+    for group, name in enumerate(("lock-1", "lock-2")):
+        wal, groups = Wal.open(OsFiles(cluster.data_dir / name / "wal"))
+        last = groups[group].entries[-1]
+        wal.append(group, [Entry(last.index + 1, last.term + 100, NOOP, last.log_ms, b"")])
+        wal.write()
+        wal.close()
+    done = dss("recover", f"--data-dir={cluster.data_dir}", "--force")
+    assert (done.returncode, done.stdout.count("from lock-")) == (0, 2), done
+    cluster.start()
+    assert send(cluster.endpoints(), "jobs", [2]) > token
+    assert drain(cluster.endpoints(), "jobs", 2) == [1, 2]

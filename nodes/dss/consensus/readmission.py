@@ -32,6 +32,8 @@ class Readmission(BackgroundService):
                 is_vacant = (member.role, member.incarnation) == ("lock", VACANT)
                 if is_vacant and self._host.links.peer(member.node_id) is not None:
                     try:
+                        # Another survivor may have had the newest copy of the locks.
+                        await self._members.readmit(self._host.node_id)
                         await self._members.readmit(member.node_id)
                     except DssError as error:
                         log.info("%s cannot rejoin yet: %s", member.node_id, error.message)

@@ -22,13 +22,19 @@ from dss.recovery.reports import QueueCopy
 from dss.recovery.survey import read_groups, replay, snapshot_of
 from dss.services.queues.replicas.reconcile import is_deleted, is_unknown
 from dss.storage.identity import DataDir
-from dss.storage.lineage import read_lineage
+from dss.storage.lineage import SavedLineage, read_lineage, write_lineage
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import Wal
 
 LOCKS = ["lock-1", "lock-2", "lock-3"]
 QUEUES = [f"queue-{n}" for n in range(1, 6)]
 PARTITIONS = [partition_group(n) for n in range(3)]
+
+
+@pytest.fixture(autouse=True)
+def _small_cluster(monkeypatch):
+    monkeypatch.setitem(Wal.open.__func__.__kwdefaults__, "segment_bytes", 16_384)
+    monkeypatch.setenv("PARTITIONS", "3")
 
 
 class History:
@@ -123,9 +129,7 @@ def interrupt(command, renames):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
-def test_any_loss__one_owner_per_group_keeps_every_surviving_write(tmp_path, monkeypatch, seed):
-    monkeypatch.setitem(Wal.open.__func__.__kwdefaults__, "segment_bytes", 16_384)
-    monkeypatch.setenv("PARTITIONS", "3")
+def test_any_loss__one_owner_per_group_keeps_every_surviving_write(tmp_path, seed):
     rng = random.Random(seed)
     groups = make_cluster(rng, tmp_path)
     lost = rng.sample(LOCKS, rng.randint(0, 3))
@@ -163,6 +167,25 @@ def test_any_loss__one_owner_per_group_keeps_every_surviving_write(tmp_path, mon
             for name, (incarnation, _) in (row for *_, m in found for row in m.queues().items()):
                 queue = (metadata.state(), metadata.queues, name, incarnation)
                 assert (is_deleted(*queue), is_unknown(*queue)) == (False, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("first", "second", "error"),
+    [
+        (SavedLineage("a"), SavedLineage("b"), "different installations"),
+        (SavedLineage(recoveries=("a",)), SavedLineage(recoveries=("b",)), "separate recoveries"),
+        (SavedLineage(), SavedLineage(starts=(2**52,)), "Correct the clock"),
+    ],
+)
+def test_contradiction__is_refused_even_with_force(tmp_path, capsys, first, second, error):
+    make_cluster(random.Random(0), tmp_path)
+    shutil.rmtree(tmp_path / "lock-1")
+    shutil.rmtree(tmp_path / "lock-2")
+    write_lineage(tmp_path / "queue-1", first)
+    write_lineage(tmp_path / "queue-2", second)
+    assert main(["recover", f"--data-dir={tmp_path}", "--force"]) == 78
+    assert error in capsys.readouterr().err
 
 
 def sighting(partition, name, incarnation, sent=0):

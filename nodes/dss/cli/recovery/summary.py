@@ -39,6 +39,11 @@ def _kept(plan: Plan) -> Iterator[str]:
 def _at_risk(plan: Plan) -> Iterator[str]:
     if lost := plan.lost_partitions:
         yield f"ALL messages in partitions {', '.join(map(str, lost))}: no copy has survived"
+    for group, source in plan.sources.items():
+        copy = source.copies.get(group)
+        if group >= FIRST_PARTITION_GROUP and copy and source.member not in copy.voters:
+            partition = group - FIRST_PARTITION_GROUP
+            yield f"ANY message in partition {partition}: {source.node_id} had a partial copy"
     if sum(group >= FIRST_PARTITION_GROUP for group in plan.without_quorum) > len(lost):
         yield "sends and acks that only the lost nodes had. Leased messages are delivered again"
     if META_GROUP in plan.without_quorum:
