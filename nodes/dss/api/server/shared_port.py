@@ -111,8 +111,14 @@ class SharedPort:
             if path == "/metrics":
                 return self._metrics()
         if path.startswith("/v1/"):
-            owner = self._by_resource.get(path[4:].partition("/")[0].partition(":")[0])
-            if owner is not None and (reason := self._startup_reason(owner)):
+            resource = path[4:].partition("/")[0].partition(":")[0]
+            owner = self._by_resource.get(resource)
+            # The store's routes repair what keeps a cache node from finishing its startup.
+            if (
+                owner is not None
+                and resource != "store"
+                and (reason := self._startup_reason(owner))
+            ):
                 return _refuse(f"{owner.config.node_id}: {reason}")
             member = owner or member
         if member.handler is None:
