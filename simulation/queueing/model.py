@@ -183,6 +183,8 @@ class PartitionModel:
                 self.has_wall_clock = command.wall_ms is not None
                 if command.wall_ms is not None:
                     self._wall_offset_ms = command.wall_ms - log_ms
+                    if not self._newest and self.level >= INSTALLATION_LEVEL:
+                        self._newest = max(0, 500 * command.wall_ms)
             elif isinstance(command, Configure):
                 assert status == self._configure(command), f"{command}: {status}"
             elif isinstance(command, Drop):

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -27,6 +28,7 @@ def run_on_windows(*words: str, endpoints: str = "", stdin: str = "") -> tuple[i
 
 def succeed(cluster: Cluster, *words: str, stdin: str = "") -> str:
     code, output, errors = run_on_windows(*words, endpoints=cluster.endpoints(), stdin=stdin)
+    errors = re.sub(r"copied .* so far\n", "", errors)  # A slow backup reports its progress.
     assert (code, errors) == (0, ""), words
     return output
 

@@ -130,7 +130,24 @@ def exchange(client, other):
         assert "billing" in str(other.cache.get("shop/exchange/orders"))
 
 
-SCENARIOS = [observer, holder, candidate, receiver, near_cache, rate_limiter, exchange]
+def result_reader(client, other):
+    task = sync.Worker(client, queue="sums").task("add", result_ttl=600)(lambda: None)
+    client.queue("sums").create(partitions=2)
+    old = {task.with_options(key=str(key)).send() for key in range(20)}
+    yield
+    assert old.isdisjoint(task.send() for _ in range(20)), "an id identifies a task's result"
+
+
+SCENARIOS = [
+    result_reader,
+    observer,
+    holder,
+    candidate,
+    receiver,
+    near_cache,
+    rate_limiter,
+    exchange,
+]
 
 
 @pytest.mark.parametrize("transport", ["stream", "http"])

@@ -79,11 +79,13 @@ def _incarnations(backups: Sequence[Backup]) -> list[list[Backup]]:
 
 def _continues(newer: Backup, older: Backup) -> bool:
     """Return True if `newer` provably holds a later state of the same cluster as `older`."""
+    indexes = {part.group: part.index for part in newer.parts}
     return (
         not set(newer.lock_disks).isdisjoint(older.lock_disks)
         and (not older.queue_disks or not set(newer.queue_disks).isdisjoint(older.queue_disks))
         # Counters only rise. They fall if the disks were rolled back to a volume snapshot.
         and older.counter_max <= newer.counter_max
+        and all(part.index <= indexes.get(part.group, 0) for part in older.parts)
     )
 
 

@@ -82,7 +82,8 @@ PAIR_LEVEL: Final = 5
 
 INSTALLATION_LEVEL: Final = 6
 """The lowest feature level at which the metadata has an installation id and records deleted queues,
-and a queue's messages are deleted only with such a record.
+a queue's messages are deleted only with such a record, and an unused partition takes its first
+sequence number from the clock.
 """
 
 LEVELS: Final[dict[int, str]] = {

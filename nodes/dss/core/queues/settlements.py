@@ -15,13 +15,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dss.base.levels import PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, RETRY_REASONS_LEVEL
+from dss.base.levels import (
+    INSTALLATION_LEVEL,
+    PAYLOAD_FILES_LEVEL,
+    PROVISIONAL_LEVEL,
+    RETRY_REASONS_LEVEL,
+)
 from dss.base.limits import (
     DUE_ITEMS_MAX,
     DUE_TIMES_MAX,
     INTERRUPTIONS_MAX,
     LOST_LEASES_MAX,
     RETRY_FAILURES_MAX,
+    TOKEN_FLOOR_MAX,
 )
 from dss.core.machine import Result
 from dss.core.queues.blocks import RECEIPT, SEQUENCE
@@ -63,6 +69,16 @@ INTERRUPTED_REASON: Final = "interrupted too many times"
 AnyAck = Ack | AckRanges | AckReceiptRanges
 _Range = tuple[int, list[int]]
 """Deliveries of consecutive messages: (first sequence number, each one's receipt number)."""
+
+
+def first_sequence(wall_ms: int) -> int:
+    """Return the number above which a new partition's sequence numbers start.
+
+    Task results are stored by message id, and may outlive a cluster. This number grows faster than
+    a partition's, so a new cluster repeats no id. It is half of a restored cluster's, so that a
+    clock that was years ahead does not prevent a restore.
+    """
+    return min(max(0, 1_000 * wall_ms), TOKEN_FLOOR_MAX) // 2
 
 
 class Settlements(DeadLetters):
@@ -182,6 +198,8 @@ class Settlements(DeadLetters):
         self._has_wall_clock = command.wall_ms is not None
         if command.wall_ms is not None:
             self._wall_offset_ms = command.wall_ms - self._log_ms
+            if not self._sequence and self.level >= INSTALLATION_LEVEL:
+                self._sequence = first_sequence(command.wall_ms)
         return DONE
 
     # --- timers --------------------------------------------------------------------------

@@ -106,6 +106,8 @@ class Registry:
         return await self._set(command)
 
     async def _set(self, command: PutQueue | ChangeQueue) -> tuple[QueueEntry, bool]:
+        if self._partitions.awaits_level():  # A message could get an id of an earlier cluster.
+            raise Unavailable("the new cluster is starting: retry", retry_after_ms=200)
         count = self._partitions.count
         if (command.settings.partitions or 0) > count:
             raise Invalid(

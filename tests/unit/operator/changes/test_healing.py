@@ -5,7 +5,7 @@ from changes_lab import scenario, serving
 from operator_lab import HOSTNAME, SCHEDULER
 
 from dss.base.errors import ConfigProblem
-from dss.storage.identity import DataDir
+from dss.storage.identity import REVERTED_NAME, DataDir
 
 CLAIMS = "persistentvolumeclaims"
 OUT_OF_SERVICE = {"ready": False, "taint": "out-of-service"}
@@ -138,10 +138,10 @@ async def test_machine_gone_but_the_data_may_be_needed__left_to_an_administrator
 @pytest.fixture
 def reverted_error(tmp_path):
     data = DataDir.open(tmp_path, "demo", "lock-2")
-    data.mark_reverted()
+    data.mark(REVERTED_NAME)
     data.close()
     with pytest.raises(ConfigProblem) as refusal:
-        data.check_not_reverted()
+        data.check_usable()
     return refusal.value.message
 
 

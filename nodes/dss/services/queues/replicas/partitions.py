@@ -183,9 +183,13 @@ class Partitions:
         ]
         if leaderless:
             return f"{len(leaderless)} of {len(assigned)} partitions have no leader yet"
-        if any(self._consensus.awaits_level(partition_group(each)) for each in self.machines):
+        if self.awaits_level():
             return "waiting for the new partitions to reach their members' feature level"
         return None
+
+    def awaits_level(self) -> bool:
+        """Return True while a new partition is about to reach its members' feature level."""
+        return any(self._consensus.awaits_level(partition_group(each)) for each in self.machines)
 
     def _check_caught_up(self) -> tuple[list[int], int]:
         """Return (the partitions assigned to this node, how many of them have it as a voter).
