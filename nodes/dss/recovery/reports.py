@@ -42,8 +42,6 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: str
     nonce: str
     """Random, so that two recoveries from copies of the same directories have different ids."""
-    written: str
-    """When the log was last written."""
     installation: str
     recoveries: tuple[str, ...]
     starts: tuple[int, ...]

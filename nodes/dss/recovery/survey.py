@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import secrets
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -42,7 +40,6 @@ def survey(config: NodeConfig, progress: Progress) -> Report:
         progress(f"{config.node_id}: reading group {group}")
         with loaded(group, snapshot_of(path, state)) as machine:
             copies[group] = _describe(state, machine, replay(state, machine))
-    written = max(map(os.path.getmtime, path.glob("wal/*.wal")), default=0)
     metadata = copies[META_GROUP].metadata if META_GROUP in copies else None
     recorded = metadata.installation.id if metadata and metadata.installation else ""
     return Report(
@@ -52,7 +49,6 @@ def survey(config: NodeConfig, progress: Progress) -> Report:
         role="lock" if config.role == "lock" else "queue",
         incarnation=identity.incarnation if identity else secrets.token_hex(16),
         nonce=secrets.token_hex(8),
-        written=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(written)),
         installation=recorded or lineage.installation,
         recoveries=lineage.recoveries,
         starts=lineage.starts,

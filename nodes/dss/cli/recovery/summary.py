@@ -26,7 +26,7 @@ def _kept(plan: Plan) -> Iterator[str]:
             messages = sum(report.copies[group].messages for group in groups)
             parts = f"{messages:,} messages in partitions {numbers}"
         if parts:
-            yield f"from {node} (last written {report.written}): {parts}"
+            yield f"from {node}: {parts}"
     if LOCK_GROUP not in plan.sources:
         yield "all sessions and locks, which still have a quorum"
     rebuilt = sum(group >= FIRST_PARTITION_GROUP for group in plan.sources)
