@@ -71,7 +71,7 @@ def check(command: list[str], available: set[str]) -> None:
     if name.endswith("dss"):
         typed = rest[: rest.index("--")] if "--" in rest else rest
         if not any("[" in word for word in typed):  # a synopsis
-            build_parser().parse_args([word for word in typed if not re.match("…$|2>", word)])
+            build_parser().parse_args([word for word in typed if not re.match("…$|2>|>>", word)])
     for word in command[1:]:
         folder = word.split("/")[0]
         if "/" in word and folder not in ("", ".", "..") and (ROOT / folder).is_dir():
