@@ -51,6 +51,8 @@ class Tenancy:
         if own != self.own and (own.id or not known):
             if known or (own.id and _is_id(self._accepted) and self._accepted != own.id):
                 self._give_up()
+            if self.own is None:
+                self.adopted = ""  # That was only a permission to run without the lock nodes.
             self.own, self.check_at = own, 0.0
 
     def allows(self, mark: str) -> bool:
@@ -75,7 +77,7 @@ class Tenancy:
             return mark
         if self.own is not None and self.own.id:
             return self.own.id
-        if _is_id(mark) and mark != self.adopted:
+        if _is_id(mark) and (mark != self.adopted or self.own is None):
             return mark
         if self.own is not None and not self.own.is_restored:
             return mark if mark == EMPTY else UNMARKED

@@ -64,6 +64,12 @@ def test_lock_nodes_are_down__the_saved_id_serves_until_they_contradict_it():
     assert (node.losses, verify(node, LIVE.id)) == (1, (LIVE.id, False))
 
 
+def test_adoption_without_lock_nodes__the_store_keeps_its_id():
+    node = new_node()
+    node.adopted = LIVE.id
+    assert verify(node, LIVE.id) == verify(node, LIVE.id) == (LIVE.id, True)
+
+
 def test_mark_with_shell_syntax__never_reaches_the_advice():
     assert parse_mark("a; rm", is_used=True) == "unknown"
 

@@ -44,12 +44,14 @@ class Installation:
         self.on_reset: set[Callable[[], None]] = set()
         self._latest: dict[str, str] = {}
         """The id that each endpoint has reported last."""
+        self._members: set[str] = set()
+        """The endpoints that have ever reported the client's installation."""
 
     def successor(self, reported: Mapping[str, str]) -> str:
         """Return the installation that has replaced the client's, or "" if none has."""
         if self.id in reported.values():
             return ""
-        return next((new for url, new in reported.items() if self._latest.get(url) == self.id), "")
+        return next((new for url, new in reported.items() if url in self._members), "")
 
     def update(self, reported: Mapping[str, str]) -> None:
         """Join the first endpoint's installation, stay in the current one, or reset."""
@@ -63,6 +65,8 @@ class Installation:
                     redact_url(url), theirs, self.id,
                 )  # fmt: skip
         self._latest |= reported
+        members = {url for url, theirs in self._latest.items() if theirs == self.id}
+        self._members = members if new else self._members | members
         if new:
             _log.warning(
                 "the cluster was reset or restored: installation %s has replaced %s. This client "

@@ -29,6 +29,11 @@ ADOPTION_TIMEOUT_S: Final = 10.0
 """A pair may first have to choose a primary."""
 
 
+def _is_of_earlier_release(peer: Peer) -> bool:
+    """Return False also for a node that only has a lower FEATURE_LEVEL_MAX."""
+    return peer.feature_level < INSTALLATION_LEVEL and not peer.lineage.starts
+
+
 class StoreOwner(BackgroundService):
     """Follows the lock nodes' installation id, and empties the cache if the store becomes foreign.
 
@@ -84,8 +89,7 @@ class StoreOwner(BackgroundService):
     def _on_link(self, *_: object) -> None:
         peers = [peer for node in self._nodes().peers if (peer := self._transport.peer(node.id))]
         hints = {self._installation.id, *(peer.lineage.installation for peer in peers)}
-        levels = [self._nodes().feature_level_max, *(peer.feature_level for peer in peers)]
-        if self._was_upgraded or min(levels) < INSTALLATION_LEVEL:
+        if self._was_upgraded or any(map(_is_of_earlier_release, peers)):
             hints.add(UNMARKED)
         self._tenancy.hints = hints
         self._eager_until_s = time.monotonic() + BOOTSTRAP_S
@@ -109,7 +113,7 @@ class StoreOwner(BackgroundService):
         responses, _ = await INSTALLATION.call_each(self._transport, pending, b"")
         self._reports = reports | {peers[node]: one for node, one in responses.items()}
         votes, known = list(self._reports.values()), self._installation.id
-        if not votes and any(peer.feature_level < INSTALLATION_LEVEL for peer in peers.values()):
+        if not votes and any(map(_is_of_earlier_release, peers.values())):
             votes = [InstallationId()]  # An earlier release lacks the RPC.
         if votes:
             own = max(votes, key=lambda one: (bool(one.id), votes.count(one), one.id == known))

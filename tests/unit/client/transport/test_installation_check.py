@@ -170,6 +170,14 @@ def test_proxy_alternates_between_two_installations__the_client_stays():
     run(scenario())
 
 
+def test_endpoints_are_repointed_and_retired_one_by_one__the_client_follows():
+    installation = Installation()
+    steps = [({"a": "old", "b": "old"}, "old"), ({"a": "new", "b": "old"}, "old")]
+    for reported, expected in [*steps, ({"a": "new"}, "new"), ({"b": "old"}, "new")]:
+        installation.update(reported)
+        assert installation.id == expected
+
+
 def test_id_is_chosen_between_discovery_and_handshake__the_client_learns_it():
     async def scenario():
         node = Node("a")

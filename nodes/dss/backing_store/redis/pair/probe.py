@@ -172,13 +172,16 @@ class Probe:
         """Raise RedisError if the server at the end of a new connection is foreign."""
         if not (await observe(pipeline)).is_loading:
             await self._read_mark(pipeline)
-        if self.is_foreign:
-            raise RedisError(self.problem)
+        if not self._marks.tenancy.allows(self._mark):
+            raise RedisError(self._marks.tenancy.describe(self._mark))
 
     async def _read_mark(self, pipeline: Pipeline) -> None:
-        with suppress(ResponseError):  # A replica of 0.2.0 refuses reads while it is disconnected.
+        try:
             self._mark = await self._marks.read(pipeline)
             self._mark_due = time.monotonic() + CHECK_INTERVAL_S
+        except ResponseError as error:
+            if "MASTER is down" not in str(error):  # A disconnected replica may refuse reads.
+                raise
 
     async def run(self) -> None:
         while True:
