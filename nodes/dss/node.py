@@ -239,6 +239,8 @@ class Node:
                     config.data_dir,
                 )
                 await self._stop.wait()
+                if self._host is not None and isinstance(self._host.fatal_error, EntriesLost):
+                    self.installation.retract_start()
                 name = f" {config.node_id}" if self._shared else ""
                 log.info("stopping%s%s", name, f": {self._failure}" if self._failure else "")
         finally:
@@ -562,6 +564,7 @@ class Node:
         bootstrap = Bootstrap(self.config, host, links, machines, self._seeding)
         metadata = MetadataService(host, links, self.config)
         metadata.partitions_of = bootstrap.partitions_of
+        self.installation.is_new = lambda: not metadata.status().get("table_version")
         metadata.on_installation = self.installation.adopt
         self._nodes = metadata.nodes
         lock_bytes = self._shared.lock_bytes if self._shared else 0
@@ -587,7 +590,12 @@ class Node:
 
         assert host is not None
         view = MetadataView(links, self.config, self.installation)
-        view.on_reverted = host.on_fatal_error
+
+        def on_reverted(error: ConfigProblem) -> None:
+            self.installation.forget([node.id for node in view.nodes().raft_peers])
+            host.on_fatal_error(error)
+
+        view.on_reverted = on_reverted
         reserved = self._shared.reserved_bytes if self._shared else 0
         monitor = resources.ResourceMonitor(self.config.data_dir, self._memory_limit, reserved)
         queues = QueueService(host, links, view, self.config, monitor.resources, self._seeding)

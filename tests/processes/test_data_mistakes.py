@@ -82,7 +82,8 @@ def test_data_is_inaccessible__the_error_names_it(serve, name):
     assert (name in done.stderr, "Traceback" in done.stderr + done.stdout) == (True, False), done
 
 
-def test_follower_is_reverted__it_stays_out_until_it_is_replaced(tmp_path, request):
+@pytest.mark.parametrize("remedy", ["put back", "replace"])
+def test_follower_is_reverted__it_stays_out_until_the_remedy(tmp_path, request, remedy):
     # Only the leader that got the lost acknowledgements can notice, so avoid elections.
     timing = {"ELECTION_MIN_MS": "3000", "ELECTION_MAX_MS": "4500"}
     nodes = NodeProcesses(tmp_path / "data", (3, 0, 0), timing)
@@ -100,7 +101,7 @@ def test_follower_is_reverted__it_stays_out_until_it_is_replaced(tmp_path, reque
                 index = nodes.lock_group(leader)["commit_index"]
             nodes.until(lambda at=index: nodes.lock_group(victim)["commit_index"] > at, "a commit")
     nodes.kill(victim)
-    shutil.rmtree(path)
+    latest = path.rename(tmp_path / "latest")
     older.rename(path)
     nodes.start_node(victim)
     assert nodes.wait_for_exit(victim) == EXIT_CONFIG
@@ -108,7 +109,10 @@ def test_follower_is_reverted__it_stays_out_until_it_is_replaced(tmp_path, reque
     refused = dss("node", env=nodes.env_of(victim))
     assert (refused.returncode, f"dss members replace {victim}" in refused.stderr) == (78, True)
     path.rename(older)
+    if remedy == "put back":
+        latest.rename(path)
     nodes.start_node(victim)
-    replace = ("members", "replace", victim, f"--endpoints={nodes.endpoints()}")
-    nodes.until(lambda: dss(*replace).returncode == 0, "the replacement")
+    if remedy == "replace":
+        replace = ("members", "replace", victim, f"--endpoints={nodes.endpoints()}")
+        nodes.until(lambda: dss(*replace).returncode == 0, "the replacement")
     nodes.wait_ready()

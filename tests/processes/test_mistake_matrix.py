@@ -17,6 +17,7 @@ FINE = ""
 NO_LOCKS = "no lock node has any data|queues of an existing cluster"
 LOST = "members replace|dss recover"
 OLDER = "lacks writes that this node has acknowledged"
+NO_LOG = "has no log"
 OWNER = "belongs to node"
 IDS = r"installation [0-9a-f]{16}, but .* [0-9a-f]{16}"
 WRITABLE = "cannot be written"
@@ -31,6 +32,7 @@ ADVICE = {
     ("serve", "lock-1", "queue-1"):    (NO_LOCKS, NO_LOCKS, OLDER, OWNER, IDS, WRITABLE),
     ("serve", "queue-1", "cache-1"):   (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
     ("serve", "cache-1", "lock-1"):    (FINE, FINE, FINE, f"{OWNER}|{NO_LOCKS}", FINE, WRITABLE),
+    ("serve", "queue-1/wal", ""):      (NO_LOG, NO_LOG, None, None, None, None),
     ("serve", "store", ""):            (FINE, FINE, FINE, None, IDS, "readonly|unable to open"),
     ("cluster", "lock-1", "lock-2"):   (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
     ("cluster", "lock-2", "queue-2"):  (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
@@ -77,7 +79,7 @@ def lab(kind, labs, tmp_path_factory):
 
 def make(mistake, lab, name, peer):
     """Make a mistake with a directory, and return the function that undoes it."""
-    path, aside = lab.data / name, lab.data / f"aside-{name}"
+    path, aside = lab.data / name, lab.data / f"aside-{name.replace('/', '-')}"
 
     def swap():
         path.rename(aside)
@@ -123,7 +125,9 @@ def test_mistake_is_undone__every_write_is_there(lab, kind, names, peer, mistake
     lab.assert_has_everything()
 
 
-@pytest.mark.parametrize(("kind", "name"), [row[:2] for row in ADVICE if "+" not in row[1]])
+@pytest.mark.parametrize(
+    ("kind", "name"), [row[:2] for row in ADVICE if not {"+", "/"} & {*row[1]}]
+)
 def test_directory_is_deleted_while_running__the_advice_recovers_the_rest(lab, kind, name):
     lab.start()
     lab.wait("the start", lab.is_healthy)
@@ -138,8 +142,9 @@ def test_directory_is_deleted_while_running__the_advice_recovers_the_rest(lab, k
         assert "meanwhile" not in gone
         gone.clear()
     if has_log and kind == "serve":
-        lab.wait_for_advice("dss recover")
-        assert lab.dss("recover", f"--data-dir={lab.data}"), lab.output[-1]
+        command = [lab.wait_for_advice("(?<=dss )recover"), f"--data-dir={lab.data}"]
+        if not lab.dss(*command):
+            assert lab.dss(*command, lab.wait_for_advice("--accept-lost-partitions"))
     lab.start()
     if has_log and kind == "cluster":
         command = lab.wait_for_advice(f"members replace {name}").split()
@@ -155,4 +160,20 @@ def test_foreign_store_is_adopted_as_advised__its_values_are_served(lab, kind, n
     lab.wait_for_advice(IDS)
     assert lab.dss(*lab.wait_for_advice(r"store adopt \w+").split()), lab.output[-1]
     lab.keys = {"foreign"}
+    lab.assert_has_everything()
+
+
+@pytest.mark.parametrize("kind", ["serve"])
+def test_copy_of_a_running_lock_node_is_refused__the_latest_directory_still_starts(lab, kind):
+    lab.start()
+    lab.wait("the start", lab.is_healthy)
+    copy_directory(lab.data / "lock-1", lab.folder / "running" / "lock-1")
+    assert lab.write("later")
+    lab.stop()
+    undo = make("running", lab, "lock-1", "")
+    lab.start()
+    lab.wait_for_advice("which the lock nodes never recorded")
+    lab.server.process.wait(60)
+    undo()
+    lab.start()
     lab.assert_has_everything()

@@ -101,6 +101,6 @@ LEVELS: Final[dict[int, str]] = {
     "keep the reason and traceback of their last failure; locks: a leader change does not restart "
     "session TTLs, a force-release can name its holders, and keepalives report force-released "
     "locks; cache: the Redis pair",
-    6: "an installation id; queues: restoring one queue, deletion only on the metadata's record",
+    6: "an installation id, recovery from one replica; queues: restoring one queue",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

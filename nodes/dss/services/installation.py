@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -37,6 +37,7 @@ from dss.transport.ports import NO_LINEAGE, Lineage, Peer, Transport
 STARTS_MAX: Final = 32
 """A peer that has missed more of this node's starts cannot tell whether it was reverted."""
 SAVE_RETRY_S: Final = 5.0
+RETRACT: Final = "node.retract"
 _LEFT_OUT: Final = "the cluster was recovered without {}, which can rejoin only if it is empty"
 
 
@@ -61,6 +62,7 @@ class Installation(BackgroundService):
     Attributes:
         is_first_start: True if the data directory has no record of an earlier start.
         has_data: returns True if this node has any Raft group.
+        is_new: returns True if this is a lock node of a cluster without a partition table.
         on_outdated: called with the evidence that this node's directory is reverted or superseded.
         on_change: called when `id` has changed, or the links must be checked again.
     """
@@ -68,11 +70,13 @@ class Installation(BackgroundService):
     def __init__(self, config: NodeConfig, incarnation: str, transport: Transport) -> None:
         super().__init__()
         self.has_data: Callable[[], bool] = lambda: False
+        self.is_new: Callable[[], bool] = lambda: False
         self.on_outdated: Callable[[Exception], None] = lambda error: None
         self.on_change: Callable[[], None] = lambda: None
         self._config, self._incarnation, self._transport = config, incarnation, transport
         self._path = Path(config.data_dir)
         self._is_dirty = asyncio.Event()
+        self._is_retracted = False
         self._refusals: dict[str, str] = {}
         saved = self._saved = read_lineage(self._path)
         self.is_first_start = not saved.starts
@@ -100,15 +104,32 @@ class Installation(BackgroundService):
             self.on_change()
 
     def readiness(self) -> str | None:
-        """Return the reason for a refused link, if no lock or queue node accepts this node."""
+        """Return the reason for a refused link, if this node is likely to be the wrong one."""
         others = (*self._config.raft_peers, *self._config.queue_nodes)
-        if not self._refusals or any(self._transport.peer(node.id) for node in others):
+        is_accepted = any(self._transport.peer(node.id) for node in others)
+        if not self._refusals or (is_accepted and not self.is_new()):
             return None
         return min(self._refusals.values())
 
+    def retract_start(self) -> None:
+        """Make the peers forget this start, because the directory has turned out to be older.
+
+        The latest directory does not list this start, so it would look reverted when it is back.
+        """
+        self._is_retracted = True
+        for node_id in self._saved.peers:
+            self._transport.cast(node_id, RETRACT, b"")
+
+    def forget(self, node_ids: Collection[str]) -> None:
+        """Forget the starts of peers that have turned out to be older copies."""
+        peers = {node: seen for node, seen in self._saved.peers.items() if node not in node_ids}
+        self._saved = replace(self._saved, peers=peers)
+        self._is_dirty.set()
+
     def introduce(self, node_id: str) -> Lineage:
         saved = self._saved
-        return Lineage(self.id, saved.starts, saved.peers.get(node_id), saved.recoveries)
+        starts = () if self._is_retracted else saved.starts
+        return Lineage(self.id, starts, saved.peers.get(node_id), saved.recoveries)
 
     def refusal(self, peer: Peer) -> str:
         if "cache" in (peer.role, self._config.role):
@@ -175,6 +196,10 @@ class Installation(BackgroundService):
             peers = sorted((self._saved.peers | {node_id: seen}).items(), key=lambda row: row[1][1])
             self._saved = replace(self._saved, peers=dict(peers[-MEMBERS_MAX:]))
             self._is_dirty.set()
+
+    async def start(self) -> None:
+        self._transport.on_cast(RETRACT, lambda peer, _: self.forget([peer.node_id]))
+        await super().start()
 
     async def stop(self) -> None:
         await super().stop()

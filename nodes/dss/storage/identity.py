@@ -28,6 +28,7 @@ from dss.storage.files import OsFiles, ReadOnlyFiles, remove_if_exists
 from dss.storage.seed import has_only_seed
 
 IDENTITY_NAME: Final = "identity.json"
+LINEAGE_NAME: Final = "lineage.json"
 LOCK_NAME: Final = "lock"
 REVERTED_NAME: Final = "reverted"
 SUPERSEDED_NAME: Final = "superseded"
@@ -110,7 +111,7 @@ class DataDir:
         files.sync_dir()
 
     def check_usable(self) -> None:
-        """Raise ConfigProblem after `mark`, or after an interrupted `dss recover`."""
+        """Raise ConfigProblem after `mark` or an interrupted `dss recover`, or without a log."""
         replace = f"dss members replace {self.identity.node_id}"
         problems = {
             RECOVERY_NAME: "is being recovered, and dss recover has not finished. Run it again",
@@ -125,6 +126,14 @@ class DataDir:
         for name, problem in problems.items():
             if OsFiles(self.path).exists(name):
                 raise ConfigProblem(f"DATA_DIR {self.path} {problem}")
+        # With a new log, the node would vote again, and delete its payload files.
+        path = Path(self.path)
+        was_used = (path / LINEAGE_NAME).exists() or any(path.glob("snapshots/*"))
+        if was_used and not ((path / "wal").exists() and any((path / "wal").iterdir())):
+            raise ConfigProblem(
+                f"DATA_DIR {path} has been used, but has no log. Put {path / 'wal'} back, unless "
+                f"it is lost. {IF_LOST}"
+            )
 
     def close(self) -> None:
         """Release the lock. The lock file is kept: removing it would race with the next holder."""

@@ -6,16 +6,13 @@ Earlier releases ignore the file. A directory without it is accepted like one of
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
 from dss.base.errors import CorruptData
 from dss.storage.advice import IF_LOST
 from dss.storage.files import OsFiles, ReadOnlyFiles
-from dss.storage.identity import read_json_file, write_json_file
-
-LINEAGE_NAME: Final = "lineage.json"
+from dss.storage.identity import LINEAGE_NAME, read_json_file, write_json_file
 
 
 class SavedLineage(msgspec.Struct, frozen=True):

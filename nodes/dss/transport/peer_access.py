@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
-_FOR_ALL: Final = frozenset({"link.echo", "link.renew", "node.health", "node.leaving"})
+_FOR_ALL: Final = frozenset(
+    {"link.echo", "link.renew", "node.health", "node.leaving", "node.retract"}
+)
 _BETWEEN_ROLES: Final = {
     ("queue", "lock"): _FOR_ALL | {"meta.watch", "meta.propose", "meta.register", "meta.id"},
     ("cache", "lock"): _FOR_ALL | {"meta.store_roles", "meta.id"},

@@ -140,6 +140,7 @@ def _decide(lost: Mapping[str, Verb], others: Mapping[str, str], tolerated: int)
     if len(lost) > tolerated:
         return ReplacementStep(
             f"{summary}, and there is no majority without the old data: restore those volumes. "
+            "If they are lost, see kubectl dss recover. "
             "(dss members replace cannot help here, and would discard them)"
         )
     if len(lost) > 1:

@@ -196,6 +196,15 @@ def test_disks_replaced_one_at_a_time__retention_still_applies(tmp_path):
     assert prune(location, newest, 1) == Pruned([each.name for each in old], [])
 
 
+def test_one_group_was_reverted__retention_keeps_the_backup_from_before(tmp_path):
+    location = Folder(tmp_path)
+    old = _take(location)
+    ahead = replace(old.parts[0], index=old.parts[0].index + 1)
+    manifest = encode_manifest(replace(old, parts=(ahead, *old.parts[1:])))
+    location.child(old.name).write(MANIFEST_NAME, manifest)
+    assert prune(location, _take(location), 1).deleted == []
+
+
 def test_backups_without_disk_ids__are_never_deleted_and_delete_nothing(tmp_path):
     location = Folder(tmp_path)
     old = [_take(location), _take(location)]
