@@ -177,7 +177,7 @@ class RedisStep:
                 return "pairing" if recorded_primary(pair) != FIRST else "shrinking", waiting
             problem = await switch_over(context, self._nodes, FIRST) if is_replicated else ""
             return self._stage, problem or waiting
-        if pair is not None and self._stage != "shrinking" and PROMOTE in pair.advice:
+        if pair and pair.state == "alone" and self._stage != "shrinking" and PROMOTE in pair.advice:
             return self._stage, f"{SECOND} has data that {FIRST} lacks: choose one copy first"
         if self._stage != "shrinking" or SECOND in self._pods or is_replicated:
             return "shrinking", f"{SECOND} is stopping"
