@@ -82,6 +82,7 @@ from dss.storage.identity import (
     DataDir,
     access_errors,
 )
+from dss.storage.lineage import check_log
 from dss.storage.presence import Presence
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotStore
@@ -250,8 +251,7 @@ class Node:
             data_dir.mark(REVERTED_NAME if isinstance(error, EntriesLost) else SUPERSEDED_NAME)
             data_dir.check_usable()
         if isinstance(error, ConfigProblem):
-            _write_termination_log(error)
-            return EXIT_CONFIG
+            raise error  # The remedy must be the last line of the output.
         return EXIT_FAILED if self._failure else 0
 
     async def _start(self, stack: contextlib.AsyncExitStack, data_dir: DataDir) -> None:
@@ -456,6 +456,7 @@ class Node:
     def _make_host(self, data_dir: DataDir, links: Links) -> Host:
         config = self.config
         data_dir.check_usable()
+        check_log(Path(data_dir.path))
         seed = Seed.open(Path(data_dir.path))
         wal, recovered = Wal.open(data_dir.files("wal"))
         snapshots = SnapshotStore(data_dir.files("snapshots"))

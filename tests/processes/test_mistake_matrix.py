@@ -18,6 +18,8 @@ NO_LOCKS = "no lock node has any data|queues of an existing cluster"
 LOST = "members replace|dss recover"
 OLDER = "lacks writes that this node has acknowledged"
 NO_LOG = "has no log"
+OTHER_LOG = "has an older or foreign log"
+EMPTY = "the backing store is empty"
 OWNER = "belongs to node"
 IDS = r"installation [0-9a-f]{16}, but .* [0-9a-f]{16}"
 WRITABLE = "cannot be written"
@@ -32,8 +34,8 @@ ADVICE = {
     ("serve", "lock-1", "queue-1"):    (NO_LOCKS, NO_LOCKS, OLDER, OWNER, IDS, WRITABLE),
     ("serve", "queue-1", "cache-1"):   (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
     ("serve", "cache-1", "lock-1"):    (FINE, FINE, FINE, f"{OWNER}|{NO_LOCKS}", FINE, WRITABLE),
-    ("serve", "queue-1/wal", ""):      (NO_LOG, NO_LOG, None, None, None, None),
-    ("serve", "store", ""):            (FINE, FINE, FINE, None, IDS, "readonly|unable to open"),
+    ("serve", "queue-1/wal", ""):      (NO_LOG, NO_LOG, OTHER_LOG, None, OTHER_LOG, None),
+    ("serve", "store", ""):            (EMPTY, EMPTY, FINE, None, IDS, "readonly|unable to open"),
     ("cluster", "lock-1", "lock-2"):   (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
     ("cluster", "lock-2", "queue-2"):  (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
     ("cluster", "queue-1", "queue-2"): (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
@@ -113,8 +115,8 @@ def test_mistake_is_undone__every_write_is_there(lab, kind, names, peer, mistake
     else:
         lab.wait("the start", lab.is_healthy)
     lab.write("meanwhile", timeout_s=3)
-    if names == ["store"] and not advice:
-        lab.keys.remove("meanwhile")  # Putting the store back deletes the key's only copy.
+    if names == ["store"] and advice in (FINE, EMPTY):
+        lab.keys.discard("meanwhile")  # Putting the store back deletes the key's only copy.
     if mistake == "foreign" and names[0].startswith("redis"):
         [key] = lab.redis[names[0]].call("KEYS", "*:line:*")
         assert key.endswith(":foreign")
@@ -175,5 +177,19 @@ def test_copy_of_a_running_lock_node_is_refused__the_latest_directory_still_star
     lab.wait_for_advice("which the lock nodes never recorded")
     lab.server.process.wait(60)
     undo()
+    lab.start()
+    lab.assert_has_everything()
+
+
+@pytest.mark.parametrize(("kind", "name"), [("serve", "lock-1"), ("serve", "queue-1")])
+def test_identity_and_node_counts_are_lost__the_advice_keeps_everything(lab, kind, name):
+    (lab.data / name / "identity.json").unlink()
+    lab.start()
+    lab.wait_for_advice("keep the directory and run dss recover")
+    lab.stop()
+    (lab.data / "cluster.json").unlink()
+    assert not lab.dss("recover", f"--data-dir={lab.data}")
+    (lab.data / "cluster.json").write_text(lab.wait_for_advice(r'\{"lock.*\}'))
+    assert lab.dss("recover", f"--data-dir={lab.data}"), lab.output[-1]
     lab.start()
     lab.assert_has_everything()

@@ -43,6 +43,8 @@ class Tenancy:
         self.is_in_use = False
         self.losses = 0
         self.check_at = 0.0
+        self.first_mark = ""
+        """The mark that this process found in the store."""
         self._accepted = ""
 
     def set_own(self, own: InstallationId) -> None:
@@ -73,6 +75,7 @@ class Tenancy:
 
     def wanted(self, mark: str) -> str:
         """Return the mark that the store should have instead of `mark`, which may be the same."""
+        self.first_mark = self.first_mark or mark
         if not self._may_serve(mark):
             return mark
         if self.own is not None and self.own.id:

@@ -33,6 +33,10 @@ from dss.storage.files import OsFiles
 from dss.storage.seed import has_data, has_only_seed
 from dss.storage.wal import Wal
 
+REWRITE_COUNTS = (
+    "Restore it, or write it again with the cluster's numbers of nodes, which for dss serve are: "
+    '{"lock": 1, "queue": 1, "cache": 1}'
+)
 _FORMAT = 1
 _URL_FILE = "serve.url"
 _PID_CHARS_MAX = 20
@@ -207,8 +211,8 @@ class DataDir:
             counts = msgspec.json.decode(raw, type=NodeCounts)
         except msgspec.DecodeError as error:
             raise ConfigProblem(
-                f"{path}: {error}. This file describes the cluster that owns the data. Restore it, "
-                "or delete the old data and start over: make clean"
+                f"{path}: {error}. This file describes the cluster that owns the data. "
+                + REWRITE_COUNTS
             ) from None
         if counts.format != _FORMAT:
             raise ConfigProblem(

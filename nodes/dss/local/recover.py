@@ -14,7 +14,7 @@ from dss.config.config import load_node_config
 from dss.config.nodes import NodeConfig
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
-from dss.local.datadir import DataDir
+from dss.local.datadir import REWRITE_COUNTS, DataDir
 from dss.local.options import UpOptions
 from dss.storage.files import ReadOnlyFiles
 from dss.storage.identity import IDENTITY_NAME, Identity, read_json_file
@@ -27,8 +27,8 @@ def stopped_nodes(path: Path, environ: Mapping[str, str]) -> Iterator[list[NodeC
     counts = data.saved_counts()
     if counts is None:
         raise ConfigProblem(
-            f"{data.path} has no cluster.json, so it is not a data directory of dss up or dss "
-            "serve. For the directory of one node, use --node"
+            f"{data.path} has no cluster.json. For the directory of one node, use --node. "
+            f"If this is a directory of dss up or dss serve, that file is lost. {REWRITE_COUNTS}"
         )
     if data.owner() is not None:
         raise ConfigProblem(

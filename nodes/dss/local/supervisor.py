@@ -129,7 +129,7 @@ class Supervisor:
             if code == EXIT_CONFIG:
                 node.fatal_error = last or "no message"
                 self._report(
-                    f"{node.command.name} has an invalid configuration: {node.fatal_error}"
+                    f"{node.command.name} refuses its configuration or data: {node.fatal_error}"
                 )
                 return
             steady = time.monotonic() - began >= limits.RESTART_STEADY_MS / 1000

@@ -28,8 +28,7 @@ from dss.recovery.reports import Report
 from dss.recovery.survey import Progress, log_end, read_groups, replay, snapshot_of
 from dss.storage import identity
 from dss.storage.files import OsFiles
-from dss.storage.identity import LINEAGE_NAME
-from dss.storage.lineage import SavedLineage, read_lineage, write_lineage
+from dss.storage.lineage import LINEAGE_NAME, SavedLineage, read_lineage, write_lineage
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import GroupState, Wal
 

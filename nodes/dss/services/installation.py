@@ -31,7 +31,7 @@ from dss.core.lineage import is_reverted, precedes
 from dss.core.metadata.commands import MEMBERS_MAX
 from dss.core.raft.follower import EntriesLost
 from dss.storage.advice import IF_LOST
-from dss.storage.lineage import read_lineage, write_lineage
+from dss.storage.lineage import read_lineage, record_start, write_lineage
 from dss.transport.ports import NO_LINEAGE, Lineage, Peer, Transport
 
 STARTS_MAX: Final = 32
@@ -84,7 +84,7 @@ class Installation(BackgroundService):
         started = replace(saved, starts=(*saved.starts, start)[-STARTS_MAX:])
         # A node must start on a full disk too. Its peers then take this for the previous start.
         with suppress(OSError):
-            write_lineage(self._path, started)
+            record_start(self._path, started)
             self._saved = started
         self._durable = self._saved
         self._write_lock = threading.Lock()

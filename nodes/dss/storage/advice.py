@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-IF_LOST: Final = (
+_REPLACE: Final = (
     "If most nodes of its role are intact, this node must be re-admitted with an empty data "
-    "directory (dss members replace); its peers have the data. Otherwise, as with dss serve, move "
-    "the node's directory away and run dss recover, or restore a backup."
+    "directory (dss members replace); its peers have the data. Otherwise, as with dss serve,"
 )
+IF_LOST: Final = (
+    f"{_REPLACE} move the node's directory away and run dss recover, or restore a backup."
+)
+IF_IDENTITY_LOST: Final = f"{_REPLACE} keep the directory and run dss recover."

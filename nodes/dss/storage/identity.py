@@ -23,12 +23,11 @@ from typing import Final, NoReturn, TypeVar
 import msgspec
 
 from dss.base.errors import ConfigProblem, CorruptData
-from dss.storage.advice import IF_LOST
+from dss.storage.advice import IF_IDENTITY_LOST, IF_LOST
 from dss.storage.files import OsFiles, ReadOnlyFiles, remove_if_exists
 from dss.storage.seed import has_only_seed
 
 IDENTITY_NAME: Final = "identity.json"
-LINEAGE_NAME: Final = "lineage.json"
 LOCK_NAME: Final = "lock"
 REVERTED_NAME: Final = "reverted"
 SUPERSEDED_NAME: Final = "superseded"
@@ -111,7 +110,7 @@ class DataDir:
         files.sync_dir()
 
     def check_usable(self) -> None:
-        """Raise ConfigProblem after `mark` or an interrupted `dss recover`, or without a log."""
+        """Raise ConfigProblem after `mark`, or after an interrupted `dss recover`."""
         replace = f"dss members replace {self.identity.node_id}"
         problems = {
             RECOVERY_NAME: "is being recovered, and dss recover has not finished. Run it again",
@@ -126,14 +125,6 @@ class DataDir:
         for name, problem in problems.items():
             if OsFiles(self.path).exists(name):
                 raise ConfigProblem(f"DATA_DIR {self.path} {problem}")
-        # With a new log, the node would vote again, and delete its payload files.
-        path = Path(self.path)
-        was_used = (path / LINEAGE_NAME).exists() or any(path.glob("snapshots/*"))
-        if was_used and not ((path / "wal").exists() and any((path / "wal").iterdir())):
-            raise ConfigProblem(
-                f"DATA_DIR {path} has been used, but has no log. Put {path / 'wal'} back, unless "
-                f"it is lost. {IF_LOST}"
-            )
 
     def close(self) -> None:
         """Release the lock. The lock file is kept: removing it would race with the next holder."""
@@ -212,8 +203,10 @@ def _load_or_create_identity(files: OsFiles, cluster_id: str, node_id: str) -> I
 
 
 def read_identity(path: Path, cluster_id: str, node_id: str) -> Identity | None:
-    """Return a directory's identity, or None if it is empty. Raise the errors of `DataDir.open`."""
-    return _read(ReadOnlyFiles(path), cluster_id, node_id) if path.exists() else None
+    """Return a directory's identity, or None if it has none. Raise the errors of `DataDir.open`."""
+    return (
+        _read(ReadOnlyFiles(path), cluster_id, node_id) if (path / IDENTITY_NAME).exists() else None
+    )
 
 
 def _check_empty(files: OsFiles) -> None:
@@ -222,7 +215,7 @@ def _check_empty(files: OsFiles) -> None:
         if os.path.isdir(full) and sub != "lost+found" and os.listdir(full):
             raise CorruptData(
                 f"{files.where}/{IDENTITY_NAME} is missing, but {sub}/ has data, so its owner is"
-                f" unknown. Restore the file if you can. {IF_LOST}"
+                f" unknown. Restore the file if you can. {IF_IDENTITY_LOST}"
             )
 
 
@@ -268,7 +261,7 @@ def _read(files: OsFiles, cluster_id: str, node_id: str) -> Identity | None:
         identity = read_json_file(files, IDENTITY_NAME, Identity)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise CorruptData(
-            f"{name} is damaged ({error}). Restore it from a copy if you can. {IF_LOST}"
+            f"{name} is damaged ({error}). Restore it from a copy, or delete it. {IF_IDENTITY_LOST}"
         ) from error
     if identity.format_version != _FORMAT_VERSION:
         raise ConfigProblem(

@@ -6,13 +6,16 @@ Earlier releases ignore the file. A directory without it is accepted like one of
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
-from dss.base.errors import CorruptData
+from dss.base.errors import ConfigProblem, CorruptData
 from dss.storage.advice import IF_LOST
 from dss.storage.files import OsFiles, ReadOnlyFiles
-from dss.storage.identity import LINEAGE_NAME, read_json_file, write_json_file
+from dss.storage.identity import read_json_file, write_json_file
+
+LINEAGE_NAME: Final = "lineage.json"
 
 
 class SavedLineage(msgspec.Struct, frozen=True):
@@ -40,3 +43,29 @@ def read_lineage(path: Path) -> SavedLineage:
 
 def write_lineage(path: Path, lineage: SavedLineage) -> None:
     write_json_file(OsFiles(path), LINEAGE_NAME, lineage)
+
+
+def record_start(path: Path, lineage: SavedLineage) -> None:
+    """Save a lineage with a new start. The log gets its own copy of the starts first."""
+    if (path / "wal").exists():
+        write_lineage(path / "wal", SavedLineage(starts=lineage.starts))
+    write_lineage(path, lineage)
+
+
+def check_log(path: Path) -> None:
+    """Raise ConfigProblem unless the log belongs to the rest of the data directory.
+
+    With another log, the node could vote twice, and would delete its snapshots and payload files.
+    """
+    wal, starts = path / "wal", read_lineage(path).starts
+    if wal.exists() and any(wal.iterdir()):
+        logged = read_lineage(wal).starts
+        problem = (
+            "an older or foreign log" if starts and logged and starts[-1] not in logged else ""
+        )
+    else:
+        problem = "no log" if starts or any(path.glob("snapshots/*")) else ""
+    if problem:
+        raise ConfigProblem(
+            f"DATA_DIR {path} has {problem}. Put the latest {wal} back if you can. {IF_LOST}"
+        )

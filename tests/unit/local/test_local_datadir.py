@@ -51,7 +51,7 @@ def test_directory_in_use__refused_with_the_pid(tmp_path: Path) -> None:
 
 def test_corrupt_cluster_file__says_what_to_do(tmp_path: Path) -> None:
     (tmp_path / "cluster.json").write_text('{"lock": 3,')
-    with DataDir(tmp_path) as data, pytest.raises(ConfigProblem, match="make clean"):
+    with DataDir(tmp_path) as data, pytest.raises(ConfigProblem, match="write it again"):
         data.check_counts(3, 3, 2)
 
 

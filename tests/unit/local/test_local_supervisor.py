@@ -91,7 +91,7 @@ def test_bad_configuration__is_not_restarted(tmp_path: Path) -> None:
     starts, reasons = asyncio.run(scenario())
     assert starts == 1
     assert reasons == ["RAFT_PEERS is empty"]
-    assert reports == ["lock-1 has an invalid configuration: RAFT_PEERS is empty"]
+    assert reports == ["lock-1 refuses its configuration or data: RAFT_PEERS is empty"]
 
 
 def test_stop__interrupts_the_restart_backoff(

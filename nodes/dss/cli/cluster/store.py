@@ -62,6 +62,8 @@ def _is_serving(store: dict[str, Any]) -> bool:
 
 def _summary(store: dict[str, Any]) -> list[str]:
     state = "reachable" if store["reachable"] else f"unreachable ({store['error']})"
+    if (advice := (store["pair"] or {}).get("advice")) and advice in state:
+        state = "unreachable"  # The advice follows the table.
     lines = [f"{store['kind']}: {state}"]
     used = f"used: {store['used_bytes'] / MIB:,.1f} MiB"
     if store["limit_bytes"]:

@@ -123,7 +123,11 @@ def _execute(plan: Plan, configs: Sequence[NodeConfig], args: argparse.Namespace
     for config in sorted(configs, key=lambda config: config.role == "lock"):
         path = Path(config.data_dir)
         rewrite(plan, plan.reports[config.node_id], path, progress)
-        print(f"recovered {config.node_id}; its old data is in {path}/before-{plan.recoveries[-1]}")
+        if plan.reports[config.node_id].copies:
+            old = f"{path}/before-{plan.recoveries[-1]}"
+            print(f"recovered {config.node_id}; its old data is in {old}")
+        else:
+            print(f"prepared {config.node_id}, which has no copy until the cluster has started")
     return True
 
 

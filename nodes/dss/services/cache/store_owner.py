@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from dss.backing_store.tenancy import UNMARKED
+from dss.backing_store.tenancy import EMPTY, UNMARKED
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import BackgroundService
@@ -18,6 +19,8 @@ from dss.services.cache.process import CacheProcess
 from dss.services.installation import Installation
 from dss.services.metadata.calls import INSTALLATION
 from dss.transport.ports import Peer, Transport
+
+log = logging.getLogger("dss.cache")
 
 POLL_INTERVAL_S: Final = 0.5
 BOOTSTRAP_POLL_S: Final = 0.025
@@ -56,6 +59,7 @@ class StoreOwner(BackgroundService):
         self._was_upgraded = was_upgraded
         self._reports: dict[Peer, InstallationId] = {}
         self._losses = 0
+        self._previous_id = installation.id
         self._link_changed = asyncio.Event()
         self._on_link()
         transport.on_link(self._on_link)
@@ -104,6 +108,17 @@ class StoreOwner(BackgroundService):
                 async with asyncio.timeout(BOOTSTRAP_POLL_S if is_eager else POLL_INTERVAL_S):
                     await self._link_changed.wait()
 
+    def _report_empty_store(self) -> None:
+        """Report a loss once, if the store is empty although this installation has run before."""
+        own = self._tenancy.own
+        if own and own.id and own.id == self._previous_id and self._tenancy.first_mark == EMPTY:
+            self._previous_id = ""
+            self._cache.memory.losses_detected += 1
+            log.warning(
+                "the backing store is empty, although this cluster has run before. If its data was "
+                "moved, or MEMORY_URL is wrong, stop the cache nodes and correct that"
+            )
+
     async def _refresh(self) -> None:
         """Request the id from each lock node whose current process has not reported one."""
         found = (self._transport.peer(node.id) for node in self._nodes().raft_peers)
@@ -119,6 +134,7 @@ class StoreOwner(BackgroundService):
             own = max(votes, key=lambda one: (bool(one.id), votes.count(one), one.id == known))
             self._tenancy.set_own(own)
             self._installation.adopt(own.id or known)
+        self._report_empty_store()
         if self._losses != self._tenancy.losses:
             self._losses = self._tenancy.losses
             self._cache.reset("the backing store or this node now belongs to another installation")
