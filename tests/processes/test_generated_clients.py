@@ -54,8 +54,8 @@ def test_python_client__has_every_operation_and_runs_the_guide(
         "--meta", "none", "--output-path", "dss_api",
         PATH=f"{tools}{os.pathsep}{os.environ['PATH']}",
     )  # fmt: skip
-    # The generator skips the wildcard of the two routes that store a value, and nothing else.
-    assert output.count("WARNING") == output.count("Unsupported content type */*") == 2, output
+    # The generator skips the wildcard of the three routes that take raw bytes, and nothing else.
+    assert output.count("WARNING") == output.count("Unsupported content type */*") == 3, output
     paths = json.loads((project / "openapi.json").read_text())["paths"]
     ids = {each["operationId"] for methods in paths.values() for each in methods.values()}
     assert {module.stem for module in project.glob("dss_api/api/*/[a-z]*.py")} == ids
