@@ -154,7 +154,8 @@ class PayloadFiles:
             self._sim.world.after(self._rng.expovariate(1.0) * PEEK_EVERY_MS, self._peek)
         for node, state in self._replicas():
             gid, spilled = state.group.gid, state.machine.payloads.spilled
-            existing = list(filter(self.models[gid].exists, range(1, spilled + 1)))
+            model = self.models[gid]
+            existing = [each for each in model.sent if each <= spilled and model.exists(each)]
             if existing and node.engine and not node.paused and not state.reading.busy:
                 wanted = self._rng.sample(existing, min(3, len(existing)))
                 check = partial(self._check_read, gid)
@@ -261,7 +262,7 @@ class PayloadFiles:
         for file in PayloadStore(disk.copy()).open_group(gid):
             if (payloads := _read(disk, gid, file.name)) is not None:
                 stored |= payloads
-                covered.update(range(file.after + 1, file.through + 1))
+                covered.update(each for each in wanted if file.after < each <= file.through)
         return [
             each
             for each in wanted

@@ -30,9 +30,7 @@ class QueuePlan:
         self.due_items_max = rng.choice([2, 5, 1_000])
         self.sweep_items_max = rng.choice([3, 10, 1_000])
         self.maintain_every_ms = rng.choice([20, 100, 1_000])
-        self.old_level = rng.choice(
-            [BASE_LEVEL, QUEUES_LEVEL, PAYLOAD_FILES_LEVEL, FLOW_CONTROL_LEVEL]
-        )
+        self.old_level = rng.choice([BASE_LEVEL, QUEUES_LEVEL, PAYLOAD_FILES_LEVEL])
         """The feature level of the release from which the nodes are upgraded."""
         self.upgrade_share = rng.choice([0.3, 0.6, 1.25])
         """The duration of a rolling upgrade, as a fraction of the fault phase."""
@@ -45,6 +43,9 @@ class QueuePlan:
         """How often a catch-up finds no spare disk space, while faults are injected."""
         self.flow_control = rng.random() < 0.5
         """Whether the workload includes fair and limited queues."""
+        # New draws go last, so that the seeds in zoo/seeds.json keep their other parameters.
+        if rng.random() < 0.25:
+            self.old_level = FLOW_CONTROL_LEVEL
 
     def configure(self, payloads: PayloadManager) -> None:
         payloads.budget_bytes = self.budget_bytes
