@@ -243,10 +243,11 @@ def test_opposite_lock_order__one_program_gets_a_deadlock_error_with_the_cycle(
     cluster: Cluster,
 ) -> None:
     done: list[str] = []
+    both_hold_one = asyncio.Barrier(2)
 
     async def work(client: dss.client.Client, first: str, second: str) -> None:
         async with client.lock(first, wait=30), client.lock("pause", shared=True):
-            await asyncio.sleep(0.3)
+            await asyncio.wait_for(both_hold_one.wait(), 60)
             async with client.lock(second, wait=30):
                 done.append(first)
 
