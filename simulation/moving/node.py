@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from dss.core.raft.messages import Configuration
+from dss.core.raft.messages import Configuration, GroupMessage
 from dss.engine.engine import Engine
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.replicas.leadership import LeaderBalancer
@@ -86,6 +86,17 @@ class QueueNode(SimNode):
         first = self.sim.bootstrapped.setdefault(group, configuration)
         if configuration != first:
             self._record_violation(f"bootstraps group {group} a second time")
+
+    def send(self, peer: str, message: GroupMessage) -> None:
+        """Also check what this node would tell a voter whose removal it is replicating."""
+        super().send(peer, message)
+        group = self.engine.groups.get(message.group) if self.engine else None
+        if group is None or group.raft.membership.index <= group.raft.commit_index:
+            return
+        index, members = self.sim.members_at.get(group.gid, (0, Configuration(())))
+        for voter in members.voters:
+            if index <= (left_at := group.raft.non_member_at(voter.node_id)) and left_at:
+                self._record_violation(f"would confirm the uncommitted removal of {voter.node_id}")
 
     def _record_violation(self, violation: str) -> None:
         """Store an invariant violation for the event loop to raise.

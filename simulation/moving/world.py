@@ -71,7 +71,7 @@ class Moving(Simulation):
         plan.nodes = rng.choice([4, 5])
         plan.workloads = ("queues",) * rng.choice([1, 2, 3])
         plan.kinds = tuple(rng.sample(KINDS, rng.randint(0, 6)))
-        plan.joins_ms = 0.0
+        plan.joins_ms, plan.queues.restores = 0.0, False
         self.replication_factor = rng.choice([1, 3, 3])
         if rng.random() < 0.2:
             self.replication_factor = 1

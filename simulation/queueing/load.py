@@ -99,8 +99,9 @@ class QueueWorkload:
         self._spawn(users.guesser(self))
         self._spawn(users.backlog_producer(self))
         self._spawn(users.backlog_consumer(self))
-        self._spawn(restore_users.recreator(self))
-        self._spawn(restore_users.restorer(self))
+        if self.sim.plan.queues.restores:
+            self._spawn(restore_users.recreator(self))
+            self._spawn(restore_users.restorer(self))
         for _ in range(self.sim.plan.clients):
             self._spawn(users.producer(self))
             self._spawn(users.consumer(self))

@@ -43,6 +43,8 @@ class QueuePlan:
         """How often a catch-up finds no spare disk space, while faults are injected."""
         self.flow_control = rng.random() < 0.5
         """Whether the workload includes fair and limited queues."""
+        self.restores = True
+        """Whether the workload recreates and restores queues."""
         # New draws go last, so that the seeds in zoo/seeds.json keep their other parameters.
         if rng.random() < 0.25:
             self.old_level = FLOW_CONTROL_LEVEL
