@@ -115,7 +115,7 @@ def test_cluster_mode_failover__moved_is_followed(start):
         await until(lambda: succeeds(new, "CLUSTER", "REPLICATE", old_id))
         write = await writer(memory)
         await write("before")
-        await until(lambda: new.dbsize() == 2)
+        await until(lambda: new.dbsize() == old.dbsize())
         new.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
         await until(lambda: old.info()["role"] == "slave")
         await write("after")
