@@ -47,12 +47,14 @@ def test_viewer__every_route_changes_nothing_and_shows_no_whole_session_id(
         return reply
 
     def state() -> list[object]:
-        nodes = [write(role, "GET", "/v1/raft/status").body for role in ("lock", "queue")]
-        # A linearizable read of the metadata (group 0) appends a no-op entry.
-        logs = [g["last_log_index"] for node in nodes for g in node["groups"] if g["group_id"]]
+        # The lock nodes' logs also grow without a change, by no-ops and the timers' checkpoints.
+        partitions = write("queue", "GET", "/v1/raft/status").body["groups"]
         queues = write("queue", "GET", "/v1/queues").body["items"]
         return [
-            logs,
+            [group["last_log_index"] for group in partitions],
+            [holder["token"] for holder in write("lock", "GET", "/v1/locks/a").body["holders"]],
+            [lock["name"] for lock in write("lock", "GET", "/v1/locks").body["items"]],
+            len(write("lock", "GET", "/v1/locks:waits").body["edges"]),
             [queue["name"] for queue in queues],
             write("cache", "GET", "/v1/cache/a").body,
         ]
