@@ -56,6 +56,7 @@ class OneNode:
         self.wait(3_000)
         for queue in ("kept", "purged"):
             self.propose(Configure(queue, 1, 1, QueueSettings()))
+        self.floor = self.node.engine.payloads.groups[1].machine.counter_max
         self.propose(Send("kept", 1, (Message(b"old"),)))
 
     def wait(self, ms):
@@ -119,8 +120,8 @@ def test_newest_messages_deleted_before_a_spill__every_spilled_range_is_readable
     one.wait(1_500)
     payloads.budget_bytes = budget
     one.propose(Send("kept", 1, (Message(bytes(1_000)),) * 20))
-    assert state.machine.payloads.spilled == 29
-    assert state.gaps(0, 29) == []
+    assert state.machine.payloads.spilled == one.floor + 29
+    assert state.gaps(0, one.floor + 29) == []
 
 
 def test_backup_starts_while_a_compaction_waits__the_deleted_payloads_are_not_copied():
@@ -164,7 +165,7 @@ def test_backlog_purged_during_a_backup__its_files_stay_only_until_copied(is_aba
     one.propose(Purge("purged"))
     one.wait(5_000)
     assert one.file_bytes() > 50_000
-    holds.renew("id", 31, 51, one.node.now_ms())
+    holds.renew("id", one.floor + 31, one.floor + 51, one.node.now_ms())
     one.wait(5_000)
     assert 20_000 < one.file_bytes() < 30_000
     if is_abandoned:
