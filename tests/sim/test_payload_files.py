@@ -56,8 +56,8 @@ class OneNode:
         self.wait(3_000)
         for queue in ("kept", "purged"):
             self.propose(Configure(queue, 1, 1, QueueSettings()))
-        self.floor = self.node.engine.payloads.groups[1].machine.counter_max
         self.propose(Send("kept", 1, (Message(b"old"),)))
+        self.floor = min(self.sim.workloads[1].model.sent) - 1
 
     def wait(self, ms):
         self.sim.world.run_until(self.sim.world.now + ms)
