@@ -223,6 +223,7 @@ class Node:
     async def serve(self) -> int:
         """Run until `stop` is called or the node fails, and return the exit code."""
         config = self.config
+        # Like opening the directory, this blocks only before the node serves requests.
         self._had_identity = os.path.exists(os.path.join(config.data_dir, IDENTITY_NAME))  # noqa: ASYNC240
         data_dir = DataDir.open(config.data_dir, config.cluster_id, config.node_id)
         try:

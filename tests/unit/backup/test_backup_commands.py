@@ -27,6 +27,7 @@ from dss.base.errors import (
 )
 from dss.base.limits import MIB
 from dss.cli.backup import commands
+from dss.cli.common.progress import PROGRESS_EVERY_S
 from dss.cli.main import main
 from dss.config.nodes import NodeConfig, NodeSpec
 from dss.storage import files
@@ -198,7 +199,7 @@ def test_local_restore__resumes_but_never_overwrites_a_cluster(back_up, tmp_path
 def test_progress__prints_the_total_every_few_seconds(fake_clock, capsys):
     report = commands._progress("copied")
     for size in (MIB, 2 * MIB - 1, MIB):
-        fake_clock.advance(0.6 * commands.PROGRESS_EVERY_S)
+        fake_clock.advance(0.6 * PROGRESS_EVERY_S)
         report(size)
     assert capsys.readouterr().err == "copied 2 MiB so far\n"
 

@@ -8,11 +8,9 @@ import json
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from dss.backup import archive
 from dss.backup.locations import Location, file_errors, open_location
@@ -23,14 +21,13 @@ from dss.cli.backup.cache_export import CacheFetcher
 from dss.cli.backup.group_states import StateFetcher
 from dss.cli.common import connect
 from dss.cli.common.http import CliError, HttpClient
+from dss.cli.common.progress import progress_printer
 from dss.cli.common.suggestions import program
 from dss.config.config import load_node_config
 from dss.config.nodes import NodeConfig
 from dss.local.options import ServeOptions, UpOptions
 from dss.storage.manifest import Manifest
 from dss.storage.seed import has_data
-
-PROGRESS_EVERY_S: Final = 5.0
 
 
 def backup(args: argparse.Namespace) -> int:
@@ -101,14 +98,12 @@ def _warn_of_missing_cache(manifest: Manifest) -> None:
 
 def _progress(verb: str) -> archive.Progress:
     """Return a callback that prints the bytes done so far to stderr, every few seconds."""
-    total, printed_s = 0, time.monotonic()
+    total, show = 0, progress_printer()
 
     def report(size: int) -> None:
-        nonlocal total, printed_s
+        nonlocal total
         total += size
-        if time.monotonic() - printed_s >= PROGRESS_EVERY_S:
-            printed_s = time.monotonic()
-            print(f"{verb} {total // MIB:,} MiB so far", file=sys.stderr, flush=True)
+        show(f"{verb} {total // MIB:,} MiB so far")
 
     return report
 

@@ -6,7 +6,6 @@ import argparse
 import json
 import os
 import sys
-import time
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, TypeVar
@@ -17,12 +16,12 @@ from msgspec.structs import asdict, replace
 from dss.backup.locations import open_location
 from dss.backup.saved_queue import SavedQueue
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
-from dss.cli.backup.commands import PROGRESS_EVERY_S
 from dss.cli.backup.large_messages import LargeMessages
 from dss.cli.backup.target_queue import TargetQueue
 from dss.cli.common import connect
 from dss.cli.common.http import CliError
 from dss.cli.common.output import Output
+from dss.cli.common.progress import progress_printer
 from dss.core.queues.commands import QueueSettings
 from dss.services.queues.admin.restore import RestoreStatus, SavedMessage
 from dss.storage.manifest import digest
@@ -159,9 +158,7 @@ def _batches(messages: Iterable[msgspec.Raw]) -> Iterator[list[msgspec.Raw]]:
 
 
 def _with_progress(items: Iterable[_Item], what: str) -> Iterator[_Item]:
-    printed_s = time.monotonic()
+    show = progress_printer()
     for count, item in enumerate(items, 1):
         yield item
-        if time.monotonic() - printed_s >= PROGRESS_EVERY_S:
-            printed_s = time.monotonic()
-            print(f"{count:,} {what} so far", file=sys.stderr, flush=True)
+        show(f"{count:,} {what} so far")

@@ -6,7 +6,6 @@ import argparse
 import os
 import socket
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from dss.backup.locations import file_errors
 from dss.base.errors import ConfigProblem, Invalid
 from dss.cli.common.confirmation import can_ask, confirm
 from dss.cli.common.output import Output
+from dss.cli.common.progress import progress_printer
 from dss.cli.recovery.summary import describe
 from dss.config.config import load_node_config
 from dss.config.nodes import NodeConfig
@@ -25,10 +25,9 @@ from dss.local.recover import stopped_nodes
 from dss.recovery.plan import Plan, make_plan
 from dss.recovery.reports import REPORTS_BYTES_MAX, Report, decode_reports
 from dss.recovery.rewrite import finish, is_applied, rewrite
-from dss.recovery.survey import Progress, survey
+from dss.recovery.survey import survey
 from dss.storage.identity import RECOVERY_NAME, locked
 
-PROGRESS_EVERY_S: Final = 5.0
 CONNECT_TIMEOUT_S: Final = 2.0
 _STEPS: Final = """--node takes two steps, because all survivors must agree on the newest copies.
 Stop all lock and queue nodes. Then, on each one that has survived:
@@ -50,7 +49,7 @@ def recover(args: argparse.Namespace) -> int:
     with file_errors(args.data_dir), ExitStack() as stack:
         configs = stack.enter_context(stopped_nodes(args.data_dir, os.environ))
         _open(stack, configs, args)
-        progress = _progress()
+        progress = progress_printer()
         if _execute(make_plan([survey(config, progress) for config in configs]), configs, args):
             print("Start the cluster as usual.")
     return 0
@@ -66,7 +65,7 @@ def _open(stack: ExitStack, configs: Sequence[NodeConfig], args: argparse.Namesp
 
 def _recover_node(config: NodeConfig, args: argparse.Namespace) -> None:
     if args.report:
-        Output(False).raw(msgspec.json.encode(survey(config, _progress())) + b"\n")
+        Output(False).raw(msgspec.json.encode(survey(config, progress_printer())) + b"\n")
         return
     plan = make_plan(_read_reports(args.survivors))
     if config.node_id not in plan.reports:
@@ -118,7 +117,7 @@ def _execute(plan: Plan, configs: Sequence[NodeConfig], args: argparse.Namespace
         return False
     if can_ask(args):
         confirm("are the other copies lost for good, and do you accept these losses?")
-    progress = _progress()
+    progress = progress_printer()
     # The metadata goes last, so that a rerun never takes a renumbered queue for a deleted one.
     for config in sorted(configs, key=lambda config: config.role == "lock"):
         path = Path(config.data_dir)
@@ -129,16 +128,3 @@ def _execute(plan: Plan, configs: Sequence[NodeConfig], args: argparse.Namespace
         else:
             print(f"prepared {config.node_id}, which has no copy until the cluster has started")
     return True
-
-
-def _progress() -> Progress:
-    """Return a callback that prints the current step to stderr, every few seconds."""
-    printed_s = time.monotonic()
-
-    def report(step: str) -> None:
-        nonlocal printed_s
-        if time.monotonic() - printed_s >= PROGRESS_EVERY_S:
-            printed_s = time.monotonic()
-            print(step, file=sys.stderr, flush=True)
-
-    return report

@@ -77,6 +77,7 @@ class StoreOwner(BackgroundService):
         self._tenancy.adopted, reason = mark, "the store does not respond"
         with suppress(TimeoutError):
             async with asyncio.timeout(ADOPTION_TIMEOUT_S):
+                # Each request makes the store check its mark, so there is no event to wait for.
                 while reason := await self._store_problem():  # noqa: ASYNC110
                     await asyncio.sleep(POLL_INTERVAL_S)
         if reason := reason or await self._store_problem():

@@ -1,0 +1,23 @@
+"""Progress lines for commands that may run for a long time."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from typing import Final
+
+PROGRESS_EVERY_S: Final = 5.0
+
+
+def progress_printer() -> Callable[[str], None]:
+    """Return a function that prints its line to stderr, at most once every few seconds."""
+    printed_s = time.monotonic()
+
+    def report(line: str) -> None:
+        nonlocal printed_s
+        if time.monotonic() - printed_s >= PROGRESS_EVERY_S:
+            printed_s = time.monotonic()
+            print(line, file=sys.stderr, flush=True)
+
+    return report
