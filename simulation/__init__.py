@@ -20,6 +20,7 @@ It runs the real Raft implementation, WAL and state machines on a simulated netw
 * `queueing/`: the queue workload
 * `moving/`: a simulation of partitions that move between queue nodes
 * `cache/`: explores the interleavings of events on a few cache nodes
+* `sequences/`: generated sequences of faults, and the availability rule
 * `linearize.py`: a linearizability checker
 * `runner.py`: runs one seed in a worker process
 * `ledger.py`: records the outcome of each seed, so that a long run can resume
