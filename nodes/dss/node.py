@@ -618,6 +618,7 @@ class Node:
         from dss.backing_store import StoreChanged, open_store, update_credentials
         from dss.services.cache import metrics
         from dss.services.cache.backups import Importer
+        from dss.services.cache.failover_feed import FailoverFeed
         from dss.services.cache.service import CacheService
         from dss.services.cache.store_monitor import StoreMonitor
         from dss.services.cache.store_owner import StoreOwner
@@ -662,7 +663,14 @@ class Node:
             lambda: self._peer_lists.applied_to(config, links),
             was_upgraded=self._had_identity and self.installation.is_first_start,
         )
-        self._services += [cache, owner, self._store, Importer(cache, links, owner.confirm)]
+        feed = FailoverFeed(
+            cache,
+            links,
+            lambda: [peer.id for peer in self._peer_lists.applied_to(config, links).raft_peers],
+            self._heartbeats.problems_of,
+            lambda: self.installation.id,
+        )
+        self._services += [cache, owner, self._store, feed, Importer(cache, links, owner.confirm)]
         self._routes += cache_api.routes(cache) + store_api.routes(store, memory, owner)
         return lambda: node_status.cache_status(cache, store)
 

@@ -13,4 +13,10 @@ simulation.cache` checks all scenarios.
 * `memory.py`: the backing store
 * `near.py`: a client with a near cache
 * `frozen.py`: serializes nodes, so that equal states are recognised
+
+`python -m simulation.sequences --service cache` runs the whole cache service under fault sequences:
+
+* `availability.py`: injects the faults, and checks progress and linearizability
+* `cluster.py`: the simulated processes, network and backing store
+* `releases.py`: loads this release's code and that of 0.2.0
 """

@@ -27,6 +27,7 @@ from dss.core.mesi.messages import (
     Renew,
     Serving,
 )
+from dss.core.mesi.owners import SlotOwner
 from simulation.cache.memory import BackingStore, Rows
 
 DEAD: Final = -1
@@ -60,13 +61,9 @@ def apply_heartbeat(
     return done.rows, fx.HeartbeatResult(effect.sent_ms, lost), done.acknowledged
 
 
-def probe(rows: Rows, effect: fx.ProbeSlot, slot: int, boot: str) -> fx.ProbeResult:
-    """Execute the backing store read with which one cache node checks whether another is alive.
-
-    The read returns the sequence number of the hash slot `slot`, which the slot owner's heartbeats
-    increase. `boot` identifies the process that reads.
-    """
-    owner, sequence = next((row[2:] for row in rows[0] if row[0] == slot), ("", 0))
-    number = sequence if owner == effect.home_boot else 0
-    own_sequence = sequence if owner == boot else 0
-    return fx.ProbeResult(effect.home, effect.home_boot, slot, number, effect.sent_ms, own_sequence)
+def probe(rows: Rows, effect: fx.ProbeSlot, slot: int) -> fx.ProbeResult:
+    """Read the owner of the hash slot `slot`, and the heartbeat in that owner's own slot."""
+    owner = next((row[2] for row in rows[0] if row[0] == slot), "")
+    process = str(SlotOwner(*SlotOwner.parse(owner)[:2]))
+    heartbeat = next((row[3] for row in rows[0] if row[2] == process), 0)
+    return fx.ProbeResult(effect.home, owner, heartbeat, effect.sent_ms)

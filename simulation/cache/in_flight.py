@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from dss.backing_store.ledger import Stamp
+from dss.core.mesi.effects import TakeOverSlots
 from dss.core.mesi.messages import CacheMessage
 from simulation.cache.memory import Operation
 from simulation.cache.near import Drop, Dropped
@@ -33,8 +34,8 @@ class AcquireRequest(msgspec.Struct, frozen=True):
     """
 
     node: int
-    predecessor: str = ""
-    """The boot id of the failed process whose slot is taken over, or "" for the node's own slot."""
+    takeover: TakeOverSlots | None = None
+    """None for the node's own slot."""
 
 
 class Link(msgspec.Struct, frozen=True):
@@ -57,7 +58,7 @@ class AcquireReply(msgspec.Struct, frozen=True):
 
     slot: int
     sequence: int
-    predecessor: str
+    takeover: TakeOverSlots | None
 
 
 class Restart(msgspec.Struct, frozen=True):

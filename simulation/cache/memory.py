@@ -53,7 +53,7 @@ class BackingStore:
         weakref.finalize(self, self._database.close)
         tables.prepare(self._database, "checked")
         self._done: dict[tuple[Rows, Stamp, Operation], Outcome] = {}
-        self._acquired: dict[tuple[Rows, str, int, int, str], tuple[Rows, int]] = {}
+        self._acquired: dict[tuple[Rows, str, int, int, str | None], tuple[Rows, int]] = {}
 
     def apply(self, rows: Rows, stamp: Stamp, operation: Operation) -> Outcome:
         memo_key = rows, stamp, operation
@@ -64,21 +64,20 @@ class BackingStore:
         return done
 
     def acquire_slots(
-        self, rows: Rows, boot: str, slot: int, at_least: int, predecessor: str = ""
+        self, rows: Rows, owner: str, slot: int, at_least: int, predecessor: str | None
     ) -> tuple[Rows, int]:
         """Make a cache process the owner of a hash slot in the backing store.
 
-        `boot` is the id of that process. In a failover, `predecessor` is the id of the failed
-        process, and the slot is acquired only if one of these two processes owns it.
+        `owner` is that process's name. In a failover, the slot must be owned by `predecessor`.
 
         Return the store's new rows and the slot's new sequence number, which the version of every
         later write must exceed. The number is 0 if the slot was not acquired.
         """
-        memo_key = rows, boot, slot, at_least, predecessor
+        memo_key = rows, owner, slot, at_least, predecessor
         acquired = self._acquired.get(memo_key)
         if acquired is None:
             self._put(rows)
-            numbers = tables.acquire_slots(self._database, boot, 1, (slot,), at_least, predecessor)
+            numbers = tables.acquire_slots(self._database, owner, 1, (slot,), at_least, predecessor)
             assert numbers is not None
             acquired = self._acquired[memo_key] = self._rows(), numbers.get(slot, 0)
         return acquired

@@ -420,14 +420,14 @@ class Model:
                 return world
             return self._feed(world, item.node, done.result, done.acknowledged)
         if type(item) is AcquireRequest:
-            slot = HOME if item.predecessor else item.node
+            takeover = item.takeover
+            slot = NAMES.index(takeover.home) if takeover else item.node
             used = max([world.history[-1].version, *(row[3] for row in world.rows[0])])
             at_least = (used // VERSION_GAP + 1) * VERSION_GAP
-            boot = _boot(item.node, world.boots[item.node])
-            rows, sequence = self.memory.acquire_slots(
-                world.rows, boot, slot, at_least, item.predecessor
-            )
-            acquired = AcquireReply(slot, sequence, item.predecessor)
+            own_name = f"{NAMES[item.node]}/{_boot(item.node, world.boots[item.node])}"
+            owner, before = (takeover.owner, takeover.predecessor) if takeover else (own_name, None)
+            rows, sequence = self.memory.acquire_slots(world.rows, owner, slot, at_least, before)
+            acquired = AcquireReply(slot, sequence, takeover)
             return self._feed(world._replace(rows=rows), item.node, acquired)
         if type(item) is Drop:
             return self._send(world._replace(near=Copy()), Dropped(item.node, item.number))
@@ -611,13 +611,12 @@ class Model:
             elif type(effect) is fx.AcquireSlots:
                 sent.append(self._number(AcquireRequest(node)))
             elif type(effect) is fx.TakeOverSlots:
-                sent.append(self._number(AcquireRequest(node, effect.home_boot)))
+                sent.append(self._number(AcquireRequest(node, effect)))
             elif type(effect) is Rejoin:
                 return self._restart(self._add(world, *sent), node), []
             elif type(effect) is fx.ProbeSlot:
                 if not self._is_cut_from_store(world, node):
-                    boot = _boot(node, world.boots[node])
-                    seen = probe(world.rows, effect, NAMES.index(effect.home), boot)
+                    seen = probe(world.rows, effect, NAMES.index(effect.home))
                     immediate.append((node, seen, 0))
             elif type(effect[1]) is fx.Heartbeat:
                 if not self._is_cut_from_store(world, node):
@@ -648,10 +647,11 @@ class Model:
             ledger.acknowledge(slot, acknowledged)
         if isinstance(event, AcquireReply):
             numbers = {event.slot: event.sequence} if event.sequence else {}
-            ledger.on_acquired(core.boot, 1, numbers, is_failover=bool(event.predecessor))
-            if event.predecessor:
-                event = fx.SlotsTakenOver(NAMES[HOME], event.predecessor, numbers)
+            if takeover := event.takeover:
+                ledger.on_acquired(takeover.owner, 1, numbers, is_failover=True)
+                event = fx.SlotsTakenOver(takeover.home, takeover.owner, numbers)
             else:
+                ledger.on_acquired(f"{core.me}/{core.boot}", 1, numbers)
                 event = fx.SlotsAcquired(numbers)
         elif type(event) is fx.Leave:
             ledger.renounce()

@@ -22,7 +22,7 @@ from dss.core.mesi.messages import Invalidate, OwnershipAck, OwnershipCheck
 from dss.core.mesi.near import NearTracker
 from dss.core.mesi.ownership import OwnershipLease
 from dss.core.mesi.states import Phase, State
-from dss.core.mesi.takeover import TakeoverMonitor, WatchedHome
+from dss.core.mesi.takeover import Takeover, TakeoverMonitor
 from simulation.cache.model import Scenario
 from simulation.cache.scenarios import LONG, QUICK
 from simulation.cache.search import search
@@ -123,9 +123,9 @@ def successor_does_not_wait(patch: pytest.MonkeyPatch) -> None:
 def successor_does_not_wait_for_readers(patch: pytest.MonkeyPatch) -> None:
     waits = TakeoverMonitor._safe_at_ms
 
-    def buggy(self: TakeoverMonitor, home: WatchedHome) -> int:
-        home.readers.clear()
-        return waits(self, home)
+    def buggy(self: TakeoverMonitor, name: str, takeover: Takeover) -> int:
+        takeover.readers.clear()
+        return waits(self, name, takeover)
 
     patch.setattr(TakeoverMonitor, "_safe_at_ms", buggy)
 
@@ -135,7 +135,7 @@ def successor_forgets_its_takeover(patch: pytest.MonkeyPatch) -> None:
     on_link_up = TakeoverMonitor.on_link_up
 
     def buggy(self: TakeoverMonitor, event: LinkUp, now_ms: int) -> None:
-        self._begun.pop(event.peer, None)
+        self._handover._handed_over.update(self._handover.requests)
         on_link_up(self, event, now_ms)
 
     patch.setattr(TakeoverMonitor, "on_link_up", buggy)
@@ -156,7 +156,7 @@ def successor_confirms_ownership_during_takeover(patch: pytest.MonkeyPatch) -> N
     def buggy(
         self: TakeoverMonitor, peer: str, boot: str, message: OwnershipCheck, now_ms: int
     ) -> None:
-        self._out.append(Send(peer, OwnershipAck(self._epoch, boot, message.sent_ms)))
+        self._agent.emit(Send(peer, OwnershipAck(1, boot, message.sent_ms)))
 
     patch.setattr(TakeoverMonitor, "on_ownership_check", buggy)
 

@@ -91,6 +91,7 @@ class Operation:
     """One queued or in-flight backing store operation, with the future for its result."""
 
     __slots__ = (
+        "acknowledged",
         "future",
         "key",
         "kind",
@@ -114,7 +115,7 @@ class Operation:
         stored: Stored | None = None,
         owner: tuple[str, int] = ("", 0),
         slots: tuple[int, ...] = (),
-        predecessor: str = "",
+        predecessor: str | None = None,
         query: KeyQuery | None = None,
     ) -> None:
         self.kind = kind
@@ -130,6 +131,8 @@ class Operation:
         """
         self.slots = slots
         self.predecessor = predecessor
+        self.acknowledged: dict[int, int] | None = None
+        """For a takeover, this process's newest write to each slot during an earlier failover."""
         self.query = query
         """For KEYS, the listing to perform."""
         self.stamp: Stamp | None = None
@@ -200,6 +203,8 @@ class OperationQueue:
                 operation.stamp = ledger.stamp(operation.slot, operation.version)
                 if operation.kind in (WRITE, DELETE):
                     ledger.record_write(operation.slot, operation.key, operation.version)
+            elif operation.predecessor is not None:
+                operation.acknowledged = ledger.acknowledged(operation.slots)
         return batch
 
     def requeue(self, operation: Operation) -> None:
@@ -239,7 +244,10 @@ class OperationQueue:
         if numbers is None:
             operation.fail(OwnershipLost("another node owns these slots under a newer epoch"))
             return
-        self._ledger.on_acquired(*operation.owner, numbers, is_failover=bool(operation.predecessor))
+        if len(numbers) < len(operation.slots):  # Another process took the first slot meanwhile.
+            numbers = {}
+        is_failover = operation.predecessor is not None
+        self._ledger.on_acquired(*operation.owner, numbers, is_failover=is_failover)
         operation.succeed(numbers)
 
     def abandon_all(self, reason: str) -> None:
@@ -267,7 +275,7 @@ class OperationQueue:
     # --- ports.BackingStore -----------------------------------------------------------------
 
     def acquire_slots(
-        self, owner: str, epoch: int, slots: Sequence[int], predecessor: str = ""
+        self, owner: str, epoch: int, slots: Sequence[int], predecessor: str | None = None
     ) -> asyncio.Future[dict[int, int]]:
         self.tenancy.check_at = 0.0
         return self._put(

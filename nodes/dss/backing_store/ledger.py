@@ -42,17 +42,17 @@ and the clock was also set back into the narrow range of versions already used. 
 two successive owners has the same effect as a clock that is set back.
 
 **Failover.** While the node that normally owns a slot (the *home*) is down, another node (the
-*successor*) takes the slot over. The store allows this only if the home's old process still owns
-the slot, or if the successor already owns it and is retrying after a lost reply. The check and the
-takeover are one atomic step, so a delayed takeover cannot take the slot from a restarted home.
+*successor*) takes the slot over. The store allows this only if the home's first slot still has the
+owner that the successor observed, so a delayed takeover cannot take slots from a restarted home.
 Versions keep rising across a failover, because each acquisition raises the sequence.
 
 **A successor never renews a slot.** A restarted home acquires its slots unconditionally, and may
 then let nodes cache its keys. The successor may not know of the restart yet. If the store now lost
 a slot's record, a renewal by the successor would take the slot from the running home. The store
-therefore refuses a successor's operation wherever the table says "renew". For the same reason, a
-successor cannot take over a slot that has no record, and a home stops renewing its slots before it
-hands them over in a graceful shutdown.
+therefore refuses a successor's operation wherever the table says "renew". The successor must
+take the slots over again, with the wait of core/mesi/takeover.py. That raises the floor of each
+slot that has lost its record or one of the successor's writes. For the same reason, a home stops
+renewing its slots before it hands them over in a graceful shutdown.
 
 **A `Stamp` is created when its operation is sent**, not when it is queued. Only one batch of
 operations is in flight, and a connection never sees a rollback in the middle of a batch.
@@ -64,6 +64,7 @@ detected.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -131,7 +132,7 @@ class Ledger:
     """
 
     def __init__(self) -> None:
-        self._owner = ""
+        self._owners: dict[int, str] = {}
         self._epoch = 0
         self._acquired: dict[int, int] = {}
         self._acknowledged: dict[int, int] = {}
@@ -146,11 +147,17 @@ class Ledger:
         `numbers` maps each slot to its highest version number so far. New writes to the slot must
         use higher versions.
         """
-        self._owner, self._epoch = owner, epoch
+        self._epoch = epoch
+        self._owners.update(dict.fromkeys(numbers, owner))
         self._acquired.update(dict.fromkeys(numbers, NO_RENEWAL) if is_failover else numbers)
         self._acknowledged.update(numbers)
         self._sent.update(numbers)
         self._journals.update({slot: Journal(number) for slot, number in numbers.items()})
+
+    def acknowledged(self, slots: Iterable[int]) -> dict[int, int]:
+        """Return the newest acknowledged version of each slot that this process has written."""
+        written = (slot for slot in slots if (j := self._journals.get(slot)) and j.versions)
+        return {slot: self._acknowledged[slot] for slot in written}
 
     def renounce(self) -> None:
         """Prepare for another node to take over this process's hash slots.
@@ -172,7 +179,7 @@ class Ledger:
             self._sent[slot] = version
         return Stamp(
             slot,
-            self._owner,
+            self._owners[slot],
             self._epoch,
             self._acquired[slot],
             self._acknowledged[slot],

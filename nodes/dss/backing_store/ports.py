@@ -158,14 +158,14 @@ class BackingStore(Protocol):
         """Finish or fail the pending operations within a bounded time, and disconnect."""
 
     def acquire_slots(
-        self, owner: str, epoch: int, slots: Sequence[int], predecessor: str = ""
+        self, owner: str, epoch: int, slots: Sequence[int], predecessor: str | None = None
     ) -> Future[dict[int, int]]:
         """Make `owner` the owner of these hash slots, so that it may read and write their keys.
 
         Args:
             epoch: the version of the hash ring that assigns the slots to `owner`.
-            predecessor: if set, take over only the slots that `predecessor` or `owner` still owns.
-                The other slots are left unchanged and are omitted from the result.
+            predecessor: for a takeover, the owner that the first slot must have, or "" if it must
+                have no record. Otherwise the result is empty. A retry succeeds.
 
         Returns:
             For each acquired slot, a number above every version ever used in it.

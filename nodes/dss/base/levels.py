@@ -86,6 +86,9 @@ a queue's messages are deleted only with such a record, and an unused partition 
 sequence number from the clock.
 """
 
+CACHE_LEASES_LEVEL: Final = 6
+"""The lowest feature level at which the metadata records each cache node's lease length."""
+
 LEVELS: Final[dict[int, str]] = {
     1: "the basic behaviour of locks, queues and the cache",
     2: "snapshots record their feature level; locks: saved wait queue positions expire, "
@@ -101,6 +104,7 @@ LEVELS: Final[dict[int, str]] = {
     "keep the reason and traceback of their last failure; locks: a leader change does not restart "
     "session TTLs, a force-release can name its holders, and keepalives report force-released "
     "locks; cache: the Redis pair",
-    6: "an installation id, recovery from one replica; queues: restoring one queue",
+    6: "an installation id, recovery from one replica; queues: restoring one queue; cache: a "
+    "prompt takeover from a node that no survivor has met",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

@@ -577,6 +577,12 @@ CACHE_TAG_MS: Final = 30 * 24 * 3_600_000
 """A cache tag expires this long after its first use or its latest invalidation. Values with the tag
 expire with it.
 """
+CACHE_LEASE_MS_DEFAULT: Final = 1_000
+"""A cache node grants a longer lease only after the lock nodes have recorded its length."""
+CACHE_LEASE_MS_MAX: Final = 60_000
+"""A takeover assumes this lease length for an absent cache node whose own length is unknown."""
+CACHE_DISPLACED_MS: Final = 1_500
+"""Within this time, a cache node notices in the store that an added node has taken slots."""
 CACHE_REQUEST_MS: Final = 5_000
 """A request to a cache key's home node (the node that coordinates the key) times out after this
 long. That leaves ample time to wait for another node's lease to expire and for one fsync.

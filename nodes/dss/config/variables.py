@@ -13,6 +13,8 @@ import msgspec
 
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
 from dss.base.limits import (
+    CACHE_LEASE_MS_DEFAULT,
+    CACHE_LEASE_MS_MAX,
     MEMORY_MIB_MAX,
     PARTITIONS_MAX,
     QUEUE_MEMORY_MIB_MAX,
@@ -328,10 +330,11 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         "256 MiB (docs/operations/production.md).",
     ),
     Variable(
-        name="CACHE_LEASE_MS", field="cache_lease_ms", scope="cluster", default="1000",
+        name="CACHE_LEASE_MS", field="cache_lease_ms", scope="cluster",
+        default=str(CACHE_LEASE_MS_DEFAULT),
         example="1000", description="How long a cache node may serve a copy before renewing its "
         "lease. A failed node that holds a copy delays a write by at most this long.",
-        **_milliseconds(100, 60_000),
+        **_milliseconds(100, CACHE_LEASE_MS_MAX),
     ),
     Variable(
         name="SNAPSHOT_EVERY_ENTRIES", field="snapshot_every_entries", scope="cluster",

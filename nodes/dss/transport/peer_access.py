@@ -12,7 +12,7 @@ _FOR_ALL: Final = frozenset(
 )
 _BETWEEN_ROLES: Final = {
     ("queue", "lock"): _FOR_ALL | {"meta.watch", "meta.propose", "meta.register", "meta.id"},
-    ("cache", "lock"): _FOR_ALL | {"meta.store_roles", "meta.id"},
+    ("cache", "lock"): _FOR_ALL | {"meta.store_roles", "meta.cache_leases", "meta.id"},
     ("lock", "queue"): _FOR_ALL | {"found.status", "queue.led"},
     ("lock", "cache"): _FOR_ALL | {"cache.restore"},
 }

@@ -165,6 +165,21 @@ def test_slot_lost_during_a_failover__is_not_renewed(url: str) -> None:
     run_with_tampering(url, scenario)
 
 
+def test_successor_takes_over_again__only_slots_that_lost_data_are_emptied(url):
+    async def scenario(memory, outside):
+        numbers = await memory.acquire_slots("next/1", 1, [0, 1, 2], "me")
+        for slot in numbers:
+            await memory.write(slot, f"k{slot}", stored(numbers[slot] + 1, b"old"))
+        copy = outside.copy()
+        await memory.write(1, "k1", stored(numbers[1] + 2, b"new"))
+        outside.restore(copy)
+        outside.forget_slot(0)
+        assert await memory.acquire_slots("next/2", 1, [0, 1, 2], "")
+        assert [bool(await memory.read(n, f"k{n}")) for n in numbers] == [False, False, True]
+
+    run_with_tampering(url, scenario)
+
+
 def test_flushed_while_no_home_runs__versions_keep_rising(url: str) -> None:
     async def main() -> None:
         begun = []

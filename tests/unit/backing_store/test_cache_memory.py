@@ -122,7 +122,9 @@ def test_another_process_acquires_the_slot__the_first_is_refused_permanently(
     run_with_memory(url, scenario)
 
 
-def test_successor__takes_over_only_the_slots_that_its_predecessor_still_owns(url: str) -> None:
+def test_successor__takes_over_all_slots_only_if_its_predecessor_still_owns_the_first(
+    url: str,
+) -> None:
     async def scenario(old: BackingStore) -> None:
         begin = await old.acquire_slots("home/1", 1, [0, 1, 2])
         await old.write(0, "k", stored(begin[0] + 1, b"old"))
@@ -131,13 +133,14 @@ def test_successor__takes_over_only_the_slots_that_its_predecessor_still_owns(ur
         await back.start()
         own = await successor.acquire_slots("other/1", 1, [9])
         await back.acquire_slots("home/2", 1, [2])
-        meanwhile = await successor.acquire_slots("other/1", 1, [0, 1, 2, 3], predecessor="home/1")
-        assert sorted(meanwhile) == [0, 1], "2 is another process's, 3 never had an owner"
+        for wrong in ("", "home/2"):
+            assert await successor.acquire_slots("other/1/1", 1, [0, 1, 2, 3], wrong) == {}
+        assert [(await old.slot_owner(slot)).name for slot in (2, 3)] == ["home/2", ""]
+        meanwhile = await successor.acquire_slots("other/1/2", 1, [0, 1, 2, 3], "home/1")
+        assert sorted(meanwhile) == [0, 1, 2, 3]
+        meanwhile = await successor.acquire_slots("other/1/2", 1, [0, 1, 2, 3], "home/1")
+        assert sorted(meanwhile) == [0, 1, 2, 3], "a retry after a lost reply succeeds"
         assert meanwhile[0] > begin[0] + 1
-        again = await successor.acquire_slots("other/1", 1, [0, 1, 2, 3], predecessor="home/1")
-        assert sorted(again) == [0, 1], "a retry after a lost reply succeeds"
-        assert again[0] > meanwhile[0]
-        meanwhile = again
         assert await successor.read(0, "k") == stored(begin[0] + 1, b"old")
         await successor.write(0, "k", stored(meanwhile[0] + 1, b"new"))
         with pytest.raises(OwnershipLost):

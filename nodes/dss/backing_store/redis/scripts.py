@@ -5,10 +5,10 @@ KEYS are two Redis hashes. The first is the hash slot's ownership record, with t
 `floor` (values with a version up to it count as missing). The second is the cached value, with the
 fields `v` (value), `n` (version), `t` (content type) and `x` (expiry in Unix ms).
 
-* The acquire script makes a process the slot's owner. ARGV is the new owner, its epoch, the minimum
-  sequence and the expected previous owner (empty for any). The script returns the new sequence. It
-  returns -1 if the slot has a newer epoch, and -2 if the slot belongs to neither the expected
-  previous owner nor the new owner.
+* The acquire script makes a process the slot's owner. ARGV is the new owner, its epoch and the
+  minimum sequence. A takeover adds the home's first slot to KEYS. It adds to ARGV the owner which
+  that slot must have (empty for none), and the sequence below which the slot has lost writes. The
+  script returns the new sequence, -1 if the slot has a newer epoch, or -2 for another owner.
 * The read, write, delete and fence scripts take the sender's data for the ownership check (the
   fields owner, epoch, acquired, acknowledged and sent of `ledger.Stamp`), the value's version and
   the current Unix time in ms. They return {status, whether the slot's record was lost and restored,
@@ -46,13 +46,16 @@ _DENY_OOM: Final = "#!lua\n"
 _NO_WRITES: Final = "#!lua flags=no-writes\n"
 
 _ACQUIRE: Final = """
-local owner, epoch, sequence = unpack(redis.call('HMGET', KEYS[1], 'owner', 'epoch', 'sequence'))
-if ARGV[4] ~= '' and owner ~= ARGV[4] and owner ~= ARGV[1] then return -2 end
+local first = KEYS[2] and (redis.call('HMGET', KEYS[2], 'owner')[1] or '')
+if first and first ~= ARGV[4] and first ~= ARGV[1] then return -2 end
+local epoch, sequence = unpack(redis.call('HMGET', KEYS[1], 'epoch', 'sequence'))
 if epoch and tonumber(epoch) > tonumber(ARGV[2]) then return -1 end
 local number = ARGV[3]
-if not sequence then redis.call('HSET', KEYS[1], 'floor', number)
-elseif tonumber(sequence) >= tonumber(number) then
+if sequence and tonumber(sequence) >= tonumber(number) then
   number = string.format('%.0f', tonumber(sequence) + 1)
+end
+if not sequence or tonumber(sequence) < tonumber(ARGV[5] or 0) then
+  redis.call('HSET', KEYS[1], 'floor', number)
 end
 redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'epoch', ARGV[2], 'sequence', number)
 return tonumber(number)

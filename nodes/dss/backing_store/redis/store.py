@@ -324,12 +324,7 @@ class RedisStore(OperationQueue):
     def _commands(self, operation: Operation) -> list[Command]:
         kind, sha = operation.kind, self._shas.get(operation.kind, "")
         if kind == batching.ACQUIRE:
-            at_least = time.time_ns() // 1_000  # ledger.py explains why versions never repeat
-            owner_args = (*operation.owner, at_least, operation.predecessor)
-            return [
-                ("EVALSHA", sha, 1, f"{self._prefix}slot:{slot}", *owner_args)
-                for slot in operation.slots
-            ]
+            return self._acquire_commands(operation, sha)
         if operation.query is not None:
             query = operation.query
             escaped = _GLOB.sub(r"\\\g<0>", query.prefix)
@@ -347,6 +342,19 @@ class RedisStore(OperationQueue):
         if kind == batching.SWEEP:
             return [("EVALSHA", sha, 1, self._expiries, self.unix_ms(), SWEEP_KEYS_MAX)]
         return [self._key_command(operation)]
+
+    def _acquire_commands(self, operation: Operation, sha: str) -> list[Command]:
+        at_least = time.time_ns() // 1_000  # ledger.py explains why versions never repeat
+        arguments, expected = (*operation.owner, at_least), operation.predecessor
+        keys = [f"{self._prefix}slot:{slot}" for slot in operation.slots]
+        if expected is None:
+            return [("EVALSHA", sha, 1, key, *arguments) for key in keys]
+        commands: list[Command] = []
+        for slot, key in zip(operation.slots, keys, strict=True):
+            written = (operation.acknowledged or {}).get(slot, 0)
+            commands.append(("EVALSHA", sha, 2, key, keys[0], *arguments, expected, written))
+            expected = operation.owner[0]  # The winner of the first slot takes the rest.
+        return commands
 
     def _key_command(self, operation: Operation) -> Command:
         script, stamp, stored = operation.kind, operation.stamp, operation.stored

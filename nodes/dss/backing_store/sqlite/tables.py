@@ -112,7 +112,12 @@ def apply(
     if operation.kind == batching.ACQUIRE:
         now_us = time.time_ns() // 1_000
         return acquire_slots(
-            database, *operation.owner, operation.slots, now_us, operation.predecessor
+            database,
+            *operation.owner,
+            operation.slots,
+            now_us,
+            operation.predecessor,
+            operation.acknowledged,
         )
     if operation.kind == batching.KEYS:
         assert operation.query is not None
@@ -138,7 +143,8 @@ def acquire_slots(
     epoch: int,
     slots: tuple[int, ...],
     at_least: int,
-    predecessor: str = "",
+    predecessor: str | None = None,
+    acknowledged: dict[int, int] | None = None,
 ) -> dict[int, int] | None:
     """Make `owner` the owner of these hash slots, and return each slot's new sequence number.
 
@@ -149,20 +155,20 @@ def acquire_slots(
             one, the result is None.
         at_least: the minimum sequence number. The caller passes the Unix time in microseconds, so
             that versions do not repeat even after a data loss (ledger.py).
-        predecessor: if set, only the slots that `predecessor` or `owner` owns are acquired.
+        predecessor: if not None, the first slot must have this owner, or already have `owner`.
+        acknowledged: a slot whose sequence is below its number here has lost writes.
     """
-    numbers = {}
+    numbers: dict[int, int] = {}
+    is_takeover = predecessor is not None and slots
+    if is_takeover and slot_owner(database, slots[0]).name not in (predecessor, owner):
+        return numbers
     for slot in slots:
-        row = database.execute(
-            "SELECT epoch, sequence, owner FROM slots WHERE slot=?", (slot,)
-        ).fetchone()
-        if predecessor and (row is None or row[2] not in (predecessor, owner)):
-            continue
-        if row is None:
-            _set_floor(database, slot, at_least)
-        elif row[0] > epoch:
+        row = database.execute("SELECT epoch, sequence FROM slots WHERE slot=?", (slot,)).fetchone()
+        if row is not None and row[0] > epoch:
             return None
         numbers[slot] = max(at_least, row[1] + 1) if row else at_least
+        if row is None or row[1] < (acknowledged or {}).get(slot, 0):
+            _set_floor(database, slot, numbers[slot])
         _set_slot(database, slot, epoch, owner, numbers[slot])
     return numbers
 

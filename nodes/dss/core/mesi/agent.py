@@ -239,6 +239,11 @@ class Agent:
     def pending_count(self) -> int:
         return len(self._pending) + len(self._parked)
 
+    @property
+    def awaits_response(self) -> bool:
+        """True if a request is pending at a node that may still respond."""
+        return any(pending.node not in self.routes.silent for pending in self._pending.values())
+
     def drop_all(self) -> None:
         """Drop all cache lines and requests, so that nothing is served after an internal error."""
         self._lines.clear()
@@ -364,9 +369,39 @@ class Agent:
 
         Cached copies that the peer granted stay readable until their lease expires.
         """
-        if not self.routes.is_legacy(event.peer):
-            self.routes.expect_failover(event.peer, now_ms + self._failover_wait_ms)
+        self._expect_replacement(event.peer, now_ms)
         self._fail_pending(event.peer, f"no link to {event.peer}", now_ms)
+
+    def on_silent(self, node: str, now_ms: int) -> None:
+        """Send no more requests to a node whose link is up, but has stopped carrying messages."""
+        self.routes.silent[node], self.routes.keys_moved = None, True
+        self._expect_replacement(node, now_ms)
+
+    def on_responsive(self, node: str, now_ms: int) -> None:
+        self.routes.silent.pop(node, None)
+        self._detector.on_message(node, now_ms)
+        for home in (node, *self.routes.homes_at(node)):
+            self._retry_parked(home, now_ms)
+
+    def on_served_elsewhere(self, home: str, node: str, until_ms: int, now_ms: int) -> None:
+        """Until `until_ms`, refuse the keys of `home` and name `node`, which serves them."""
+        self.routes.elsewhere[home] = (node, until_ms)
+        self.expect_failover(home, now_ms)
+        self._retry_parked(home, now_ms)
+
+    def route_to(self, home: str, node: str, now_ms: int) -> None:
+        if self.routes.node_of(home) != node:
+            self.routes.route_to(home, node)
+            self._retry_parked(home, now_ms)
+
+    def expect_failover(self, home: str, now_ms: int) -> None:
+        """Let requests for the keys of `home` wait for a takeover, instead of failing."""
+        self.routes.expect_failover(home, now_ms + self._failover_wait_ms)
+
+    def _expect_replacement(self, node: str, now_ms: int) -> None:
+        if not self.routes.is_legacy(node):
+            for home in (node, *self.routes.homes_at(node)):
+                self.expect_failover(home, now_ms)
 
     def on_lease_length(self, home: str, lease_ms: int) -> None:
         """Record the lease length that node `home` uses for cached copies of its keys.
@@ -402,6 +437,9 @@ class Agent:
             for pending in [p for p in self._pending.values() if p.node == home]:
                 if type(pending.message) is GetExclusive:
                     self._fail(pending, f"{node} has taken over from {home}", now_ms)
+                else:
+                    self._close_request(self._lines[pending.key])
+                    self._resume(self._lines[pending.key], pending.batch, now_ms)
         self._retry_parked(home, now_ms)
         return True
 
@@ -420,8 +458,7 @@ class Agent:
             if not self._detector.is_probed(node):
                 self._probe(node, now_ms)
                 continue
-            if not self.routes.is_legacy(node):
-                self.routes.expect_failover(node, now_ms + self._failover_wait_ms)
+            self._expect_replacement(node, now_ms)
             for pending in self._detector.suspect(node):
                 self._close_request(self._lines[pending.key])
                 self._resume(self._lines[pending.key], pending.batch, now_ms)
@@ -632,19 +669,26 @@ class Agent:
         home = self._home_of(line.key)
         node = self.routes.node_of(home)
         reason = ""
-        if not self.routes.reachable.get(node):
+        owner = self.routes.unreachable_owner(home, now_ms) if self.routes.elsewhere else ""
+        if owner:
+            reason = f"{owner} serves it, but {self.me} cannot reach that node: retry there"
+        elif not self.routes.reachable.get(node):
             reason = f"its home {home} is not reachable"
+        elif node in self.routes.silent:
+            reason = f"its home {node} is not responding"
         elif node in self._detector and (type(op) is Read or self._may_park(home, now_ms)):
             self._probe_if_due(node, now_ms)
             reason = f"its home {node} is not responding"
-        if reason and self._may_park(home, now_ms):
+        if reason and not owner and self._may_park(home, now_ms):
             line.state = state
             self._drop_retained_copy(line)
             self._park(line, batch, now_ms)
             return
         if reason:
             reason = f"{describe_key(line.key)}: {reason}"
-            self._refuse(refs, 503, "home_unavailable", reason, retry_after_ms=RETRY_AFTER_MS)
+            self._refuse(
+                refs, 503, "home_unavailable", reason, retry_after_ms=RETRY_AFTER_MS, home=owner
+            )
             self._forget_if_idle(line)
             return
         if (
@@ -848,10 +892,13 @@ class Agent:
         *,
         version: int = 0,
         retry_after_ms: int = 0,
+        home: str = "",
     ) -> None:
         for ref in refs:
             self._out.append(
-                CacheResult(ref, status, code, message, version, retry_after_ms=retry_after_ms)
+                CacheResult(
+                    ref, status, code, message, version, retry_after_ms=retry_after_ms, home=home
+                )
             )
 
     def emit(self, effect: Effect) -> None:

@@ -52,7 +52,7 @@ that serves a failed node's keys (failover_home.py) is always uncached.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from dss.base import limits
@@ -248,6 +248,10 @@ class Directory:
     @property
     def entry_count(self) -> int:
         return len(self._entries)
+
+    def tracked_keys(self) -> Iterable[str]:
+        """Return the keys that some node may have cached, or is loading."""
+        return self._entries
 
     def loading_keys(self) -> list[str]:
         """Return the keys whose value a client is loading from its source, or has just loaded.

@@ -134,23 +134,35 @@ class Leave(msgspec.Struct, frozen=True, gc=False):
 
 
 class SlotsTakenOver(msgspec.Struct, frozen=True, gc=False):
-    """This node has taken over hash slots of node `home`: the result of TakeOverSlots.
+    """The result of a TakeOverSlots.
 
-    `sequences` maps each of those slots to a number above every version ever used for a key in it.
+    `sequences` maps each slot of `home` to a number above every version ever used for a key in it.
+    It is empty if the backing store refused, or if the request `has_failed`.
     """
 
     home: str
-    home_boot: str
+    owner: str
     sequences: dict[int, int]
     unix_ms: int = 0
     """The time at which the backing store's response arrived."""
+    has_failed: bool = False
+    """True after an error or a timeout. The store may have applied the request nevertheless."""
 
 
-class SlotTakeoverFailed(msgspec.Struct, frozen=True, gc=False):
-    """TakeOverSlots failed or timed out. The backing store may have applied it nevertheless."""
+class StoreOutage(msgspec.Struct, frozen=True, gc=False):
+    """These cache nodes, which may include this one, now report that they cannot use the store."""
 
-    home: str
-    home_boot: str
+    nodes: tuple[str, ...]
+
+
+class LeasesRecorded(msgspec.Struct, frozen=True, gc=False):
+    """The lock nodes have recorded this node's lease length, or keep no such records.
+
+    `leases` has each cache node's recorded length, as of some time after `sent_ms`.
+    """
+
+    leases: tuple[tuple[str, int], ...]
+    sent_ms: int
 
 
 class HeartbeatResult(msgspec.Struct, frozen=True, gc=False):
@@ -164,19 +176,14 @@ class HeartbeatResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class ProbeResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of a ProbeSlot, which checks in the backing store whether node `home` is alive.
-
-    Each heartbeat of `home` raises the sequence number of its first hash slot, and `sequence` is
-    that number. It is 0 if the slot no longer belongs to the process with boot id `home_boot`.
-    """
+    """The result of a ProbeSlot."""
 
     home: str
-    home_boot: str
-    slot: int
-    sequence: int
-    sent_ms: int = 0
-    own_sequence: int = 0
-    """The probed hash slot's sequence number if this process owns the slot, and 0 otherwise."""
+    owner: str
+    """The owner's name in the record of the first slot of `home`, or "" if there is no record."""
+    heartbeat: int
+    """The sequence number of that owner's own first slot, or 0 if it has none."""
+    sent_ms: int
     unix_ms: int = 0
     """The time at which the backing store's response arrived."""
 
@@ -232,7 +239,8 @@ Event = (
     | SlotsAcquired
     | Leave
     | SlotsTakenOver
-    | SlotTakeoverFailed
+    | StoreOutage
+    | LeasesRecorded
     | HeartbeatResult
     | ProbeResult
     | StoreRead
@@ -294,11 +302,13 @@ class AcquireSlots(msgspec.Struct, frozen=True, gc=False):
 class TakeOverSlots(msgspec.Struct, frozen=True, gc=False):
     """Take over the hash slots of node `home`, which has failed or is shutting down.
 
-    Only the slots that its process `home_boot` still owns in the backing store are taken.
+    The backing store records `owner` in all of them, provided that the first one is still owned by
+    `predecessor`, which is "" for a missing record.
     """
 
     home: str
-    home_boot: str
+    owner: str
+    predecessor: str
 
 
 class Heartbeat(msgspec.Struct, frozen=True, gc=False):
@@ -315,14 +325,12 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False):
 
 
 class ProbeSlot(msgspec.Struct, frozen=True, gc=False):
-    """Check in the backing store whether node `home` is still writing heartbeats.
+    """Read from the backing store which process owns the slots of `home`, and its heartbeat.
 
-    The heartbeats go to that node's first hash slot, so this reads the slot's owner and sequence
-    number. The result arrives as a ProbeResult, unless the backing store is unavailable.
+    The result arrives as a ProbeResult, unless the backing store is unavailable.
     """
 
     home: str
-    home_boot: str
     sent_ms: int
 
 
@@ -350,6 +358,8 @@ class CacheResult(msgspec.Struct, frozen=True, gc=False):
     """The key for which the client was granted a load lease (the exclusive right to load the
     value). The node needs the key to release that lease if the client has disconnected.
     """
+    home: str = ""
+    """With `home_unavailable`, the live node that serves the key but is cut off from this one."""
 
 
 class InvalidateNearCopy(msgspec.Struct, frozen=True, gc=False):

@@ -18,7 +18,7 @@ peer numbers all its requests from one sequence.
 from __future__ import annotations
 
 from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import SlotsAcquired
+from dss.core.mesi.effects import SlotsAcquired, StoreFailed, StoreRead, StoreWritten
 from dss.core.mesi.states import State
 
 
@@ -47,31 +47,37 @@ class FailoverHome(Directory):
         self.serving_from_ms = 0
         self.home_boot = ""
         """The boot id of the process whose keys are served here, or "" if the failover is over."""
+        self.owner = ""
+        """The name under which this process owns all the slots, or "" once it has lost one."""
         self._slots: frozenset[int] = frozenset()
 
-    def begin(self, home_boot: str, acquired: SlotsAcquired) -> None:
+    def begin(self, home_boot: str, owner: str, acquired: SlotsAcquired) -> None:
         """Start serving the hash slots that this node has taken over in the backing store."""
-        if acquired.sequences:
-            self.withdrawal_reason = ""
-        # Leases from an earlier failover are void: another node may have written since.
-        self.load_leases.revoke_all()
+        self.withdrawal_reason, self.owner = "", owner
+        self.distrust_entries()  # Another node may have written since an earlier failover.
         self.load_leases.closed = False
         self.home_boot = home_boot
         self._slots = frozenset(acquired.sequences)
         self.on_slots_acquired(acquired)
+
+    def on_memory(self, event: StoreRead | StoreWritten | StoreFailed, now_ms: int) -> None:
+        if type(event) is StoreFailed and event.lost and event.txn >= self._first_trusted_txn:
+            self.owner = ""
+        super().on_memory(event, now_ms)
 
     def end(self) -> None:
         """Stop accepting requests for the keys that this node serves in place of a down node.
 
         Requests that were already accepted still complete.
         """
-        self.home_boot = ""
+        self.home_boot = self.owner = ""
         self._slots = frozenset()
         self.load_leases.close()
 
     def suspend(self) -> None:
         """Stop serving keys in place of a down node. Refuse both new and queued requests."""
         self.end()
+        self.distrust_entries()
         self.withdrawal_reason = "waiting for the copies granted by the failed home to expire"
 
     def check_invariants(self) -> None:

@@ -55,7 +55,7 @@ from dss.core.mesi.effects import (
     Receive,
     Send,
     SlotsAcquired,
-    SlotTakeoverFailed,
+    SlotsTakenOver,
     TakeOverSlots,
 )
 from dss.core.mesi.failover_home import FailoverHome
@@ -68,6 +68,7 @@ from dss.core.mesi.messages import (
     Leaving,
     Serving,
 )
+from dss.core.mesi.owners import SlotOwner
 
 
 class Stage(IntEnum):
@@ -111,6 +112,12 @@ class Handover:
         """The directories in which this node serves the keys of nodes that are down, by their node
         id. After a failover ends, its directory stays until its requests have finished.
         """
+        self.requests: dict[str, SlotOwner] = {}
+        """The TakeOverSlots that the backing store has not responded to yet, by home."""
+        self._attempts = 0
+        self._handed_over: dict[str, SlotOwner] = {}
+        """For each home, the latest TakeOverSlots that the home itself has requested."""
+        self._lease_lengths: dict[str, int] = {}
         self._own = own
         self._agent = agent
         self._home_of = home_of
@@ -159,6 +166,18 @@ class Handover:
         """The ids of the cache nodes that are down, and whose keys this node serves for them."""
         return sorted(home for home, at in self.failover_homes.items() if at.home_boot)
 
+    def serves_as(self, home: str, owner: str) -> bool:
+        """Return True if this node serves all keys of `home`, under the name `owner`."""
+        failover_home = self.failover_homes.get(home)
+        return bool(owner) and failover_home is not None and failover_home.owner == owner
+
+    def is_leaving(self, peer: str) -> bool:
+        return peer in self._leaving
+
+    def is_serving(self, now_ms: int) -> bool:
+        """Return True if this node serves its own slots, where peers look for its heartbeat."""
+        return self.stage is Stage.SERVING and not self._own.unavailable_reason(now_ms)
+
     @property
     def is_idle(self) -> bool:
         """True if no startup, shutdown or failover is in progress, so `advance` can be skipped."""
@@ -201,16 +220,19 @@ class Handover:
         self._links[event.peer] = event
         if known is None or known.boot != event.boot:
             self._leaving.pop(event.peer, None)
+            self._lease_lengths.pop(event.peer, None)
         if not event.supports_failover:
             self._end_failover(event.peer, event.boot)  # a legacy node never sends Serving
             return
         self._send(event.peer, Hello(self._own.epoch, event.boot, self._agent.lease_ms))
-        for home in self.replaced_homes:
+        is_replaced = self._agent.routes.node_of(self._own.me) != self._own.me
+        for home in () if is_replaced else self.replaced_homes:
             self._send(
                 event.peer,
                 FailoverStarted(self._own.epoch, home, self.failover_homes[home].home_boot),
             )
-        if self._announced and self.stage is Stage.SERVING and not self._own.withdrawal_reason:
+        has_keys = self._announced and not (is_replaced or self._own.withdrawal_reason)
+        if has_keys and self.stage is Stage.SERVING:
             self._send(event.peer, Serving(self._own.epoch, self._own.boot))
         if Stage.SERVING < self.stage < Stage.DONE:
             self._send(event.peer, Leaving(self._own.epoch, self._own.boot))
@@ -218,8 +240,6 @@ class Handover:
     def on_link_down(self, event: LinkDown) -> None:
         self._links.pop(event.peer, None)
         self._moving.pop(event.peer, None)
-        if self.stage is Stage.REQUESTED and self._requested_node == event.peer:
-            self._request_handover()
 
     def on_leave(self, now_ms: int) -> None:
         """Start handing this node's keys over to a peer, for a graceful shutdown.
@@ -236,6 +256,8 @@ class Handover:
         self.stage = Stage.DRAINING
         self._deadline_ms = now_ms + limits.CACHE_HAND_OVER_MS
         self._own.leave()
+        for home in self.replaced_homes:  # Peers take these over once this process has exited.
+            self.suspend_failover(home, now_ms)
         self._agent.stop_caching()
         self._broadcast(Leaving(self._own.epoch, self._own.boot))
 
@@ -252,6 +274,7 @@ class Handover:
             self._on_ack(peer, message)
         elif type(message) is Hello:
             self._agent.on_lease_length(peer, message.lease_ms)
+            self._lease_lengths[peer] = message.lease_ms
             if message.home_boot == self._own.boot and self._readers:
                 self._readers.pop(peer, None)
         elif type(message) is FailoverStarted:
@@ -260,40 +283,70 @@ class Handover:
             self._leaving[peer] = None
             self._own.on_leaving(peer)
             self._agent.on_leaving(peer)
+            for home in self._agent.routes.homes_at(peer):
+                self._agent.expect_failover(home, now_ms)
+                self._agent.route_to(home, home, now_ms)
             self._send(peer, HandoverAck(self._own.epoch, event.boot, moved=False))
             if self.stage is Stage.REQUESTED and self._requested_node == peer:
                 self._request_handover()
         elif type(message) is HandoverRequest:
-            if self.stage is Stage.SERVING:
-                self._out.append(TakeOverSlots(peer, event.boot))
+            earlier = self._handed_over.get(peer)
+            if earlier is None or earlier.home_boot != event.boot:
+                self._accept_handover(peer, event.boot, now_ms)
         elif type(message) is Serving:
             self._end_failover(peer, event.boot)
             self._agent.on_serving(peer, now_ms)
 
-    def start_failover(self, home: str, boot: str, acquired: SlotsAcquired, now_ms: int) -> None:
+    def request_slots(
+        self, home: str, predecessor: str, home_boot: str, lease_ms: int, now_ms: int
+    ) -> SlotOwner:
+        """Start taking the slots of `home` from `predecessor`, and return the new owner."""
+        # The store would accept the operations of an earlier failover before the new one is safe.
+        self.suspend_failover(home, now_ms)
+        self._attempts += 1
+        owner = SlotOwner(self._own.me, self._own.boot, self._attempts, home_boot, lease_ms)
+        self.requests[home] = owner
+        self._out.append(TakeOverSlots(home, str(owner), predecessor))
+        return owner
+
+    def on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> None:
+        """If the home handed these slots over, serve them at once, or retry a failed request."""
+        home, owner = event.home, self.requests.pop(event.home)
+        assert str(owner) == event.owner, (owner, event.owner)
+        boot, link = owner.home_boot, self._links.get(home)
+        if self._handed_over.get(home) != owner:
+            return
+        if event.sequences and self._agent.routes.may_fail_over(home, boot):
+            acquired = SlotsAcquired(event.sequences, event.unix_ms)
+            self.start_failover(home, boot, event.owner, acquired, now_ms)
+        elif event.has_failed and self.stage is Stage.SERVING and link and link.boot == boot:
+            self.requests[home] = owner  # The same name makes the retry idempotent.
+            self._out.append(TakeOverSlots(home, event.owner, str(SlotOwner(home, boot))))
+
+    def start_failover(
+        self, home: str, boot: str, owner: str, acquired: SlotsAcquired, now_ms: int
+    ) -> None:
         """Start serving keys in place of node `home`, and announce that to all peers.
 
         The caller guarantees that no node can still read a cached copy that `home` granted.
         """
         if self.stage is not Stage.SERVING:
             return
-        if not self._agent.routes.may_fail_over(home, boot):
-            return  # the home has already sent Serving, so nothing would end this failover
         if home not in self.failover_homes:
             self.failover_homes[home] = FailoverHome(self._own)
-        self.failover_homes[home].begin(boot, acquired)
+        self.failover_homes[home].begin(boot, owner, acquired)
         self._agent.on_failover(home, boot, self._own.me, now_ms)
+        self._agent.route_to(home, self._own.me, now_ms)
         self._trace.append(f"{now_ms}: failover home for {home}")
         self._broadcast(FailoverStarted(self._own.epoch, home, boot))
 
-    def on_takeover_failed(self, event: SlotTakeoverFailed) -> None:
-        """Retry a failed attempt to take over another node's hash slots in the backing store.
-
-        Do not retry if that node has restarted and reconnected, or if this node is shutting down.
-        """
-        link = self._links.get(event.home)
-        if self.stage is Stage.SERVING and (link is None or link.boot == event.home_boot):
-            self._out.append(TakeOverSlots(event.home, event.home_boot))
+    def suspend_failover(self, home: str, now_ms: int) -> None:
+        """Stop serving the keys of `home`, if this node does."""
+        if home in self.failover_homes:
+            self.failover_homes[home].suspend()
+        if self._agent.routes.node_of(home) == self._own.me:
+            self._agent.expect_failover(home, now_ms)
+            self._agent.route_to(home, home, now_ms)
 
     def advance(self, now_ms: int) -> None:
         """Take the next steps of this node's startup or graceful shutdown.
@@ -316,7 +369,13 @@ class Handover:
                 self.stage = Stage.DONE  # every peer is shutting down too
             elif self._own.copies_until_ms() <= now_ms:
                 self._request_handover()
-        if self.stage is Stage.REDIRECTING and not self._moving and not self._own.open_transactions:
+        is_usable = self._agent.routes.is_usable
+        if self.stage is Stage.REQUESTED and not is_usable(self._requested_node):
+            self._request_handover()
+        is_busy = (
+            any(map(is_usable, self._moving)) or self._own.open_transactions or self.failover_homes
+        )
+        if self.stage is Stage.REDIRECTING and not is_busy:
             self.stage = Stage.DONE
         if now_ms >= self._deadline_ms:
             self._trace.append(f"{now_ms}: handover timed out in stage {self.stage.name}")
@@ -344,6 +403,11 @@ class Handover:
             self._broadcast(Serving(own.epoch, own.boot))
             self._agent.on_serving(own.me, now_ms)
 
+    def _accept_handover(self, home: str, boot: str, now_ms: int) -> None:
+        if self.stage is Stage.SERVING and home not in self.requests:
+            predecessor, lease_ms = str(SlotOwner(home, boot)), self._lease_lengths.get(home, 0)
+            self._handed_over[home] = self.request_slots(home, predecessor, boot, lease_ms, now_ms)
+
     def _candidates(self) -> list[str]:
         """Return the peers that could take over this node's keys, in order of preference.
 
@@ -352,7 +416,9 @@ class Handover:
         connected = [
             peer
             for peer, link in self._links.items()
-            if link.supports_failover and peer not in self._leaving
+            if link.supports_failover
+            and peer not in self._leaving
+            and self._agent.routes.is_usable(peer)
         ]
         return sorted(connected, key=lambda peer: (peer < self._own.me, peer))
 
@@ -377,6 +443,8 @@ class Handover:
 
     def _on_failover_started(self, peer: str, message: FailoverStarted, now_ms: int) -> None:
         home, boot = message.home, message.home_boot
+        if home == self._own.me and self.stage is Stage.SERVING:
+            self._agent.on_home_failed(home, boot)  # Its requests may be stuck at the store.
         self._agent.on_failover(home, boot, peer, now_ms)
         if home != self._own.me:
             if home in self._links and self._links[home].boot == boot:

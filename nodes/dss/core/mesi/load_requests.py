@@ -280,7 +280,7 @@ class LoadRequester:
         """
         routes = self._agent.routes
         node = routes.node_of(self._home_of(key))
-        return node if routes.reachable.get(node) and not routes.is_legacy(node) else ""
+        return node if routes.is_usable(node) and not routes.is_legacy(node) else ""
 
     def _release(self, node: str, key: str, claim: int, *, failed: bool = False) -> None:
         agent = self._agent

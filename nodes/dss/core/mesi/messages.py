@@ -347,7 +347,7 @@ class OwnershipCheck(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=Fa
 
 
 class OwnershipAck(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """The reply to OwnershipCheck: the sender has not started to take over the receiver's keys."""
+    """The reply to OwnershipCheck: the sender was not taking over the keys at `sent_ms`."""
 
     epoch: int
     home_boot: str

@@ -21,6 +21,7 @@ from dss.core.mesi.effects import (
     Effect,
     Event,
     HeartbeatResult,
+    LeasesRecorded,
     Leave,
     LinkDown,
     LinkUp,
@@ -32,8 +33,8 @@ from dss.core.mesi.effects import (
     Send,
     SlotsAcquired,
     SlotsTakenOver,
-    SlotTakeoverFailed,
     StoreFailed,
+    StoreOutage,
     StoreRead,
     StoreWritten,
     Tick,
@@ -63,10 +64,12 @@ from dss.core.mesi.messages import (
     OwnershipAck,
     OwnershipCheck,
     Refuse,
+    Serving,
     TakeoverMessage,
 )
 from dss.core.mesi.near import NearTracker
 from dss.core.mesi.ownership import OwnershipLease
+from dss.core.mesi.peers import Peers
 from dss.core.mesi.takeover import FAILOVER_WAIT_LEASES, TakeoverMonitor
 
 _TO_AGENT = frozenset((Grant, Refuse, Invalidate, Downgrade, LeaseGrant))
@@ -142,12 +145,13 @@ class CacheNode:
         )
         self.directory.on_link_up(LinkUp(me, boot))
         self.handover = Handover(self.directory, self.agent, home_of, peers, self.trace)
+        self.peers = Peers(self.agent, peers or () if takeover_enabled else ())
         self.ownership: OwnershipLease | None = None
         self.takeovers: TakeoverMonitor | None = None
         self.audit: Audit | None = None
         self._background_effects: list[Effect] = []
-        """The messages and backing store operations that `ownership`, `takeovers` and `audit` have
-        requested, and that `step` has not returned yet.
+        """The messages and backing store operations that `ownership` and `audit` have requested,
+        and that `step` has not returned yet.
         """
         if takeover_enabled:
             others = tuple(peers or ())
@@ -157,7 +161,7 @@ class CacheNode:
             self.audit = Audit(
                 self.agent, self.directory, home_of, started_ms, self._background_effects
             )
-            self.takeovers = TakeoverMonitor(me, epoch, others, lease_ms, self._background_effects)
+            self.takeovers = TakeoverMonitor(self.agent, self.handover, self.peers, started_ms)
         self._handover_idle = False
         """True while `handover` has no work, which lets the hot path skip it."""
 
@@ -195,6 +199,7 @@ class CacheNode:
             due = min(due, self.near.next_deadline_ms())
         if self.ownership is not None and self.takeovers is not None:
             due = min(due, self.ownership.next_deadline_ms(), self.takeovers.next_deadline_ms())
+            due = min(due, self.peers.next_deadline_ms())
         if self.audit is not None:
             due = min(due, self.audit.due_ms)
         return due if self._handover_idle else min(due, self.handover.next_deadline_ms())
@@ -207,10 +212,17 @@ class CacheNode:
         self.agent.stop_parking(now_ms)
 
     @property
+    def needs_leases(self) -> bool:
+        """True while this node waits for a LeasesRecorded event."""
+        if self.ownership is None or self.takeovers is None:
+            return False
+        return self.ownership.needs_record or self.takeovers.needs_leases
+
+    @property
     def is_busy(self) -> bool:
         """True while this node awaits a response to a cache request, or is executing a request."""
         directories = (self.directory, *self.handover.failover_homes.values())
-        return self.agent.pending_count > 0 or any(each.open_transactions for each in directories)
+        return self.agent.awaits_response or any(each.open_transactions for each in directories)
 
     def _dispatch(self, event: Any, now_ms: int) -> None:
         if self.near.busy and self.near.defer(event, now_ms):
@@ -256,6 +268,7 @@ class CacheNode:
             self.directory.on_tick(now_ms)
             if self.ownership is not None and self.takeovers is not None:
                 self.ownership.on_tick(now_ms)
+                self.peers.on_tick(now_ms)
                 self.takeovers.on_tick(now_ms)
             if self.audit is not None:
                 self.audit.on_tick(now_ms)
@@ -267,22 +280,28 @@ class CacheNode:
         """Handle a peer's message about failure detection or the takeover of a node's keys."""
         if self.ownership is None or self.takeovers is None:
             return
-        message = event.message
+        message, peer, boot = event.message, event.peer, event.boot
+        if self.peers.processes[peer].boot != boot:
+            return
         if type(message) is OwnershipCheck:
-            self.takeovers.on_ownership_check(event.peer, event.boot, message, now_ms)
-        elif type(message) is Hello:
-            self.takeovers.on_lease_length(event.peer, message.lease_ms)
+            self.peers.on_message(peer, now_ms, is_ack=False)
+            self.takeovers.on_ownership_check(peer, boot, message, now_ms)
         elif type(message) is OwnershipAck:
             if message.home_boot == self.boot:
-                self.ownership.on_ownership_ack(event.peer, message.sent_ms, now_ms)
+                self.peers.on_message(peer, now_ms, is_ack=True)
+                self.ownership.on_ownership_ack(peer, message.sent_ms, now_ms)
+        elif type(message) is Hello:
+            self.peers.processes[peer].lease_ms = message.lease_ms
+        elif type(message) is Serving:
+            self.takeovers.on_serving(peer, boot, now_ms)
         elif type(message) is HomeFailed:
-            self.agent.on_home_failed(message.home, message.home_boot)
-            ack = HomeFailedAck(message.epoch, message.home, message.home_boot)
-            self.agent.emit(Send(event.peer, ack))
+            self.takeovers.on_home_failed(peer, message, now_ms)
         elif type(message) is HomeFailedAck:
-            self.takeovers.on_home_failed_ack(event.peer, message)
-        elif type(message) is FailoverStarted and message.home_boot == self.boot:
-            self.ownership.on_replaced(now_ms)
+            self.takeovers.on_home_failed_ack(peer, boot, message)
+        elif type(message) is FailoverStarted:
+            self.takeovers.on_failover_started(peer, boot, message, now_ms)
+            if message.home_boot == self.boot:
+                self.ownership.on_replaced(now_ms)
 
     def _dispatch_audit(self, event: Receive, now_ms: int) -> None:
         """Handle a message of the background audit of cached copies.
@@ -318,46 +337,26 @@ class CacheNode:
                 self.ownership.on_link_down(event.peer)
                 self.takeovers.on_link_down(event.peer, now_ms)
         elif kind is SlotsTakenOver:
-            self._on_slots_taken_over(event, now_ms)
-        elif kind is SlotTakeoverFailed:
-            self.handover.on_takeover_failed(event)
+            self.handover.on_slots_taken_over(event, now_ms)
+            if self.takeovers is not None:
+                self.takeovers.on_slots_taken_over(event, now_ms)
         elif kind is Leave:
             self.handover.on_leave(now_ms)
-            if self.takeovers is not None:
-                self.takeovers.stop()
+        elif kind is StoreOutage:
+            self.peers.on_store_outage(event, now_ms)
+        elif kind is LeasesRecorded:
+            if self.ownership is not None and self.takeovers is not None:
+                self.ownership.on_lease_recorded(now_ms)
+                self.takeovers.on_leases_recorded(event)
         elif kind is HeartbeatResult:
             assert self.ownership is not None
             self.ownership.on_heartbeat_result(event, now_ms)
         elif kind is ProbeResult:
             assert self.takeovers is not None
             self.takeovers.on_probe_result(event, now_ms)
-            sequences = self.takeovers.on_final_probe(event, now_ms)
-            if sequences is not None:
-                acquired = SlotsAcquired(sequences, event.unix_ms)
-                self.agent.on_home_failed(event.home, event.home_boot)
-                self.handover.start_failover(event.home, event.home_boot, acquired, now_ms)
         else:
             assert kind is SlotsAcquired, event
             self.directory.on_slots_acquired(event)
-
-    def _on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> None:
-        """Handle the backing store's report that this node now owns another node's hash slots.
-
-        If that node handed the slots over in a graceful shutdown, serve them at once. If it failed,
-        first wait until no node can still read a cached copy of its keys.
-        """
-        home, boot = event.home, event.home_boot
-        if self.takeovers is not None and self.takeovers.has_begun(home, boot):
-            waits = self.takeovers.on_slots_taken_over(event, now_ms)
-            if waits and self.agent.routes.may_fail_over(home, boot):
-                self.agent.on_leaving(home)
-            earlier = self.handover.failover_homes.get(home)
-            if earlier is not None and event.sequences and (waits or earlier.home_boot != boot):
-                # The store would accept its operations now, before the safety wait is over.
-                earlier.suspend()
-        elif event.sequences:
-            acquired = SlotsAcquired(event.sequences, event.unix_ms)
-            self.handover.start_failover(home, boot, acquired, now_ms)
 
     def _collect(self, effects: list[Effect], now_ms: int) -> None:
         """Append all pending effects (I/O requests) to `effects`.

@@ -30,12 +30,16 @@ The backing store may not reveal this, because it can lose the record of a takeo
 expires, the home therefore marks all values that it has read from the store as possibly stale. It
 repeats this once per lease period until the lease is restored. This interval is short enough,
 because a peer that takes over waits for one lease period before its first write.
+
+A peer that has never met this process must still know how long to wait. A lease that is longer
+than the default therefore begins only once the lock nodes have recorded its length.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from dss.base import limits
 from dss.core.mesi.agent import Agent
 from dss.core.mesi.directory import Directory
 from dss.core.mesi.effects import FOREVER_MS, Effect, Heartbeat, HeartbeatResult, LinkUp, Send
@@ -72,6 +76,7 @@ class OwnershipLease:
         self._lease_ms = lease_ms
         self._confirmed_ms = dict.fromkeys(peers, NEVER_MS)
         """The send time of the latest OwnershipCheck that each peer has confirmed."""
+        self.needs_record = bool(self._confirmed_ms) and lease_ms > limits.CACHE_LEASE_MS_DEFAULT
         self._heartbeat_ms = NEVER_MS
         self._ended_ms = NEVER_MS
         """The time at which the ownership lease last expired."""
@@ -128,6 +133,10 @@ class OwnershipLease:
             self._heartbeat_ms = event.sent_ms
             self._recompute(now_ms)
 
+    def on_lease_recorded(self, now_ms: int) -> None:
+        self.needs_record = False
+        self._recompute(now_ms)
+
     def on_replaced(self, now_ms: int) -> None:
         """Prepare to stop serving, because a peer has announced that it took over this node's keys.
 
@@ -151,14 +160,18 @@ class OwnershipLease:
         """
         if now_ms < self._due_ms:
             return
-        for peer in self._links:
+        # A peer with the default lease must not take this node for dead.
+        period_ms = min(self._lease_ms, limits.CACHE_LEASE_MS_DEFAULT)
+        for peer in () if self._own.withdrawal_reason else self._links:
             self._send_check(peer, now_ms)
         missing = len(self._links) < len(self._confirmed_ms)
         oldest_ms = min(self._confirmed_ms.values(), default=now_ms)
         unsure = self._replaced or self._own.uncached
-        if missing or unsure or oldest_ms <= now_ms - self._lease_ms // 2:
+        if missing or unsure or oldest_ms <= now_ms - period_ms // 2:
             self._send_heartbeat(now_ms)
-        self._due_ms = now_ms + max(1, self._lease_ms // 3) if self._confirmed_ms else FOREVER_MS
+        self._due_ms = now_ms + max(1, period_ms // 3)
+        if not self._confirmed_ms:
+            self._recompute(now_ms)
 
     def expire_if_due(self, now_ms: int) -> None:
         """Disable caching of this node's keys if a peer may have taken them over.
@@ -187,7 +200,7 @@ class OwnershipLease:
             self._out.append(Heartbeat(slot, version, now_ms))
 
     def _recompute(self, now_ms: int) -> None:
-        if self._own.withdrawal_reason:
+        if self._own.withdrawal_reason or self.needs_record:
             return
         since_ms = self._heartbeat_ms
         if self._heartbeat_ms >= self._ended_ms:
@@ -195,4 +208,8 @@ class OwnershipLease:
         self.until_ms = min(FOREVER_MS, since_ms + less_margin_ms(self._lease_ms))
         if now_ms < self.until_ms:
             self._own.set_trusted(True)
-            self._agent.on_ownership_lease(self.until_ms, now_ms)
+            # A node without peers may get one while it is paused, so its copies expire too.
+            alone_ms = now_ms + limits.CACHE_DISPLACED_MS
+            self._agent.on_ownership_lease(
+                self.until_ms if self._confirmed_ms else alone_ms, now_ms
+            )

@@ -21,6 +21,12 @@ class Routes:
     def __init__(self, me: str, boot: str, discovery_until_ms: int) -> None:
         self.boots: dict[str, str] = {me: boot}
         self.reachable: dict[str, bool] = {me: True}
+        self.silent: dict[str, None] = {}
+        """The nodes whose link is up, but carries no messages in at least one direction."""
+        self.elsewhere: dict[str, tuple[str, int]] = {}
+        """Maps a home to the unreachable node that serves its keys, and when that news expires."""
+        self.refused: dict[str, None] = {}
+        """The homes whose successor has refused a key since it announced the failover."""
         self._discovery_until_ms = discovery_until_ms
         self._level_3_nodes: dict[str, None] = {me: None}
         """The nodes whose release supports failover and load leases (feature level 3 or above)."""
@@ -42,9 +48,25 @@ class Routes:
         """Return the node to which requests for the keys of `home` should be sent."""
         return self._successors.get(home, home)
 
+    def homes_at(self, node: str) -> list[str]:
+        """Return the other homes whose keys are routed to `node`."""
+        return [home for home, at in self._successors.items() if at == node]
+
+    def is_usable(self, node: str) -> bool:
+        return bool(self.reachable.get(node)) and node not in self.silent
+
+    def unreachable_owner(self, home: str, now_ms: int) -> str:
+        """Return the live node that serves the keys of `home` if it is unreachable, or else ""."""
+        node, until_ms = self.elsewhere.get(home, ("", 0))
+        return node if now_ms < until_ms and not self.is_usable(node) else ""
+
+    def serving_boot(self, home: str) -> str:
+        """Return the last process of `home` that announced that it serves, or ""."""
+        return self._serving.get(home, "")
+
     def is_serving(self, home: str) -> bool:
         """Return True if `home` is reachable, and its latest announcement is that it serves."""
-        if not self.reachable.get(home) or home in self._successors or self.has_left(home):
+        if not self.is_usable(home) or home in self._successors or self.has_left(home):
             return False
         return self._serving.get(home) == self.boots[home]
 
@@ -53,9 +75,8 @@ class Routes:
 
         Either `home` has not connected yet and still may, or a peer may be taking over its keys.
         """
-        if home in self.reachable:
-            return now_ms < self._failover_until_ms.get(home, 0)
-        return now_ms < self._discovery_until_ms
+        is_new = home not in self.reachable and now_ms < self._discovery_until_ms
+        return is_new or now_ms < self._failover_until_ms.get(home, 0)
 
     def expect_failover(self, home: str, until_ms: int) -> None:
         """Note that `home` may have failed, and a peer may take over its keys by `until_ms`."""
@@ -79,6 +100,7 @@ class Routes:
     def on_link_up(self, event: LinkUp) -> None:
         self.boots[event.peer] = event.boot
         self.reachable[event.peer] = True
+        self.silent.pop(event.peer, None)
         if event.supports_failover:
             self._level_3_nodes[event.peer] = None
         else:
@@ -100,36 +122,42 @@ class Routes:
         """Return True if it is not too late for a peer to take over the keys of node `home`.
 
         `home_boot` identifies the process that went down. It is too late once a newer process of
-        `home` has announced that it is serving the keys.
+        `home` has announced that it is serving the keys, and while that process is reachable.
         """
         boot = self.boots.get(home, "")
-        return boot == home_boot or self._serving.get(home) != boot
+        return boot == home_boot or self._serving.get(home) != boot or not self.is_usable(home)
 
     def on_failover(self, home: str, home_boot: str, node: str) -> bool:
         """Route the keys of `home` to `node`, which has announced that it took them over.
 
         Return False, and change nothing, if the announcement is stale.
         """
+        self.refused.pop(home, None)
         if not self.may_fail_over(home, home_boot):
             return False
-        self._successors[home] = node
-        self.keys_moved = True
+        self.route_to(home, node)
         return True
+
+    def route_to(self, home: str, node: str) -> None:
+        self._successors[home] = node
+        if node == home:
+            del self._successors[home]
+        self.elsewhere.pop(home, None)
+        self.keys_moved = True
 
     def on_serving(self, home: str) -> None:
         if self.has_left(home):
             return  # stale: this process sent Serving before it left
         self._serving[home] = self.boots[home]
-        self._successors.pop(home, None)
-        self.keys_moved = True
+        self.route_to(home, home)
 
     def on_refused(self, home: str, node: str) -> bool:
         """Handle a refusal by `node` to serve a key of `home`.
 
         Return True if the key now routes to a different node, so that a retry can be sent.
         """
-        back = self.reachable.get(home) and not self.has_left(home)
-        if back and node != home and self._successors.get(home) == node:
-            del self._successors[home]
-            self.keys_moved = True
+        if self._successors.get(home) == node:
+            self.refused[home] = None
+            if self.is_usable(home) and not self.has_left(home):
+                self.route_to(home, home)
         return self.node_of(home) != node

@@ -1,327 +1,369 @@
-"""Unplanned failover: a peer takes over the keys of a cache node that crashed or is partitioned.
+"""Unplanned failover: a node takes over the keys that no live process serves.
 
 Theory of operation
 -------------------
 
-The failed node H is the *home* of those keys: the node that normally serves them and tracks their
-cached copies. The keys are grouped into hash slots, and the backing store (Redis or SQLite) records
-each slot's owner. A peer G replaces H in these steps:
+Each node is the *home* of some hash slots. The backing store's record of a home's first slot names
+the process that owns them all: the home itself, a *successor*, or none if the record is lost. While
+a home H does not serve its keys to a node G, G reconciles with that record. It needs no memory of
+earlier links, so the same steps cover a dead successor, a cold start and a lost record:
 
-1. G suspects that H has failed, because their link is down or H has not sent its periodic
-   OwnershipCheck message for one lease period.
-2. G probes (reads) the record of H's first hash slot in the backing store. H's heartbeats raise the
-   sequence number in that record. If the number keeps changing, H is alive and keeps its keys.
-3. Otherwise G records itself as the owner of H's slots. From then on, the backing store refuses H's
-   operations.
-4. G broadcasts HomeFailed, and the other nodes drop their cached copies of H's keys.
-5. G waits until H's ownership lease (ownership.py) has expired, and no cached copy of H's keys is
-   readable.
-6. G probes once more to confirm that it still owns H's first slot.
-7. G serves H's keys, as it would after a graceful shutdown (handover.py).
+1. G probes the record, and the heartbeat that its owner writes to the owner's own first slot.
+2. If G reaches the owner, G routes H's keys there. If only the heartbeat advances, G refuses the
+   keys and names the owner, so that clients go there.
+3. If the heartbeat stalls, G takes the first slot from the observed owner by compare-and-swap, and
+   the other slots with it. The store then refuses the former owner's operations.
+4. G stops confirming H's ownership lease (ownership.py), and broadcasts HomeFailed.
+5. G waits until that lease has expired, and no cached copy of H's keys is readable.
+6. If a later probe shows that G still owns the first slot, G serves the keys (failover_home.py).
 
-The wait in step 5 prevents stale reads, and lasts up to two lease periods. H may keep granting
-cached copies for one period after it last renewed its ownership lease. Those copies stay readable
-for a second period. G skips the second period if every other node has acknowledged HomeFailed.
+The wait lasts up to two of H's lease periods. H may keep granting copies for one period, and those
+stay readable for a second one, except at nodes that have acknowledged HomeFailed. G also waits
+after a dead successor, which may have died during its own wait. If neither H nor the record tells G
+the length of H's leases, G asks the lock nodes, and assumes the maximum until they know it.
 
-Step 6 is needed because the backing store can lose data. If the store loses the record that G owns
-the first slot, H's next heartbeat makes H the owner again. H's ownership lease and the cached
-copies then stay valid, despite the wait. G never restores a lost record. So if G still owns the
-slot after the wait, the store must have refused all of H's heartbeats in the meantime.
+Step 6 is needed because the store can lose data. If it loses G's record, H's next heartbeat makes H
+the owner again, and H's lease stays valid. G never restores a lost record, and each takeover has
+its own owner name. If G's name is still there after the wait, the store has therefore refused all
+of H's heartbeats. An expired copy never becomes readable again, and to grant a new one, H would
+have to own the key's slot. A successor that loses a slot starts again at step 1.
 
-G does not need to repeat that probe later, because an expired copy never becomes readable again. To
-grant a new copy, H would have to own the key's slot, and the store lets only one node own a slot.
-
-Several peers may suspect H at once. To avoid a race, they are ordered by name, starting after H's
-name and wrapping around. Before it takes over, each peer waits one lease period longer than the
-previous peer. If two peers still race, the backing store gives each slot to only one of them.
-
-If H is alive and finds its slots taken, it rejoins the cluster as if it had restarted, with a new
-boot id (the random id of a process).
+If H is alive and finds its slots taken, it rejoins as if it had restarted, with a new boot id.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from dataclasses import dataclass, field
 from typing import Final
 
+from dss.base import limits
+from dss.core.mesi.agent import Agent
 from dss.core.mesi.effects import (
     FOREVER_MS,
-    Effect,
+    LeasesRecorded,
     LinkUp,
     ProbeResult,
     ProbeSlot,
     Send,
+    SlotsAcquired,
     SlotsTakenOver,
-    TakeOverSlots,
 )
+from dss.core.mesi.handover import Handover, Stage
 from dss.core.mesi.leases import with_margin_ms
-from dss.core.mesi.messages import HomeFailed, HomeFailedAck, OwnershipAck, OwnershipCheck
+from dss.core.mesi.messages import (
+    FailoverStarted,
+    HomeFailed,
+    HomeFailedAck,
+    OwnershipAck,
+    OwnershipCheck,
+)
+from dss.core.mesi.owners import UNKNOWN_BOOT, SlotOwner
+from dss.core.mesi.ownership import NEVER_MS
+from dss.core.mesi.peers import Peers
 
 FAILOVER_WAIT_LEASES: Final = 4
-"""How long requests for a failed node's keys wait for another node to take them over, as a multiple
-of the lease length.
-"""
+"""For how many lease periods requests wait for another node to take over a failed node's keys."""
+DEFERENCE_LEASES: Final = 3
+"""For how many lease periods a node leaves a takeover to a peer that may finish it sooner."""
 
 
+@dataclass(slots=True)
+class Takeover:
+    """A takeover from its request to the store until the end of its wait."""
+
+    owner: SlotOwner
+    replaced_boot: str
+    """The process of the home that the peers are told is replaced."""
+    lease_ms: int
+    """An upper bound of the home's lease length, or 0 until the lock nodes have responded."""
+    acquired_ms: int = 0
+    sequences: dict[int, int] = field(default_factory=dict)
+    """Empty until the store has responded."""
+    readers: dict[str, tuple[str, int]] = field(default_factory=dict)
+    """The boot id of each peer, and the longest lease under which that process reads a copy."""
+
+
+@dataclass(slots=True)
 class WatchedHome:
-    """What this node knows about a peer's liveness, and how far a takeover of its keys has got."""
+    """What this node has seen of the owner of another home's slots."""
 
-    __slots__ = (
-        "acquired_ms",
-        "boot",
-        "due_ms",
-        "lease_ms",
-        "probed_ms",
-        "readers",
-        "sequence",
-        "sequences",
-        "since_ms",
-        "suspected",
-        "taking_over",
-    )
-
-    def __init__(self, boot: str, now_ms: int, lease_ms: int) -> None:
-        self.boot = boot
-        self.lease_ms = lease_ms
-        self.due_ms = now_ms + lease_ms
-        """The time at which to next check the peer's heartbeat in the backing store, or FOREVER_MS
-        if the peer no longer needs to be watched.
-        """
-        self.suspected = False
-        self.sequence = 0
-        self.since_ms = 0
-        """The time at which the peer's heartbeat counter, `sequence`, was last seen to change."""
-        self.probed_ms = 0
-        """The time at which the last check of the peer's heartbeat returned."""
-        self.taking_over = False
-        """True once this node has started to take over the peer's keys. It then no longer confirms
-        the peer's OwnershipChecks, so that the peer's ownership lease expires.
-        """
-        self.acquired_ms = 0
-        """The time at which this node acquired the peer's hash slots. The wait for the peer's
-        leases to expire is counted from then.
-        """
-        self.sequences: dict[int, int] = {}
-        """The hash slots acquired from the peer, with their sequence numbers. Empty except while
-        this node waits for the peer's leases to expire.
-        """
-        self.readers: dict[str, None] = {}
-        """The nodes that may still read cached copies granted by the failed peer, because they have
-        not acknowledged the HomeFailed announcement.
-        """
-
-    @property
-    def is_watched(self) -> bool:
-        """True if this node may still need to probe the peer's hash slot in the backing store.
-
-        Before a takeover, probes show whether the peer still writes heartbeats. After this node has
-        taken the slots, a probe confirms that it still owns them before it starts serving.
-        """
-        return not self.taking_over or bool(self.sequences)
+    due_ms: int
+    """The time of the next probe, or FOREVER_MS while the home serves its keys to this node."""
+    changed_ms: int = NEVER_MS
+    """Probes that were sent by this time are outdated."""
+    probed_ms: int = NEVER_MS
+    owner: str = ""
+    owner_since_ms: int = 0
+    heartbeat: int = 0
+    alive_ms: int = 0
+    """The last time at which the owner was new, was reachable or had written a heartbeat."""
+    doubted_until_ms: int = 0
+    """Until then, the home's lease is not confirmed, which makes a live home write heartbeats."""
+    was_reversed: bool = False
+    """True if the home has taken its keys back from this node, and is still unreachable."""
+    failed_boot: str = ""
+    successors: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """For each node that has announced a failover, its boot id and that of the replaced process."""
+    takeover: Takeover | None = None
 
 
 class TakeoverMonitor:
-    """Watches the other cache nodes, and takes over the keys of one that has failed.
+    """Finds the process that serves each other home's keys, and takes over if there is none."""
 
-    Args:
-        peers: the ids of all other cache nodes.
-        lease_ms: this node's configured lease length.
-        out: the list to which messages and backing store operations are appended.
-    """
-
-    def __init__(
-        self, me: str, epoch: int, peers: Iterable[str], lease_ms: int, out: list[Effect]
-    ) -> None:
-        self._me = me
-        self._epoch = epoch
-        self._peers = tuple(peers)
-        self._lease_ms = lease_ms
-        self._homes: dict[str, WatchedHome] = {}
-        self._linked: dict[str, None] = {}
-        self._slots: dict[str, int] = {}
-        """For each node whose keys are being taken over, the hash slot that it writes heartbeats to
-        (its first slot).
-        """
-        self._begun: dict[str, str] = {}
-        """Maps each node whose keys are being taken over to the boot id of its failed process."""
-        self._stopped = False
-        self._out = out
+    def __init__(self, agent: Agent, handover: Handover, peers: Peers, started_ms: int) -> None:
+        self._agent = agent
+        self._handover = handover
+        self._peers = peers
+        self._lease_ms = agent.lease_ms
+        first_probe_ms = started_ms + limits.CACHE_HAND_OVER_MS
+        self._homes = {name: WatchedHome(first_probe_ms) for name in peers.processes}
+        self._recorded = LeasesRecorded((), NEVER_MS)
+        self._record_needed_ms = NEVER_MS
 
     # --- queries ----------------------------------------------------------------------------
 
     def next_deadline_ms(self) -> int:
-        due_ms = FOREVER_MS
-        if self._stopped:
-            return due_ms
-        for home in self._homes.values():
-            if home.is_watched:
-                due_ms = min(due_ms, home.due_ms)
-        return due_ms
+        return min((home.due_ms for home in self._homes.values()), default=FOREVER_MS)
 
-    def has_begun(self, home: str, boot: str) -> bool:
-        """Return True if this node began to take over the keys of `home` because it had failed.
+    @property
+    def needs_leases(self) -> bool:
+        """True if the driver should request a LeasesRecorded event from the lock nodes."""
+        return self._recorded.sent_ms < self._record_needed_ms
 
-        `boot` identifies the failed process. A handover during a graceful shutdown does not count.
-        """
-        return self._begun.get(home) == boot
+    def wait_ms(self, name: str, now_ms: int) -> int:
+        """Return how long this node's takeover of a home's keys must still wait, or 0."""
+        takeover = self._homes[name].takeover
+        if takeover is None or not takeover.sequences:
+            return 0
+        return max(1, self._safe_at_ms(name, takeover) - now_ms)
 
     # --- events -----------------------------------------------------------------------------
 
-    def on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> bool:
-        """Start waiting for a failed node's leases to expire, after taking over its hash slots.
-
-        Return True if the wait has started. Return False if the failed node has restarted, or if
-        this node did not get the slot to which the failed node writes its heartbeats. A node that
-        can still write heartbeats can keep renewing its leases.
-        """
-        home = self._homes.get(event.home)
-        if home is None or home.boot != event.home_boot:
-            return False  # the home has restarted and will acquire its slots again
-        if not event.sequences and not home.acquired_ms:
-            del self._begun[event.home]
-            home.taking_over = False  # another process owns the slots
-            return False
-        if self._slots[event.home] not in event.sequences:
-            return False  # the store lost the first slot, so the home may own it again
-        home.acquired_ms, home.sequences = now_ms, event.sequences
-        home.due_ms = self._safe_at_ms(home)
-        # Announce the failure only now. Peers treat the home as failed until it restarts, which
-        # would be wrong if it had kept its slots.
-        for peer in self._linked:
-            if peer != event.home:
-                self._out.append(Send(peer, HomeFailed(self._epoch, event.home, home.boot)))
-        return True
-
     def on_link_up(self, event: LinkUp, now_ms: int) -> None:
-        if not event.supports_failover:
-            self._homes.pop(event.peer, None)
-            self._linked.pop(event.peer, None)
-            return
-        self._linked[event.peer] = None
-        home = self._homes.get(event.peer)
-        if home is None or home.boot != event.boot:
-            home = self._homes[event.peer] = WatchedHome(event.boot, now_ms, self._lease_ms)
-        if not home.taking_over:
-            self._mark_alive(home, now_ms)
+        """Give a home's new process time to acquire its slots."""
+        if self._peers.processes[event.peer].boot != event.boot:
+            home = self._homes[event.peer]
+            home.takeover, home.doubted_until_ms, home.probed_ms = None, 0, NEVER_MS
+            home.changed_ms, home.due_ms = now_ms, now_ms + self._lease_ms
+        self._peers.on_link_up(event, now_ms)
 
-    def on_link_down(self, peer: str, now_ms: int) -> None:
-        self._linked.pop(peer, None)
-        home = self._homes.get(peer)
-        if home is not None and not home.taking_over:
-            home.suspected, home.due_ms = True, now_ms
+    def on_link_down(self, name: str, now_ms: int) -> None:
+        if name in self._homes:
+            self._peers.on_link_down(name)
+            self._homes[name].due_ms = now_ms
 
-    def on_lease_length(self, peer: str, lease_ms: int) -> None:
-        """Record the length of the leases that `peer` grants on cached copies of its keys.
+    def on_serving(self, name: str, boot: str, now_ms: int) -> None:
+        home = self._homes[name]
+        home.changed_ms, home.doubted_until_ms = now_ms, 0
+        if home.takeover is not None and home.takeover.replaced_boot != boot:
+            home.takeover = None
 
-        If this node takes over those keys, it must wait for such leases to expire.
-        """
-        home = self._homes.get(peer)
-        if home is not None:
-            home.lease_ms = lease_ms
+    def on_failover_started(
+        self, peer: str, boot: str, message: FailoverStarted, now_ms: int
+    ) -> None:
+        if (home := self._homes.get(message.home)) is not None:
+            home.successors[peer], home.changed_ms = (boot, message.home_boot), now_ms
 
     def on_ownership_check(
         self, peer: str, boot: str, message: OwnershipCheck, now_ms: int
     ) -> None:
-        home = self._homes.get(peer)
-        if home is None or home.boot != boot or home.taking_over:
+        """Respond to a check. A response with the time NEVER_MS confirms nothing."""
+        home = self._homes[peer]
+        is_doubted = home.takeover or home.failed_boot == boot or now_ms < home.doubted_until_ms
+        sent_ms = NEVER_MS if is_doubted else message.sent_ms
+        self._agent.emit(Send(peer, OwnershipAck(self._agent.epoch, boot, sent_ms)))
+
+    def on_home_failed(self, peer: str, message: HomeFailed, now_ms: int) -> None:
+        if self._declare_failed(message.home, message.home_boot, now_ms):
+            ack = HomeFailedAck(message.epoch, message.home, message.home_boot)
+            self._agent.emit(Send(peer, ack))
+
+    def on_home_failed_ack(self, peer: str, boot: str, message: HomeFailedAck) -> None:
+        if (home := self._homes.get(message.home)) is None:
             return
-        self._mark_alive(home, now_ms)
-        self._out.append(Send(peer, OwnershipAck(self._epoch, boot, message.sent_ms)))
+        takeover = home.takeover
+        if takeover and takeover.sequences and takeover.owner.home_boot == message.home_boot:
+            takeover.readers[peer] = (boot, 0)
+            home.due_ms = min(home.due_ms, self._safe_at_ms(message.home, takeover))
 
-    def on_probe_result(self, event: ProbeResult, now_ms: int) -> None:
-        """Handle the result of reading a suspected node's heartbeat from the backing store.
+    def on_leases_recorded(self, event: LeasesRecorded) -> None:
+        self._recorded = event
+        for name, home in self._homes.items():
+            takeover = home.takeover
+            if takeover and takeover.sequences and event.sent_ms > takeover.acquired_ms:
+                takeover.lease_ms = takeover.lease_ms or self._recorded_lease_ms(name)
 
-        If the node has written no heartbeat for long enough, start taking over its keys.
-        """
-        home = self._homes.get(event.home)
-        if home is None or home.boot != event.home_boot or home.taking_over or not home.suspected:
+    def on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> None:
+        name, home = event.home, self._homes[event.home]
+        home.changed_ms, takeover = now_ms, home.takeover
+        if takeover is None or str(takeover.owner) != event.owner:
             return
-        paused = now_ms - home.probed_ms >= 2 * self._lease_ms // 3
-        home.probed_ms = now_ms
-        if not event.sequence:
-            home.due_ms = FOREVER_MS  # another process already owns the slot
-        elif paused or event.sequence != home.sequence:
-            # After a gap in the probes, restart the timer: the home may have lost the store too.
-            home.sequence, home.since_ms = event.sequence, now_ms
-        elif now_ms - home.since_ms >= self._stall_timeout_ms(event.home):
-            home.taking_over = True
-            self._begun[event.home] = event.home_boot
-            self._slots[event.home] = event.slot
-            home.readers = {peer: None for peer in self._peers if peer != event.home}
-            self._out.append(TakeOverSlots(event.home, event.home_boot))
-
-    def on_final_probe(self, event: ProbeResult, now_ms: int) -> dict[int, int] | None:
-        """Decide whether this node may serve the hash slots that it took from a failed node.
-
-        `event` is a read of the backing store, which shows whether this node still owns the slot to
-        which the failed node wrote its heartbeats. The read counts only if it was sent after the
-        failed node's leases expired. Return None if it is too early to decide. Otherwise return the
-        slots to serve, each with the number above which its new versions start.
-
-        An empty dict means that this node has lost the heartbeat slot, so the supposedly failed
-        node may be alive. The caller must still announce the failover, because the peers already
-        treat that node as failed. The announcement makes that node rejoin the cluster.
-        """
-        home = self._homes.get(event.home)
-        if home is None or home.boot != event.home_boot or not home.sequences:
-            return None
-        if event.sent_ms < self._safe_at_ms(home):
-            return None
-        if event.own_sequence not in (0, home.sequences[event.slot]):
-            # An attempt that had timed out was applied late. The home may have sent a heartbeat
-            # before it, so the wait starts again.
-            home.sequences = home.sequences | {event.slot: event.own_sequence}
-            home.acquired_ms = now_ms
-            home.due_ms = self._safe_at_ms(home)
-            return None
-        sequences, home.sequences = home.sequences, {}
-        return sequences if event.own_sequence else {}
-
-    def stop(self) -> None:
-        """Stop checking the other nodes' heartbeats, because this node is shutting down."""
-        self._stopped = True
-
-    def on_home_failed_ack(self, peer: str, message: HomeFailedAck) -> None:
-        """Record that `peer` has dropped its cached copies of a failed node's keys.
-
-        Once all peers have done so, this node does not have to wait for those copies to expire.
-        That shortens the takeover by one lease period.
-        """
-        home = self._homes.get(message.home)
-        if home is None or home.boot != message.home_boot or not home.sequences:
+        if not event.sequences:
+            home.takeover = None
             return
-        home.readers.pop(peer, None)
-        home.due_ms = self._safe_at_ms(home)
+        takeover.acquired_ms, takeover.sequences = now_ms, event.sequences
+        if not takeover.lease_ms:
+            self._record_needed_ms = now_ms + 1
+        # Announce the failure only now. Peers treat the home as failed until it restarts, which
+        # would be wrong if it had kept its slots.
+        self._declare_failed(name, takeover.replaced_boot, now_ms)
+        for reader, peer in self._peers.processes.items():
+            if reader != name:
+                takeover.readers[reader] = (peer.boot, peer.lease_ms or FOREVER_MS)
+                if peer.is_responsive:
+                    failed = HomeFailed(self._agent.epoch, name, takeover.replaced_boot)
+                    self._agent.emit(Send(reader, failed))
 
     def on_tick(self, now_ms: int) -> None:
+        is_leaving = self._handover.stage is not Stage.SERVING
         for name, home in self._homes.items():
-            if now_ms < home.due_ms or not home.is_watched or self._stopped:
+            is_healthy = self._peers.is_healthy(name, now_ms)
+            is_served = is_healthy and self._agent.routes.is_serving(name) and not home.takeover
+            if is_served or is_leaving or self._peers.processes[name].is_legacy:
+                home.due_ms, home.probed_ms, home.doubted_until_ms = FOREVER_MS, NEVER_MS, 0
+                home.was_reversed = False
                 continue
-            home.suspected, home.due_ms = True, now_ms + max(1, self._lease_ms // 3)
-            self._out.append(ProbeSlot(name, home.boot, now_ms))
+            if home.due_ms == FOREVER_MS:  # A healthy home may be handing its keys over.
+                home.due_ms = now_ms + (self._lease_ms if is_healthy else 0)
+            if now_ms >= home.due_ms:
+                wait_ms, interval_ms = self.wait_ms(name, now_ms), self._lease_ms // 3
+                home.due_ms = now_ms + (wait_ms if 1 < wait_ms < interval_ms else interval_ms)
+                self._agent.emit(ProbeSlot(name, now_ms))
+
+    def on_probe_result(self, event: ProbeResult, now_ms: int) -> None:
+        name, home = event.home, self._homes[event.home]
+        is_outdated = event.sent_ms <= home.changed_ms or home.due_ms == FOREVER_MS
+        if is_outdated or name in self._handover.requests:
+            return
+        if (takeover := home.takeover) is not None and event.owner == str(takeover.owner):
+            if event.sent_ms >= self._safe_at_ms(name, takeover):
+                home.takeover = None
+                acquired = SlotsAcquired(takeover.sequences, event.unix_ms)
+                self._handover.start_failover(
+                    name, takeover.replaced_boot, event.owner, acquired, now_ms
+                )
+        elif not self._handover.serves_as(name, event.owner):
+            if takeover or name in self._handover.replaced_homes:
+                home.was_reversed = SlotOwner.parse(event.owner).node == name
+            home.takeover = None
+            self._handover.suspend_failover(name, now_ms)
+            self._reconcile(home, event, now_ms)
+        else:
+            self._agent.route_to(name, self._agent.me, now_ms)
 
     # --- steps ------------------------------------------------------------------------------
 
-    def _mark_alive(self, home: WatchedHome, now_ms: int) -> None:
-        """Stop suspecting that the peer `home` has failed.
+    def _reconcile(self, home: WatchedHome, event: ProbeResult, now_ms: int) -> None:
+        """Act on a record under which this node neither serves nor waits."""
+        name, owner, peers = event.home, SlotOwner.parse(event.owner), self._peers
+        # After a gap in the probes, start again: the owner may have lost the store too.
+        if event.owner != home.owner or now_ms - home.probed_ms >= 2 * self._lease_ms // 3:
+            home.owner, home.heartbeat = event.owner, event.heartbeat
+            home.owner_since_ms = home.alive_ms = now_ms
+            self._agent.expect_failover(name, now_ms)
+        has_advanced = event.heartbeat not in (0, home.heartbeat)
+        home.probed_ms, home.heartbeat = now_ms, event.heartbeat
+        is_responsive = peers.is_responsive(owner.node, owner.boot)
+        if is_responsive and peers.is_healthy(owner.node, now_ms):
+            if self._route_to(name, owner, now_ms):
+                home.alive_ms = now_ms
+        else:
+            if self._agent.routes.serving_boot(name) == peers.processes[name].boot:
+                home.doubted_until_ms = now_ms + self._lease_ms
+            if has_advanced and (owner.node == name or not self._has_given_up(owner)):
+                home.alive_ms = now_ms
+                # Requests first wait for a link that is only reconnecting.
+                if not is_responsive and now_ms - home.owner_since_ms >= self._lease_ms:
+                    until_ms = now_ms + peers.lease_ms(owner.node)
+                    self._agent.on_served_elsewhere(name, owner.node, until_ms, now_ms)
+        overdue_ms = now_ms - home.alive_ms - self._stall_timeout_ms(name, owner, now_ms)
+        if overdue_ms >= 0 and peers.has_store and self._handover.is_serving(now_ms):
+            self._take_over(name, owner, overdue_ms, now_ms)
 
-        The peer becomes a suspect again if its periodic OwnershipCheck messages stop for one lease
-        period.
+    def _route_to(self, name: str, owner: SlotOwner, now_ms: int) -> bool:
+        """Route a home's keys to a healthy owner that serves them. Return False to replace it."""
+        home, agent = self._homes[name], self._agent
+        if owner.node == name:
+            if home.failed_boot == owner.boot:  # It has outlived a takeover, so make it rejoin.
+                agent.emit(Send(name, FailoverStarted(agent.epoch, name, owner.boot)))
+            agent.route_to(name, name, now_ms)
+            return True
+        if self._has_given_up(owner):
+            return False
+        has_announced = home.successors.get(owner.node, ("",))[0] == owner.boot
+        # A successor of release 0.2.0 keeps slots that it cannot serve, and never recovers one.
+        if has_announced and (owner.attempt or name not in agent.routes.refused):
+            agent.route_to(name, owner.node, now_ms)
+            return True
+        patience_ms = DEFERENCE_LEASES * self._peers.lease_ms(name)
+        return bool(owner.attempt) or now_ms - home.owner_since_ms < patience_ms
+
+    def _take_over(self, name: str, owner: SlotOwner, overdue_ms: int, now_ms: int) -> None:
+        home, peer = self._homes[name], self._peers.processes[name]
+        boot = owner.boot if owner.node == name and not owner.attempt else owner.home_boot
+        successor_boot, announced_boot = home.successors.get(owner.node, ("", ""))
+        if not owner.attempt and successor_boot == owner.boot:
+            boot = announced_boot
+        lease_ms = (peer.lease_ms if peer.boot == boot else 0) or owner.lease_ms
+        if not lease_ms:
+            self._record_needed_ms = max(self._record_needed_ms, home.alive_ms)
+            is_long = self._recorded_lease_ms(name) == limits.CACHE_LEASE_MS_MAX
+            if (self.needs_leases or is_long) and overdue_ms < DEFERENCE_LEASES * self._lease_ms:
+                return
+        serving_boot = self._agent.routes.serving_boot(name)
+        is_linked = self._peers.is_responsive(name, serving_boot)
+        replaced_boot = serving_boot if is_linked else boot or serving_boot or UNKNOWN_BOOT
+        successor = self._handover.request_slots(name, home.owner, boot, lease_ms, now_ms)
+        home.takeover = Takeover(successor, replaced_boot, lease_ms)
+
+    def _declare_failed(self, name: str, boot: str, now_ms: int) -> bool:
+        """Stop caching a failed process's values. Return False if this node has not met it."""
+        if name not in self._homes or self._peers.processes[name].boot != boot:
+            return False
+        self._homes[name].failed_boot, self._homes[name].changed_ms = boot, now_ms
+        self._agent.on_home_failed(name, boot)
+        return True
+
+    def _recorded_lease_ms(self, name: str) -> int:
+        """Return the lock nodes' bound of a home's lease. The default length needs no record."""
+        recorded_ms = dict(self._recorded.leases).get(name, limits.CACHE_LEASE_MS_MAX)
+        return max(recorded_ms, limits.CACHE_LEASE_MS_DEFAULT)
+
+    def _safe_at_ms(self, name: str, takeover: Takeover) -> int:
+        """Return the time at which the last copy that the home may have granted has expired."""
+        lease_ms = takeover.lease_ms or limits.CACHE_LEASE_MS_MAX
+        lease_ms = max(lease_ms, self._peers.processes[name].lease_ms)
+        boot = takeover.owner.home_boot
+        copy_ms = 0 if boot and boot == self._homes[name].failed_boot else self._lease_ms
+        for reader, (reader_boot, reader_ms) in takeover.readers.items():
+            # A reader that has restarted may have new copies, and another lease length.
+            is_same = self._peers.is_responsive(reader, reader_boot)
+            copy_ms = max(copy_ms, reader_ms if is_same else lease_ms)
+        second_ms = with_margin_ms(min(copy_ms, lease_ms)) if copy_ms else 0
+        return takeover.acquired_ms + with_margin_ms(lease_ms) + second_ms
+
+    def _has_given_up(self, successor: SlotOwner) -> bool:
+        """Return True if a successor is this process, or has announced its shutdown."""
+        routes, node = self._agent.routes, successor.node
+        is_known = routes.boots.get(node) == successor.boot
+        return is_known and (node == self._agent.me or self._handover.is_leaving(node))
+
+    def _stall_timeout_ms(self, name: str, owner: SlotOwner, now_ms: int) -> int:
+        """Return how long the owner's heartbeat must stall before this node takes over.
+
+        The first node waits for two missed heartbeats. The others are ranked by name, starting
+        after the home, and wait longer, so that they rarely race.
         """
-        home.suspected, home.sequence = False, 0
-        home.due_ms = now_ms + max(home.lease_ms, self._lease_ms)
-
-    def _safe_at_ms(self, home: WatchedHome) -> int:
-        leases = 2 if home.readers else 1
-        return home.acquired_ms + leases * with_margin_ms(home.lease_ms)
-
-    def _stall_timeout_ms(self, home: str) -> int:
-        """Return how long the heartbeat of `home` must stall before this node takes over its keys.
-
-        The nodes that could take over are ranked by name, so that they do not race. The first node
-        waits for two missed heartbeats, and each later node waits one lease period longer than the
-        previous node.
-        """
-        others = [peer for peer in (self._me, *self._linked) if peer != home]
-        rank = sorted(others, key=lambda peer: (peer < home, peer)).index(self._me)
-        return 2 * self._lease_ms // 3 + rank * self._lease_ms
+        peers, me = self._peers, self._agent.me
+        lease_ms = peers.lease_ms(owner.node or name)
+        if owner.node != name and self._has_given_up(owner):
+            return 0
+        timeout_ms = 2 * lease_ms // 3
+        if self._homes[name].was_reversed:  # The home may be merely slow, and the keys keep moving.
+            timeout_ms += limits.MEMORY_TIMEOUT_MS
+        peer = peers.processes.get(owner.node or name)
+        if peer and owner.boot in (peer.boot, "") and now_ms - peer.checked_ms < lease_ms:
+            timeout_ms += lease_ms  # Its heartbeats begin once it misses this node's confirmations.
+        others = [n for n in peers.processes if n != name and peers.is_healthy(n, now_ms)]
+        rank = sorted((me, *others), key=lambda node: (node < name, node)).index(me)
+        return timeout_ms + rank * self._lease_ms // 2

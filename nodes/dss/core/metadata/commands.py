@@ -6,8 +6,9 @@ from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL, INSTALLATION_LEVEL
+from dss.base.levels import BASE_LEVEL, CACHE_LEASES_LEVEL, INSTALLATION_LEVEL
 from dss.base.limits import (
+    CACHE_LEASE_MS_MAX,
     NAME_BYTES_MAX,
     NODES_PER_ROLE_MAX,
     PARTITIONS_MAX,
@@ -218,6 +219,15 @@ class SwapStoreRoles(msgspec.Struct, frozen=True):
     roles: StoreRoles
 
 
+class RecordCacheLease(msgspec.Struct, frozen=True):
+    """Store the length of a cache node's leases, and return those of all cache nodes."""
+
+    since_level: ClassVar[int] = CACHE_LEASES_LEVEL
+
+    node_id: Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
+    lease_ms: Annotated[int, msgspec.Meta(ge=1, le=CACHE_LEASE_MS_MAX)]
+
+
 class InstallationId(msgspec.Struct, frozen=True, array_like=True):
     """The random id that distinguishes a cluster from others with the same configuration."""
 
@@ -286,6 +296,8 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """Never set below feature level 6."""
     deletions: Deletions | None = None
     """None below feature level 6."""
+    cache_leases: tuple[tuple[str, int], ...] = ()
+    """Each cache node's lease length, the most recently recorded last. Empty below level 6."""
 
 
 META_OPS: dict[str, type[msgspec.Struct]] = {
@@ -302,6 +314,7 @@ META_OPS: dict[str, type[msgspec.Struct]] = {
     "sync": Sync,
     "swap_store_roles": SwapStoreRoles,
     "set_installation": SetInstallation,
+    "record_cache_lease": RecordCacheLease,
 }
 
 VACANT = "vacant"

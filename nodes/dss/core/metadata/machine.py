@@ -36,6 +36,7 @@ from dss.core.metadata.commands import (
     Partition,
     PutQueue,
     QueueEntry,
+    RecordCacheLease,
     RegisterNode,
     ReplaceDisk,
     Replica,
@@ -84,6 +85,7 @@ class MetaMachine:
         self.store_roles = StoreRoles()
         self.installation: InstallationId | None = None
         self.deletions: Deletions | None = None
+        self.cache_leases: dict[str, int] = {}
         self.members: dict[str, Member] = {}
         self.queues: dict[str, QueueEntry] = {}
         self._state: State | None = None
@@ -101,6 +103,7 @@ class MetaMachine:
             Sync: self._sync,
             SwapStoreRoles: self._swap_store_roles,
             SetInstallation: self._set_installation,
+            RecordCacheLease: self._record_cache_lease,
         }
 
     # --- Machine ---
@@ -147,6 +150,7 @@ class MetaMachine:
         self.origin = state.origin
         self.store_roles = state.store_roles or StoreRoles()
         self.installation, self.deletions = state.installation, state.deletions
+        self.cache_leases = dict(state.cache_leases)
         self.members = {member.node_id: member for member in state.members}
         self.queues = {queue.name: queue for queue in state.queues}
         self._state = None
@@ -159,7 +163,7 @@ class MetaMachine:
         """
         self.origin, self.installation = origin, None
         self.store_roles = StoreRoles()
-        self.members = {}
+        self.members, self.cache_leases = {}, {}
         self.table, self.table_version, self.bootstrapped = (), 0, False
         self._bump_version()
 
@@ -195,6 +199,7 @@ class MetaMachine:
                 store_roles=self.store_roles if self.store_roles.term else None,
                 installation=self.installation,
                 deletions=self.deletions,
+                cache_leases=tuple(self.cache_leases.items()),
             )
         return self._state
 
@@ -405,6 +410,13 @@ class MetaMachine:
             self.installation = command.installation
             self._bump_version()
         return 200, {"version": self.version}
+
+    def _record_cache_lease(self, command: RecordCacheLease) -> Result:
+        """Leave the version unchanged, because no watcher needs the leases."""
+        others = [item for item in self.cache_leases.items() if item[0] != command.node_id]
+        self.cache_leases = dict([*others, (command.node_id, command.lease_ms)][-MEMBERS_MAX:])
+        self._state = None
+        return 200, {"version": self.version, "leases": self.cache_leases}
 
     def _sync(self, command: Sync) -> Result:
         return 200, {"version": self.version}

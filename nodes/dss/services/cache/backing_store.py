@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import cycle, islice
+from itertools import islice
 from typing import Any, Final
 
 from dss.backing_store.batching import unix_ms
@@ -38,7 +38,6 @@ from dss.core.mesi.effects import (
     ReadStore,
     SlotsAcquired,
     SlotsTakenOver,
-    SlotTakeoverFailed,
     StoreFailed,
     StoreRead,
     StoreWritten,
@@ -46,6 +45,7 @@ from dss.core.mesi.effects import (
     WriteStore,
 )
 from dss.core.mesi.messages import Record
+from dss.core.mesi.owners import SlotOwner
 from dss.core.ring.ring import Ring
 
 log = logging.getLogger("dss.cache")
@@ -57,6 +57,8 @@ SLOTS_PER_REFRESH: Final = 64
 is small because client requests queue behind the refresh. With two cache nodes, a pass over all of
 a node's slots takes about 8 s.
 """
+CLOCK_SEQUENCE_MIN: Final = 10**12
+"""Only a release below feature level 3 starts a slot's sequence at 0, and not from the clock."""
 
 
 class BackingStoreDriver:
@@ -79,6 +81,8 @@ class BackingStoreDriver:
         epoch: int,
         emit: Callable[[Event], None],
         clock_ms: Callable[[], int],
+        is_connected: Callable[[str], object] = lambda node: True,
+        lease_ms: int = limits.CACHE_LEASE_MS_DEFAULT,
     ) -> None:
         self.problem = ""
         """The error of the last attempt to acquire this node's hash slots, or "" after a
@@ -87,14 +91,17 @@ class BackingStoreDriver:
         self._last_takeover_error = ""
         """The last logged failure to take over another node's keys, to avoid logging it again."""
         self._memory = memory
-        self._ring = ring
+        self._slots: dict[str, list[int]] = {}
+        for slot in range(SLOTS):
+            self._slots.setdefault(ring.owner(slot), []).append(slot)
         self._node_id = node_id
-        self._owner = _owner_name(node_id, boot_id)
+        self._owner = str(SlotOwner(node_id, boot_id))
         self._epoch = epoch
         self._emit = emit
         self._clock_ms = clock_ms
+        self._is_connected, self._lease_ms = is_connected, lease_ms
         self._tasks = TaskSet()
-        self._refresh_order = cycle(self._slots_of(node_id))
+        self._unrefreshed: Iterator[int] = iter(())
 
     async def stop(self) -> None:
         """Cancel the startup task that registers this node as its keys' owner in the store."""
@@ -118,14 +125,14 @@ class BackingStoreDriver:
             self._tasks.spawn(self._acquire_slots(), "cache-acquire-slots")
             return
         if kind is TakeOverSlots:
-            self._take_over_slots(effect)
+            self._tasks.spawn(self._take_over_slots(effect), "cache-take-over")
             return
         if kind is Heartbeat:
             heartbeat = self._memory.fence(effect.slot, "", effect.version)
             heartbeat.add_done_callback(partial(self._on_heartbeat, effect))
             return
         if kind is ProbeSlot:
-            self._probe_owner(effect)
+            self._tasks.spawn(self._probe_owner(effect), "cache-probe")
             return
         memory, key, slot = self._memory, effect.key, effect.slot
         if kind is ReadStore:
@@ -148,9 +155,10 @@ class BackingStoreDriver:
 
     async def _acquire_slots(self) -> None:
         """Acquire ownership of this node's hash slots in the backing store, retrying until done."""
-        slots = self._slots_of(self._node_id)
+        slots, must_wait = self._slots_of(self._node_id), False
         while True:
             try:
+                must_wait = must_wait or await self._has_absent_owner(slots)
                 sequences = await self._memory.acquire_slots(self._owner, self._epoch, slots)
             except DssError as error:
                 if self.problem != error.message:
@@ -159,69 +167,67 @@ class BackingStoreDriver:
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
             self.problem = ""
+            if must_wait:
+                await asyncio.sleep((limits.CACHE_DISPLACED_MS + self._lease_ms) / 1_000)
             self._emit(SlotsAcquired(sequences, unix_ms()))
             for warning in self._memory.warnings():
                 log.warning("%s", warning)
             return
 
+    async def _has_absent_owner(self, slots: list[int]) -> bool:
+        """Return True if an unreachable peer may cache these slots, under an earlier peer list."""
+        absent = {n for n in self._slots if n != self._node_id and not self._is_connected(n)}
+        records = await asyncio.gather(*map(self._memory.slot_owner, slots if absent else ()))
+        owners = map(SlotOwner.parse, {record.name for record in records})
+        return any(owner.node in absent and not owner.attempt for owner in owners)
+
     async def renew_slots(self) -> None:
         """Restore any lost records that name this node as the owner of its hash slots.
 
-        The records are in the backing store. Call this before a graceful shutdown, because another
-        node can take over only the slots that have such a record.
+        The records are in the backing store. Call this before a graceful shutdown, because only
+        this process can tell which values a rollback has made stale.
         """
         fences = [self._memory.fence(slot, "", 0) for slot in self._slots_of(self._node_id)]
         with suppress(TimeoutError):
             async with asyncio.timeout(limits.CACHE_HAND_OVER_MS / 1000):
                 await asyncio.gather(*fences, return_exceptions=True)
 
-    async def refresh_next_slots(self) -> None:
-        """Check a few of the records that name this node as a hash slot's owner; restore lost ones.
+    async def refresh_next_slots(self, replaced_homes: Iterable[str]) -> None:
+        """Read the next few records of the slots that this node serves, and restore its own.
 
-        The records are in the backing store. If this node crashes, another node can take over only
-        the slots that have one. Reading a record also marks it as recently used, so that Redis does
-        not evict it.
-
-        Each call continues where the previous one stopped. A failed check is retried in the next
-        pass over the slots.
+        This repairs a rollback while this process can still detect it, and reveals a node with
+        another peer list. It also keeps Redis from evicting the records.
         """
-        reads = [
-            self._memory.read(slot, "") for slot in islice(self._refresh_order, SLOTS_PER_REFRESH)
-        ]
-        await asyncio.gather(*reads, return_exceptions=True)
+        if not (slots := list(islice(self._unrefreshed, SLOTS_PER_REFRESH))):
+            homes = (self._node_id, *replaced_homes)
+            self._unrefreshed = (slot for home in homes for slot in self._slots_of(home))
+            slots = list(islice(self._unrefreshed, SLOTS_PER_REFRESH))
+        reads = [self._memory.read(slot, "") for slot in slots]
+        results = zip(slots, await asyncio.gather(*reads, return_exceptions=True), strict=True)
+        lost = {slot for slot, result in results if isinstance(result, OwnershipLost)}
+        if lost and not lost.isdisjoint(self._slots_of(self._node_id)):
+            self._emit(HeartbeatResult(self._clock_ms(), lost=True))
 
     def _slots_of(self, home: str) -> list[int]:
-        return [slot for slot in range(SLOTS) if self._ring.owner(slot) == home]
+        return self._slots.get(home, [])
 
-    def _take_over_slots(self, effect: TakeOverSlots) -> None:
+    async def _take_over_slots(self, effect: TakeOverSlots) -> None:
         """Take over the hash slots of a cache node that is shutting down or has failed."""
-        home, boot = effect.home, effect.home_boot
-
-        def done(future: asyncio.Future[dict[int, int]]) -> None:
-            if future.cancelled():
-                return
-            error = future.exception()
-            if error is not None:
-                reason = f"cannot take over for {home}: {error}"
-                if reason != self._last_takeover_error:
-                    log.info("%s", reason)
-                self._last_takeover_error = reason
-                if not isinstance(error, OwnershipLost):
-                    failed = SlotTakeoverFailed(home, boot)
-                    call_later = asyncio.get_running_loop().call_later
-                    # The lambda reads `_emit` late, so that `retire` also discards this event.
-                    call_later(RETRY_DELAY_S, lambda: self._emit(failed))
-            else:
-                self._last_takeover_error = ""
-                acquired = future.result()
-                log.info(
-                    "took over for %s: this node now serves %d of its slots", home, len(acquired)
-                )
-                self._emit(SlotsTakenOver(home, boot, acquired, unix_ms()))
-
-        slots, previous_owner = self._slots_of(home), _owner_name(home, boot)
-        takeover = self._memory.acquire_slots(self._owner, self._epoch, slots, previous_owner)
-        takeover.add_done_callback(done)
+        home, owner, slots = effect.home, effect.owner, self._slots_of(effect.home)
+        try:
+            taken = await self._memory.acquire_slots(owner, self._epoch, slots, effect.predecessor)
+        except DssError as error:
+            reason = f"cannot take over for {home}: {error}"
+            if reason != self._last_takeover_error:
+                log.info("%s", reason)
+            self._last_takeover_error = reason
+            await asyncio.sleep(RETRY_DELAY_S)
+            self._emit(SlotsTakenOver(home, owner, {}, has_failed=True))
+            return
+        self._last_takeover_error = ""
+        if taken:
+            log.info("took over for %s: this node now owns its %d slots", home, len(taken))
+        self._emit(SlotsTakenOver(home, owner, taken, unix_ms()))
 
     async def owner(self) -> str:
         """Ask the backing store whether another process has taken over this node's keys.
@@ -235,7 +241,9 @@ class BackingStoreDriver:
             except DssError:
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
-            return "" if owner.name == self._owner else owner.name.partition("/")[0]
+            found = SlotOwner.parse(owner.name)
+            is_own_takeover = found.attempt and found.node == self._node_id
+            return "" if owner.name == self._owner or is_own_takeover else found.node
 
     def _on_heartbeat(self, effect: Heartbeat, future: asyncio.Future[Stored | None]) -> None:
         if future.cancelled():
@@ -244,29 +252,23 @@ class BackingStoreDriver:
         if lost or future.exception() is None:
             self._emit(HeartbeatResult(effect.sent_ms, lost))
 
-    def _probe_owner(self, effect: ProbeSlot) -> None:
-        """Read another node's heartbeat from the backing store, and emit it as a ProbeResult.
+    async def _probe_owner(self, effect: ProbeSlot) -> None:
+        """Emit the owner of a home's first slot, and the heartbeat in that owner's first slot.
 
-        The heartbeat is the sequence number in the ownership record of that node's first hash slot.
-        The ProbeResult also reports whether this process has taken over that slot.
+        The records say which slot that is, because the owner may still have another peer list.
         """
-        home, boot = effect.home, effect.home_boot
-        slots = self._slots_of(home)
-        if not slots:
-            self._emit(ProbeResult(home, boot, 0, 0))
+        last = max(slots[0] for slots in self._slots.values())
+        reads = map(self._memory.slot_owner, range(last + 1))
+        results = await asyncio.gather(*reads, return_exceptions=True)
+        if len(records := [each for each in results if isinstance(each, Owner)]) <= last:
             return
-
-        def done(future: asyncio.Future[Owner]) -> None:
-            if future.cancelled() or future.exception() is not None:
-                return
-            owner = future.result()
-            sequence = owner.sequence if owner.name == _owner_name(home, boot) else 0
-            own_sequence = owner.sequence if owner.name == self._owner else 0
-            self._emit(
-                ProbeResult(home, boot, slots[0], sequence, effect.sent_ms, own_sequence, unix_ms())
-            )
-
-        self._memory.slot_owner(slots[0]).add_done_callback(done)
+        record = records[self._slots_of(effect.home)[0]]
+        owner = SlotOwner.parse(record.name)
+        if owner.node == effect.home and record.sequence < CLOCK_SEQUENCE_MIN:
+            return  # That release has no ownership lease, so no wait makes a takeover safe.
+        process = str(SlotOwner(owner.node, owner.boot))
+        heartbeat = next((each.sequence for each in records if each.name == process), 0)
+        self._emit(ProbeResult(effect.home, record.name, heartbeat, effect.sent_ms, unix_ms()))
 
     def _on_read(
         self, effect: ReadStore | FenceStore, future: asyncio.Future[Stored | None]
@@ -302,8 +304,3 @@ class BackingStoreDriver:
         unknown = isinstance(error, StoreUnknown) or not isinstance(error, DssError)
         code = error.code if isinstance(error, StoreUnavailable) else StoreUnavailable.code
         self._emit(StoreFailed(key, txn, unknown, reason, lost, code))
-
-
-def _owner_name(node_id: str, boot_id: str) -> str:
-    """Return the name under which the backing store records a process as a hash slot's owner."""
-    return f"{node_id}/{boot_id}"

@@ -185,6 +185,8 @@ class CacheProcess:
             self.core.epoch,
             self._on_store_event,
             self._clock_ms,
+            self._transport.peer,
+            self._lease_ms,
         )
 
     # --- lifecycle --------------------------------------------------------------------------
@@ -217,7 +219,7 @@ class CacheProcess:
             now_ms, ownership_lease = self._clock_ms(), self.core.ownership
             has_lease = ownership_lease is not None and now_ms < ownership_lease.until_ms
             if serving and has_lease and not self.core.directory.unavailable_reason(now_ms):
-                await self._store_driver.refresh_next_slots()
+                await self._store_driver.refresh_next_slots(self.core.handover.replaced_homes)
 
     async def _start_when_agreed(self) -> None:
         """Wait until all cache nodes have the same peer list, and then start serving.
@@ -243,13 +245,15 @@ class CacheProcess:
         """
         await self._tasks.stop()
         await self._hand_over_keys()
+        if self.is_running and not self.core.handover.successor:
+            await self._drain()
         await self.waits.close()
 
     async def _hand_over_keys(self) -> None:
-        if self._stopped or self._failure or not self._agreement.started:
+        if not self.is_running:
             return
         handover = self.core.handover
-        if not self.core.directory.unavailable_reason(self._clock_ms()):
+        if self.core.peers.has_store and handover.is_serving(self._clock_ms()):
             await self._store_driver.renew_slots()
         self._inbox.append(Leave())
         self._cycle()
@@ -261,14 +265,13 @@ class CacheProcess:
         deadline = self._loop.time() + limits.CACHE_HAND_OVER_MS / 1000 + POLL_INTERVAL_S
         # Polling is acceptable here: the wait is bounded and rare.
         while handover.stage is not Stage.DONE and self._loop.time() < deadline:
-            if self._failure:
+            if self._failure or (handover.successor and not self.core.peers.has_store):
                 break
             await asyncio.sleep(POLL_INTERVAL_S)
         if handover.successor:
             log.info("%s serves this node's keys until it is back", handover.successor)
         else:
-            log.info("no node took over; this node's keys are unavailable until it is back")
-            await self._drain()
+            log.info("no node took over; any remaining node takes the keys as after a crash")
 
     async def _drain(self) -> None:
         """Reject new cache operations from any node, and wait a bounded time for running ones."""
@@ -278,7 +281,9 @@ class CacheProcess:
             self._cycle()
         deadline = self._loop.time() + limits.CACHE_HAND_OVER_MS / 1000
         # Polling is acceptable here: the wait is bounded and rare.
-        while self.core.is_busy and self._loop.time() < deadline:  # noqa: ASYNC110
+        while self.core.is_busy and self._loop.time() < deadline:
+            if not self.core.peers.has_store:
+                break
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def stop(self) -> None:
@@ -308,7 +313,9 @@ class CacheProcess:
             "this node was silent and lost its keys (now served by %s): restarting the cache",
             owner or "no node",
         )
-        await self._restart()
+        # An added node may have taken the slots, so a postponed peer list must not wait any longer.
+        nodes = self._target_nodes = self._configured_nodes
+        await self._restart(None if nodes == self.peers.keys() else nodes)
 
     def reset(self, reason: str) -> None:
         """Stop serving at once, and start again with an empty cache."""
@@ -419,6 +426,18 @@ class CacheProcess:
         self._next_ref += 1
         self._pending[ref] = future
         return ref, future
+
+    def now_ms(self) -> int:
+        return self._clock_ms()
+
+    @property
+    def is_running(self) -> bool:
+        """True while the core processes events."""
+        return self._agreement.started and not (self._failure or self._stopped)
+
+    def notify(self, event: Event) -> None:
+        if self.is_running:
+            self._enqueue(event)
 
     def _enqueue(self, event: Event) -> None:
         self._inbox.append(event)

@@ -11,6 +11,8 @@ import asyncio
 from functools import cached_property
 from typing import Any
 
+import msgspec
+
 from dss.base import limits
 from dss.core.mesi.effects import (
     CacheResult,
@@ -25,6 +27,15 @@ from dss.core.mesi.messages import DELETE, RequestId
 from dss.services.cache.diagnostics import Diagnostics
 from dss.services.cache.process import CacheProcess, result_at
 from dss.services.cache.views import HomeNode, Homes
+
+
+class UnreachedHome(msgspec.Struct, frozen=True):
+    """A home to whose keys this node has no working route."""
+
+    owner: str
+    """The live node that serves the keys, or "" if none is known."""
+    wait_ms: int
+    """How long this node's takeover must still wait for the home's leases to expire, or 0."""
 
 
 class CacheService(CacheProcess):
@@ -45,7 +56,20 @@ class CacheService(CacheProcess):
         reason = self._failure or self.core.directory.unavailable_reason(self._clock_ms())
         if reason and self._store_driver.problem:
             return f"{reason}: {self._store_driver.problem}"
+        peers, may_be_replaced = self.core.peers, self.core.directory.uncached
+        if may_be_replaced and not peers.has_store and peers.has_peer_with_store(self._clock_ms()):
+            return "this node cannot reach the backing store, so other cache nodes serve its keys"
         return reason or None
+
+    def unreached_homes(self) -> dict[str, UnreachedHome]:
+        routes, takeovers, now_ms = self._agent.routes, self.core.takeovers, self._clock_ms()
+        found = {}
+        for home in self.core.peers.processes:
+            owner = routes.unreachable_owner(home, now_ms)
+            wait_ms = takeovers.wait_ms(home, now_ms) if takeovers else 0
+            if owner or wait_ms or not routes.is_usable(routes.node_of(home)):
+                found[home] = UnreachedHome(owner, wait_ms)
+        return found
 
     def status(self) -> dict[str, Any]:
         """Return a JSON-serializable summary for status pages."""
@@ -57,6 +81,7 @@ class CacheService(CacheProcess):
             "bytes": self._agent.held_bytes,
             "directory_lines": self.core.directory.entry_count,
             "epoch": self.core.epoch,
+            "unreached_homes": msgspec.to_builtins(self.unreached_homes()),
         }
 
     def homes(self) -> Homes:

@@ -1,8 +1,8 @@
 """Watches a cache node's backing store: its reachability, usage, data losses and replication.
 
 A node that reaches neither the store nor a peer has no ownership lease, and can serve no request.
-Its peers may have taken over its keys, so it sends its clients to them. No other problem of the
-store affects readiness, because the peers have the same problem.
+Its peers may have taken over its keys, so it sends its clients to them. A node that has only lost
+the store stays ready until a peer has taken over, because the peers may have the same problem.
 """
 
 from __future__ import annotations

@@ -38,6 +38,10 @@ STORE_ROLES: Final = Method[bytes, Response]("meta.store_roles", 4_000)
 """The RPC by which a cache node swaps the `StoreRoles` in its body. With an empty body, it reads
 the lock node's own copy, which may be outdated.
 """
+CACHE_LEASES: Final = Method[int, Response]("meta.cache_leases", 2_000)
+"""The RPC that records the calling cache node's lease length. The response's `leases` has those of
+all cache nodes, and is missing below feature level 6.
+"""
 INSTALLATION: Final = Method[bytes, InstallationId]("meta.id", 1_000)
 """The RPC that returns the installation id, which is empty if none has been chosen yet. A lock node
 without a leader refuses it, because its directory may be a stray copy.

@@ -35,6 +35,7 @@ from dss.core.metadata.commands import (
     Origin,
     Partition,
     PutQueue,
+    RecordCacheLease,
     RegisterNode,
     Replica,
     SetInstallation,
@@ -48,6 +49,7 @@ from dss.core.metadata.machine import MetaMachine
 from dss.core.ring.placement import place
 from dss.engine.ports import Consensus
 from dss.services.metadata.calls import (
+    CACHE_LEASES,
     INSTALLATION,
     PROPOSE,
     REGISTER,
@@ -137,6 +139,7 @@ class MetadataService:
         self._transport.on_call(PROPOSE.name, self._on_propose)
         self._transport.on_call(REGISTER.name, self._on_register)
         self._transport.on_call(STORE_ROLES.name, self._on_store_roles)
+        self._transport.on_call(CACHE_LEASES.name, self._on_cache_leases)
         INSTALLATION.serve(self._transport, self._on_installation)
         self._consensus.on_applied(META_GROUP, self._applied)
         self._consensus.on_role(self._role_changed)
@@ -249,6 +252,17 @@ class MetadataService:
             self._consensus.submit(META_GROUP, (1,), item, (command,), sink)
         else:
             sink.respond(1, 200, {"roles": machine.store_roles})
+
+    def _on_cache_leases(self, peer: Peer, body: bytes, reply: Reply) -> None:
+        machine, sink = self._machine(), _ReplySink(reply, "")
+        if machine is None:
+            raise Unavailable("the metadata group is not bootstrapped yet")
+        arguments = {"node_id": peer.node_id, "lease_ms": CACHE_LEASES.request.decode(body)}
+        is_supported = machine.level >= RecordCacheLease.since_level
+        # The Sync keeps a node without a leader from reporting its outdated level.
+        command = msgspec.convert(arguments, RecordCacheLease) if is_supported else Sync()
+        item = self._codec.encode_item(1, command)
+        self._consensus.submit(META_GROUP, (1,), item, (command,), sink)
 
     def _on_register(self, peer: Peer, body: bytes, reply: Reply) -> None:
         role = self._config.role_of(peer.node_id) or peer.role

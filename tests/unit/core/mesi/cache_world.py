@@ -59,6 +59,7 @@ from dss.core.mesi.messages import (
     TakeoverMessage,
 )
 from dss.core.mesi.node import CacheNode
+from dss.core.mesi.owners import SlotOwner
 from dss.core.mesi.states import State
 
 LEASE_MS = 400
@@ -142,9 +143,9 @@ class SimMemory:
         return fx.StoreWritten(key, txn, found)
 
     def take_over_slots(
-        self, owner: str, effect: fx.TakeOverSlots, sent_at: int, world: World
+        self, effect: fx.TakeOverSlots, sent_at: int, world: World
     ) -> dict[int, int]:
-        slots, after = world.slots_of(effect.home), effect.home_boot
+        slots, owner, after = world.slots_of(effect.home), effect.owner, effect.predecessor
         numbers = tables.acquire_slots(self.database, owner, 1, slots, sent_at * 1_000, after)
         assert numbers is not None
         for slot in numbers:
@@ -157,11 +158,6 @@ class SimMemory:
         query = "SELECT owner, sequence FROM slots WHERE slot=?"
         row: tuple[str, int] | None = self.database.execute(query, (slot,)).fetchone()
         return row
-
-    def owner(self, slot: int) -> str:
-        """Return the id of the node that the backing store lists as owner of a hash slot, or ""."""
-        row = self.row(slot)
-        return row[0].partition("#")[0] if row else ""
 
     def copy(self) -> Rows:
         return {
@@ -247,10 +243,10 @@ class SimNode:
         for slot in slots:
             self.world.accept_rollback(slot)
         self.world.taken.difference_update(slots)
-        now = self.world.now
-        numbers = tables.acquire_slots(self.world.memory.database, self.boot, 1, slots, now * 1_000)
+        now, owner = self.world.now, f"{self.name}/{self.boot}"
+        numbers = tables.acquire_slots(self.world.memory.database, owner, 1, slots, now * 1_000)
         assert numbers is not None
-        self.ledger.on_acquired(self.boot, 1, numbers)
+        self.ledger.on_acquired(owner, 1, numbers)
         self.feed(fx.SlotsAcquired(numbers, now))
 
     def connect(self, other: SimNode) -> None:
@@ -348,6 +344,9 @@ class SimNode:
         world, boots = self.world, self.boots
         assert self.core is not None
         clock = self.clock()
+        if self.core.needs_leases:
+            lease_ms = 3 * LEASE_MS if world.mixed_leases else LEASE_MS
+            events = [*events, fx.LeasesRecorded(tuple((n, lease_ms) for n in world.names), clock)]
         for effect in self.core.step(events, clock):
             self.execute(effect)
         if world.takeover_enabled and self.core.directory.withdrawal_reason:
@@ -409,14 +408,13 @@ class SimNode:
                     ledger.acknowledge(effect.slot, effect.version)
                 event = fx.HeartbeatResult(effect.sent_ms, status != batching.OK)
             else:
-                slot = min(world.slots_of(effect.home), default=-1)
-                row = world.memory.row(slot)
-                number = row[1] if row and row[0] == effect.home_boot else 0
-                own_sequence = row[1] if row and row[0] == self.boot else 0
-                event = fx.ProbeResult(
-                    effect.home, effect.home_boot, slot, number, effect.sent_ms, own_sequence,
-                    world.now,
-                )  # fmt: skip
+                if not (slots := world.slots_of(effect.home)):
+                    return
+                name = tables.slot_owner(world.memory.database, slots[0]).name
+                node, boot = SlotOwner.parse(name)[:2]
+                own = world.memory.row(min(world.slots_of(node), default=-1))
+                heartbeat = own[1] if own and own[0] == f"{node}/{boot}" else 0
+                event = fx.ProbeResult(effect.home, name, heartbeat, effect.sent_ms, world.now)
             if world.random.random() >= world.memory_faults:
                 wait = world.random.randint(0, 5)
                 world.after(wait, lambda: self.feed(event) if self.boots == boots else None)
@@ -431,21 +429,21 @@ class SimNode:
         world, boots, ledger = self.world, self.boots, self.ledger
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
         late = world.memory_faults > 0 and world.random.random() < 0.3
-        sent_at, owner = self.memory_free_at, self.boot
+        sent_at, owner = self.memory_free_at, effect.owner
 
         def sent() -> None:
             if self.is_severed():
                 if not late:
                     timed_out()
                 return
-            numbers = world.memory.take_over_slots(owner, effect, sent_at, world)
+            numbers = world.memory.take_over_slots(effect, sent_at, world)
             if not late and self.boots == boots and self.core is not None:
                 ledger.on_acquired(owner, 1, numbers, is_failover=True)
-                self.feed(fx.SlotsTakenOver(effect.home, effect.home_boot, numbers, world.now))
+                self.feed(fx.SlotsTakenOver(effect.home, owner, numbers, world.now))
 
         def timed_out() -> None:
             if self.boots == boots:
-                self.feed(fx.SlotTakeoverFailed(effect.home, effect.home_boot))
+                self.feed(fx.SlotsTakenOver(effect.home, owner, {}, has_failed=True))
 
         if late:
             world.at(sent_at + world.random.randint(0, 2_000), sent)
@@ -817,9 +815,8 @@ class World:
 
     def has_failover_home(self, key: str) -> bool:
         """Return True if `key` has failed over from the node that normally owns it to another."""
-        home, owner = self.home_of(key), self.memory.owner(self.slot_of(key))
-        core = self.nodes[owner].core if owner else None
-        return owner != home and core is not None and home in core.handover.replaced_homes
+        row, cores = self.memory.row(self.slot_of(key)), (n.core for n in self.nodes.values())
+        return any(row and c and c.handover.serves_as(self.home_of(key), row[0]) for c in cores)
 
 
 def linearizable(operations: list[Operation]) -> bool:

@@ -118,14 +118,11 @@ def test_no_peer_or_a_legacy_peer__shuts_down_without_a_handover(others: list[st
 def test_taking_over_the_slots_fails__is_retried_until_the_home_is_back() -> None:
     successor = node("b")
     link_to(successor, "a", "c")
-    again = [fx.TakeOverSlots("a", "a1")]
-    assert successor.step([received("a", ms.HandoverRequest(1, "a1"))], 5_000) == again
-    failed = fx.SlotTakeoverFailed("a", "a1")
-    assert successor.step([failed], 5_500) == again
-    successor.step([fx.LinkDown("a")], 5_600)
-    assert successor.step([failed], 6_000) == again
+    (first,) = successor.step([received("a", ms.HandoverRequest(1, "a1"))], 5_000)
+    (second,) = successor.step([fx.SlotsTakenOver("a", first.owner, {}, has_failed=True)], 5_500)
+    assert first == second
     successor.step([fx.LinkUp("a", "a2", True)], 6_100)
-    assert successor.step([failed], 6_500) == []
+    assert successor.step([fx.SlotsTakenOver("a", second.owner, {}, has_failed=True)], 6_500) == []
 
 
 def test_all_nodes_shut_down_at_once__none_waits() -> None:
@@ -225,9 +222,9 @@ def test_home_is_back__its_failover_home_finishes_open_requests_and_ends() -> No
     successor = node("b")
     link_to(successor, "a", "c")
     assert successor.step([received("a", ms.HandoverRequest(1, "a1"))], 5_000) == [
-        fx.TakeOverSlots("a", "a1")
+        fx.TakeOverSlots("a", "b/b1/1/a1/0", "a/a1")
     ]
-    outgoing = successor.step([fx.SlotsTakenOver("a", "a1", {0: 50})], 5_001)
+    outgoing = successor.step([fx.SlotsTakenOver("a", "b/b1/1/a1/0", {0: 50})], 5_001)
     assert ("c", ms.FailoverStarted(1, "a", "a1")) in sent(outgoing)
     assert successor.handover.replaced_homes == ["a"]
     read_request = ms.GetShared("k", 1, "b1", 1, 1, 5_000)
@@ -249,7 +246,7 @@ def test_slots_are_taken_over_after_the_home_is_back__no_failover_starts() -> No
     late.step([received("a", ms.HandoverRequest(1, "a1"))], 5_000)
     back = [fx.LinkUp("a", "a2", True), fx.Receive("a", "a2", ms.Serving(1, "a2"))]
     late.step(back, 5_001)
-    assert late.step([fx.SlotsTakenOver("a", "a1", {0: 50})], 5_002) == []
+    assert late.step([fx.SlotsTakenOver("a", "b/b1/1/a1/0", {0: 50})], 5_002) == []
     assert late.handover.replaced_homes == []
 
 

@@ -6,23 +6,24 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from cache_cluster import cluster
 from cache_near import simulate_near_caches
 from cache_simulation import judge
 from cache_world import World
-from takeover_steps import node, received, sent, take_over
+from takeover_steps import SUCCESSOR, node, received, sent, take_over, tick
 from waiting import until
 
-from dss.backing_store.ports import StoreUnavailable
+from dss.backing_store.ports import Owner, StoreUnavailable
 from dss.base import limits
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
 from dss.core.mesi import takeover
 from dss.core.mesi.messages import PUT
 from dss.core.mesi.node import CacheNode
-from dss.core.mesi.ownership import OwnershipLease
+from dss.core.mesi.ownership import NEVER_MS, OwnershipLease
 from dss.core.mesi.takeover import TakeoverMonitor
 from dss.core.ring.ring import Ring
 from dss.services.cache import backing_store
@@ -107,24 +108,20 @@ def test_home_fails__successor_serves_after_the_safety_wait(
     successor = node("b", *peers)
     takeover_ms, takeover_effects = take_over(successor, [50] * 9)
     assert 5_600 < takeover_ms < 6_000
-    assert (
-        sent(
-            successor.step([received("a", ms.OwnershipCheck(1, "a1", 9))], takeover_ms),
-            ms.OwnershipAck,
-        )
-        == []
-    )
+    checked = successor.step([received("a", ms.OwnershipCheck(1, "a1", 9))], takeover_ms)
+    assert [ack.sent_ms for ack in sent(checked, ms.OwnershipAck)] == [NEVER_MS]
     assert sent(takeover_effects, ms.HomeFailed) == [], "the takeover may still fail"
-    claimed = successor.step([fx.SlotsTakenOver("a", "a1", {0: 60})], takeover_ms)
+    claimed = successor.step([fx.SlotsTakenOver("a", SUCCESSOR, {0: 60})], takeover_ms)
     assert len(sent(claimed, ms.HomeFailed)) == len(peers) - 1
     if acked:
         successor.step([received("c", ms.HomeFailedAck(1, "a", "a1"))], takeover_ms + 5)
     from_ms = takeover_ms + leases * 1_003
-    successor.step([fx.Read(1, "k"), fx.Tick()], from_ms - 1)
-    assert fx.ProbeSlot("a", "a1", from_ms) in successor.step([fx.Tick()], from_ms)
-    successor.step([fx.ProbeResult("a", "a1", 0, 0, from_ms - 1, own_sequence=60)], from_ms)
+    successor.step([fx.Read(1, "k")], from_ms - 9)
+    tick(successor, from_ms - 9)
+    assert fx.ProbeSlot("a", from_ms) in tick(successor, from_ms)
+    successor.step([fx.ProbeResult("a", SUCCESSOR, 0, from_ms - 1)], from_ms)
     assert successor.handover.replaced_homes == [], "an earlier probe proves nothing"
-    effects = successor.step([fx.ProbeResult("a", "a1", 0, 0, from_ms, own_sequence=60)], from_ms)
+    effects = successor.step([fx.ProbeResult("a", SUCCESSOR, 0, from_ms)], from_ms)
     assert successor.handover.replaced_homes == ["a"]
     assert [e for e in effects if isinstance(e, fx.ReadStore)], "the parked read proceeds"
 
@@ -143,7 +140,7 @@ def test_home_is_back_before_the_takeover_completes__no_failover_starts() -> Non
     successor = node("b", "a", "c")
     takeover_ms, _ = take_over(successor, [50] * 9)
     successor.step([fx.LinkUp("a", "a2", True)], takeover_ms + 1)
-    successor.step([fx.SlotsTakenOver("a", "a1", {0: 60})], takeover_ms + 2)
+    successor.step([fx.SlotsTakenOver("a", SUCCESSOR, {0: 60})], takeover_ms + 2)
     successor.step([fx.Tick()], takeover_ms + 5_000)
     assert successor.handover.replaced_homes == []
     assert not successor.agent.routes.has_left("a")
@@ -162,23 +159,46 @@ def test_home_failed_is_announced__peers_drop_their_copies() -> None:
     assert reader.agent.lookup("k", 5_004) is None
 
 
-def test_home_sends_heartbeats_or_is_already_replaced__no_takeover() -> None:
-    assert take_over(node("b", "a"), list(range(50, 70))) == (0, [])
+@pytest.mark.parametrize("owner", ["a/a1", "c/c2/1/a1/1000", "c/c2"])
+def test_unreachable_owner_sends_heartbeats__it_keeps_the_keys_and_is_named(owner: str) -> None:
+    other = node("b", "a", "c")
+    other.step([fx.LinkDown("c")], 5_000)
+    assert take_over(other, list(range(50, 60)), owner) == (0, [])
+    (result,) = other.step([fx.Write(1, "k", PUT, b"v")], 8_100)
+    assert (result.status, result.code, result.home) == (503, "home_unavailable", owner[0])
+
+
+@pytest.mark.parametrize("owner", ["", "a/a2", "c/c0", "c/c0/1//0"])
+def test_home_may_have_another_lease__the_longest_is_assumed_until_the_lock_nodes_respond(
+    owner: str,
+) -> None:
     successor = node("b", "a")
-    successor.step([fx.LinkDown("a")], 5_000)
-    successor.step([fx.Tick()], 5_000)
-    successor.step([fx.ProbeResult("a", "a1", 0, 0)], 5_001)
-    assert successor.takeovers is not None
-    assert successor.takeovers.next_deadline_ms() == fx.FOREVER_MS
+    now_ms, (request,) = take_over(successor, [50] * 20, owner)
+    assert request.predecessor == owner
+    successor.step([fx.SlotsTakenOver("a", request.owner, {0: 60})], now_ms)
+    successor.step([fx.LeasesRecorded((("a", 1_000),), now_ms - 1)], now_ms)
+    assert successor.takeovers.wait_ms("a", now_ms) // 1_000 == 60 + 1, "that may be outdated"
+    assert successor.needs_leases
+    successor.step([fx.LeasesRecorded((("a", 7_000),), now_ms + 1)], now_ms + 2)
+    assert successor.takeovers.wait_ms("a", now_ms) // 1_000 == 7 + 1
+    assert not successor.needs_leases
+
+
+def test_lease_above_the_default__begins_once_it_is_recorded() -> None:
+    home = node("a", "b", lease_ms=1_500)
+    home.step([received("b", ms.OwnershipAck(1, "a1", 2_000)), fx.HeartbeatResult(2_000)], 2_001)
+    assert not write(home, 2_002)
+    home.step([fx.LeasesRecorded((), 2_003)], 2_004)
+    assert write(home, 2_005)
 
 
 def test_store_was_down__the_home_gets_time_to_send_a_heartbeat() -> None:
     successor = node("b", "a")
     successor.step([fx.LinkDown("a")], 5_000)
-    successor.step([fx.ProbeResult("a", "a1", 0, 50)], 5_001)
-    assert successor.step([fx.ProbeResult("a", "a1", 0, 50)], 9_000) == []
-    successor.step([fx.ProbeResult("a", "a1", 0, 50)], 9_333)
-    assert fx.TakeOverSlots("a", "a1") in successor.step([fx.ProbeResult("a", "a1", 0, 50)], 9_667)
+    for now_ms in (5_001, 9_000, 9_333):
+        assert successor.step([fx.ProbeResult("a", "a/a1", 50, now_ms)], now_ms) == []
+    effects = successor.step([fx.ProbeResult("a", "a/a1", 50, 9_667)], 9_667)
+    assert effects == [fx.TakeOverSlots("a", SUCCESSOR, "a/a1")]
 
 
 def test_link_to_the_home_flaps__a_read_fails_within_a_bounded_time() -> None:
@@ -219,6 +239,7 @@ def test_home_is_silent__a_write_waits_for_the_successor() -> None:
     """If the write were sent to the silent home, its outcome would be unknown."""
     reader, _ = silent_home(newer=True)
     assert sent(reader.step([fx.Write(2, "l", PUT, b"v")], 6_200), ms.GetExclusive) == []
+    tick(reader, 7_400)
     news = reader.step([received("b", ms.FailoverStarted(1, "a", "a1"))], 7_500)
     receivers = [
         e.peer for e in news if isinstance(e, fx.Send) and type(e.message) is ms.GetExclusive
@@ -234,7 +255,7 @@ def test_legacy_home_is_silent__reads_fail_without_waiting_for_a_successor() -> 
 def test_two_candidates__the_next_by_name_takes_over_first() -> None:
     first, _ = take_over(node("b", "a", "c"), [50] * 20)
     second, _ = take_over(node("c", "a", "b"), [50] * 20)
-    assert first < 6_000 < 6_600 < second
+    assert first < 6_000 < second
 
 
 def simulate_failovers(seed: int, **kinds: Any) -> World:
@@ -330,7 +351,7 @@ def successor_confirms_ownership_during_takeover(patch: pytest.MonkeyPatch) -> N
     def buggy(
         self: TakeoverMonitor, peer: str, boot: str, message: ms.OwnershipCheck, now_ms: int
     ) -> None:
-        self._out.append(fx.Send(peer, ms.OwnershipAck(self._epoch, boot, message.sent_ms)))
+        self._agent.emit(fx.Send(peer, ms.OwnershipAck(1, boot, message.sent_ms)))
 
     patch.setattr(TakeoverMonitor, "on_ownership_check", buggy)
 
@@ -381,7 +402,6 @@ def test_node_dies__successor_serves_its_keys_until_it_returns(
 def test_node_rejoins__its_pending_takeover_is_not_retried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The new core would mistake the result for a handover, and skip the safety wait."""
     monkeypatch.setattr(backing_store, "RETRY_DELAY_S", 0.01)
 
     async def main() -> None:
@@ -389,12 +409,27 @@ def test_node_rejoins__its_pending_takeover_is_not_retried(
         memory: Any = SimpleNamespace(acquire_slots=lambda *_: claim)
         events: list[fx.Event] = []
         work = BackingStoreDriver(memory, Ring(["a", "b"]), "b", "b1", 1, events.append, lambda: 0)
-        work.execute(fx.TakeOverSlots("a", "a1"), 0)
+        work.execute(fx.TakeOverSlots("a", SUCCESSOR, "a/a1"), 0)
         claim.set_exception(StoreUnavailable("it is away"))
         await asyncio.sleep(0)
         work.retire()
         await asyncio.sleep(0.05)
         assert events == []
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("sequence", "results"), [(7, 0), (1_800_000_000_000_000, 1)])
+def test_owner_of_a_release_without_ownership_leases__is_never_reported_as_stalled(
+    sequence: int, results: int
+) -> None:
+    async def main() -> None:
+        memory = SimpleNamespace(slot_owner=AsyncMock(return_value=Owner("a/a1", sequence)))
+        events = []
+        work = BackingStoreDriver(memory, Ring(["a", "b"]), "b", "b1", 1, events.append, lambda: 0)
+        work.execute(fx.ProbeSlot("a", 0), 0)
+        await work._tasks.wait()
+        assert len(events) == results
 
     asyncio.run(main())
 

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 from cache_simulation import settle
 from cache_world import LEASE_MS, SimNode, World
-from takeover_steps import node, received, sent, take_over
+from takeover_steps import SUCCESSOR, node, received, sent, take_over
 
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
@@ -91,17 +91,15 @@ def test_value_read_under_an_expired_ownership_lease__is_returned_but_not_cached
     assert (grant.value, grant.state) == (b"v", 0)
 
 
-def test_final_probe_is_lost_or_finds_a_late_takeover__successor_waits_and_probes_again() -> None:
+@pytest.mark.parametrize("found", [SUCCESSOR, "b/b1/7/a1/1000", "a/a1", ""])
+def test_final_probe__is_repeated_and_must_find_the_name_of_this_takeover(found: str) -> None:
     successor = node("b", "a")
     take_over(successor, [50] * 9)
-    successor.step([fx.SlotsTakenOver("a", "a1", {0: 60})], 6_000)
+    successor.step([fx.SlotsTakenOver("a", SUCCESSOR, {0: 60})], 6_000)
     for now_ms in (7_003, 7_336):
-        assert fx.ProbeSlot("a", "a1", now_ms) in successor.step([fx.Tick()], now_ms)
-    successor.step([fx.ProbeResult("a", "a1", 0, 0, 7_336, own_sequence=55)], 7_400)
-    assert successor.handover.replaced_homes == []
-    assert fx.ProbeSlot("a", "a1", 8_403) in successor.step([fx.Tick()], 8_403)
-    successor.step([fx.ProbeResult("a", "a1", 0, 0, 8_403, own_sequence=55)], 8_404)
-    assert successor.handover.replaced_homes == ["a"]
+        assert fx.ProbeSlot("a", now_ms) in successor.step([fx.Tick()], now_ms)
+    successor.step([fx.ProbeResult("a", found, 0, 7_336)], 7_400)
+    assert successor.handover.replaced_homes == ["a"] * (found == SUCCESSOR)
 
 
 def evict(world: World, keys: str) -> None:
@@ -152,6 +150,4 @@ def test_slots_are_evicted_after_the_takeover__no_stale_copy_is_read(
     written = request(successor, partial(WRITE, key="b", op=PUT, value=b"new")).status < 400
     assert home.core is not None
     assert not (written and home.core.agent.lookup("b", home.clock()))
-    if evicted == "a" and after_ms > LEASE_MS:
-        assert written, "a serving successor no longer needs the first slot"
     settle(world)

@@ -137,7 +137,7 @@ def test_home_of_a_tag_is_down__the_read_fails_and_names_the_tag(tmp_path: Path)
         assert (await one.one("set", key=near + "x", value=b"1"))[0] == 201
         service = made.nodes["cache-1"].service
         assert service.core.takeovers is not None
-        service.core.takeovers.stop()
+        service.core.handover.is_serving = lambda now_ms: False
         await made.stop("cache-2")
         await until(lambda: service.lookup(TAG_KEY_PREFIX + tag) is None)
         status, problem = await one.one("get", key=near)

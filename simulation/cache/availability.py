@@ -1,0 +1,235 @@
+"""Checks the cache's availability and linearizability under a sequence of faults."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from typing import Any, Final
+
+from dss.base import limits
+from dss.core.mesi.messages import PUT
+from simulation.cache import releases
+from simulation.cache.cluster import LOCK, Cluster, Process
+from simulation.linearize import Operation, is_linearizable
+from simulation.sequences.events import STORE, Event, Events, Kind
+from simulation.sequences.generator import generate
+from simulation.sequences.oracle import RECOVERY_MS_MAX, cache_must_work
+from simulation.sequences.state import State, role_of
+
+KEYS: Final = tuple(map(str, range(releases.SLOTS)))
+DWELL_CHANCE: Final = 0.15
+"""How often the rule is checked again at its deadline, to find keys that keep moving."""
+_KINDS: Final = frozenset(Kind) - {Kind.FILL, Kind.FREE}
+_GRACEFUL: Final = (Kind.STOP, Kind.RESTART, Kind.UPGRADE, Kind.REMOVE)
+
+
+def initial_state(seed: int) -> State:
+    return State.of(cache=(2, 3, 3, 4)[seed % 4], lock=int(seed % 3 == 0))
+
+
+def sequence(seed: int) -> Events:
+    return generate(seed, initial_state(seed), _KINDS, cuts_max=1 + seed % 5 // 2)
+
+
+def simulate(seed: int, events: Events) -> list[float]:
+    """Return the recovery time of each check that required progress, or raise AssertionError."""
+    state, rng = initial_state(seed), random.Random(seed)
+    if events and events[0].kind is Kind.OLD:
+        state, events = state.apply(events[0]), events[1:]
+    cluster = Cluster(state, rng)
+    with ExitStack() as stack, closing(cluster.database):
+        for old in {False, bool(state.old)}:
+            release = releases.load(old=old)
+            stack.enter_context(releases.simulated(release, lambda: cluster.now_ms, rng))
+        return Run(cluster).play(events)
+
+
+class Register:
+    """The specification of one key. An operation is (is_write, value), and b"" is a miss."""
+
+    def initial(self) -> bytes:
+        return b""
+
+    def step(self, state: bytes, what: tuple[bool, bytes]) -> bytes | None:
+        is_write, value = what
+        return value if is_write or value == state else None
+
+
+class Run:
+    """Injects the events while clients use every key."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._rng = cluster, cluster.rng
+        self._leases_ms = self._rng.choice(((1_000,), (1_000,), (400, 1_000, 1_600)))
+        self._histories: dict[str, dict[int, Operation]] = {key: {} for key in KEYS}
+        self._numbers = count()
+
+    def play(self, events: Events) -> list[float]:
+        cluster, recoveries_ms = self._cluster, []
+        self._start_missing()
+        cluster.advance(1_500)
+        self._use_a_key()
+        for event in events:
+            self._inject(event)
+            if event.gap_ms is not None:
+                cluster.advance(event.gap_ms)
+            elif self._must_work():
+                recoveries_ms.append(self._check(event))
+            else:
+                cluster.advance(self._rng.choice((1_000, 6_000)))
+        for key, history in self._histories.items():
+            seen = {op.what[1] for op in history.values() if not op.optional}
+            relevant = [op for op in history.values() if op.what[1] in seen]
+            assert is_linearizable(Register(), relevant), f"key {key} is not linearizable"
+        return recoveries_ms
+
+    # --- faults -----------------------------------------------------------------------------
+
+    def _inject(self, event: Event) -> None:
+        cluster, kind = self._cluster, event.kind
+        cluster.state = cluster.state.apply(event)
+        if kind in (Kind.ADD, Kind.REMOVE):
+            for process in cluster.processes.values():
+                reload = partial(process.execute, partial(self._reload_peers, process))
+                cluster.after(self._rng.random() * 1_000 * limits.SETTING_FILE_POLL_S, reload)
+        elif kind is Kind.FLUSH:
+            for table in ("slots", "floors", "lines"):
+                cluster.database.execute(f"DELETE FROM {table}")  # noqa: S608
+            for history in self._histories.values():
+                history[next(self._numbers)] = Operation(cluster.now_ms, math.inf, (True, b""))
+        for name, process in list(cluster.processes.items()):
+            if name not in event.nodes and kind is not Kind.COLD_START:
+                continue
+            if kind is Kind.PAUSE:
+                process.is_paused = True
+            elif kind is Kind.RESUME:
+                process.resume()
+            elif kind not in (Kind.CUT, Kind.HEAL):
+                if kind in _GRACEFUL and process.is_running:
+                    handover = process.loop.create_task(process.service.hand_over())
+                    while not handover.done():
+                        cluster.advance(20)
+                    handover.result()
+                process.kill(is_noticed=kind not in (Kind.LOSE, Kind.REBOOT))
+        self._start_missing()
+
+    def _reload_peers(self, process: Process) -> None:
+        if process.is_listening:
+            process.service.set_nodes(self._cluster.state.nodes("cache"))
+
+    def _start_missing(self) -> None:
+        cluster = self._cluster
+        for name in cluster.state.nodes("cache"):
+            if name not in cluster.processes and name not in cluster.state.down:
+                # Release 0.2.0 is only safe if no restart shortens a lease.
+                lease_ms = 1_000 if cluster.state.old else self._rng.choice(self._leases_ms)
+                cluster.processes[name] = Process(cluster, name, lease_ms)
+
+    # --- clients ----------------------------------------------------------------------------
+
+    def _use_a_key(self) -> None:
+        self._cluster.after(self._rng.randint(1, 200), self._use_a_key)
+        if names := list(self._cluster.processes):
+            name, key = self._rng.choice(names), self._rng.choice(KEYS)
+            self._request(name, key, lambda _: None, is_write=self._rng.random() < 0.4)
+
+    def _request(self, name: str, key: str, done: Callable[[Any], None], *, is_write: bool) -> None:
+        """Send a request, and call `done` with its result, or with None if the node is down."""
+        cluster, history, number = self._cluster, self._histories[key], next(self._numbers)
+        process, called_ms, value = cluster.processes.get(name), cluster.now_ms, b"%d" % number
+        if process is None or not process.is_running:
+            done(None)
+            return
+
+        def record(future: asyncio.Future[Any]) -> None:
+            result = future.result()
+            if result.status in (200, 201, 404):
+                what = (is_write, value if is_write else result.value)
+                history[number] = Operation(called_ms, cluster.now_ms, what)
+                self._check_copies(key, result.version)
+            elif result.status != 504:
+                history.pop(number, None)
+            done(result)
+
+        if is_write:
+            history[number] = Operation(called_ms, math.inf, (True, value))
+        service = process.service
+        (service.write(key, PUT, value) if is_write else service.read(key)).add_done_callback(
+            record
+        )
+
+    def _check_copies(self, key: str, version: int) -> None:
+        """Check paused nodes too, which would serve their copies if they resumed now."""
+        for name, process in self._cluster.processes.items():
+            line = process.service.lookup(key) if process.is_listening else None
+            assert line is None or line.version >= version, f"{name} has a stale copy of key {key}"
+
+    # --- the rule ---------------------------------------------------------------------------
+
+    def _must_work(self) -> bool:
+        """Apply the rule, but expect no node of 0.2.0 to take over any keys."""
+        state = self._cluster.state
+        old = {name for name in state.old if role_of(name) == "cache"}
+        return cache_must_work(replace(state, down=state.down | old))
+
+    def _check(self, event: Event) -> float:
+        """Check the rule, and return the recovery time. Both are scaled for a longer lease."""
+        cluster = self._cluster
+        began_ms, scale = cluster.now_ms, max(self._leases_ms) / limits.CACHE_LEASE_MS_DEFAULT
+        limit_ms = round(RECOVERY_MS_MAX * scale)
+        excused_ms = self._await_writes(event, began_ms + limit_ms)
+        recovery_ms = cluster.now_ms - began_ms - excused_ms
+        if self._rng.random() < DWELL_CHANCE:
+            cluster.advance(limit_ms - recovery_ms)
+            self._await_writes(event, cluster.now_ms + 2_000)
+            for name in sorted(cluster.state.running.intersection(cluster.processes)):
+                process = cluster.processes[name]
+                if not process.is_old and not process.service.unreached_homes():
+                    is_ready = process.service.readiness() is None
+                    assert is_ready == cluster.state.connected(name, STORE), (name, is_ready)
+        return recovery_ms / scale
+
+    def _await_writes(self, event: Event, deadline_ms: int) -> int:
+        """Write every key. Return for how long a node showed a wait for an unknown lease."""
+        cluster, excused_ms = self._cluster, 0
+        names = sorted(cluster.state.running.intersection(cluster.processes))
+        failures: dict[str, Any] = dict.fromkeys(KEYS, "no response")
+
+        def attempt(key: str, entry: str, name: str) -> None:
+            self._request(name, key, partial(on_result, key, entry, name), is_write=True)
+
+        def on_result(key: str, entry: str, name: str, result: Any) -> None:
+            if result is not None and result.status < 300:
+                del failures[key]
+                return
+            failures[key] = (name, result and result.message)
+            # A current node with a store must serve the key, or name a node that does.
+            process = cluster.processes[entry]
+            is_informed = process.is_running and process.service.readiness() is None
+            if process.is_old or not (is_informed and cluster.state.connected(entry, STORE)):
+                entry = names[(names.index(entry) + 1) % len(names)]
+            home = getattr(result, "home", "")
+            cluster.after(1 if home else 250, partial(attempt, key, entry, home or entry))
+
+        for key in KEYS:
+            entry = self._rng.choice(names)
+            attempt(key, entry, entry)
+        while failures:
+            assert cluster.now_ms < deadline_ms + excused_ms, f"after '{event}': {failures}"
+            cluster.advance(100)
+            excused_ms += 100 * any(map(self._waits_for_unknown_lease, cluster.processes.values()))
+            assert excused_ms < 3 * limits.CACHE_LEASE_MS_MAX, "the wait for a lease does not end"
+        return excused_ms
+
+    def _waits_for_unknown_lease(self, process: Process) -> bool:
+        if process.is_old or not process.is_running:
+            return False
+        recorded = self._cluster.metadata.cache_leases if process.peer(LOCK) else {}
+        homes = process.service.unreached_homes()
+        return any(one.wait_ms and home not in recorded for home, one in homes.items())

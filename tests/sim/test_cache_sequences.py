@@ -1,0 +1,51 @@
+"""The cache's availability rule under sequences of faults, and faults that the check must find."""
+
+import pytest
+
+from dss.core.mesi import takeover
+from dss.core.mesi.peers import Peers
+from simulation.cache.availability import Run, simulate
+from simulation.sequences.events import parse
+
+THREE_NODES = 1
+OUTAGES_OF_0_2_0 = [
+    "lose cache-2; restart cache-1; restart cache-3",
+    "kill cache-1; kill cache-2",
+    "kill cache-1; flush",
+    "cold-start cache-3",
+    "cut cache-1 store",
+]
+
+
+@pytest.mark.parametrize("text", [*OUTAGES_OF_0_2_0, "cut cache-1>cache-2"])
+def test_sequence__every_key_works_after_each_event(text):
+    events = parse(text)
+    assert len(simulate(THREE_NODES, events)) == len(events)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("released")
+@pytest.mark.parametrize("text", OUTAGES_OF_0_2_0)
+def test_release_0_2_0__violates_the_rule(text, monkeypatch):
+    monkeypatch.setattr(Run, "_must_work", lambda self: True)
+    with pytest.raises(AssertionError, match="after '"):
+        simulate(THREE_NODES, parse(f"old cache-1,cache-2,cache-3; {text}"))
+
+
+def test_planted_bug__a_silent_link_that_goes_unnoticed_is_found(monkeypatch):
+    monkeypatch.setattr(Peers, "_silent_at_ms", lambda self, name: 1 << 62)
+    with pytest.raises(AssertionError, match="after 'pause"):
+        simulate(THREE_NODES, parse("pause cache-1"))
+
+
+def test_planted_bug__a_takeover_without_a_wait_is_found(monkeypatch):
+    monkeypatch.setattr(takeover, "with_margin_ms", lambda lease_ms: 0)
+    monkeypatch.setattr(takeover.TakeoverMonitor, "_stall_timeout_ms", lambda *_: 0)
+    events = parse("flush; cut cache-1 cache-3 +0ms; cut cache-2 cache-3; kill cache-1")
+
+    def search():
+        for seed in range(THREE_NODES, 200, 4):
+            simulate(seed, events)
+
+    with pytest.raises(AssertionError, match="stale copy"):
+        search()
