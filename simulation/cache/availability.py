@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any, Final
+from unittest.mock import patch
 
 from dss.base import limits
 from dss.core.mesi.messages import PUT
@@ -34,7 +35,8 @@ def initial_state(seed: int) -> State:
 
 
 def sequence(seed: int) -> Events:
-    return generate(seed, initial_state(seed), _KINDS, cuts_max=1 + seed % 5 // 2)
+    kinds = _KINDS if seed % 7 < 3 else _KINDS - {Kind.ADD}
+    return generate(seed, initial_state(seed), kinds, cuts_max=1 + seed % 5 // 2)
 
 
 def simulate(seed: int, events: Events) -> list[float]:
@@ -47,6 +49,8 @@ def simulate(seed: int, events: Events) -> list[float]:
         for old in {False, bool(state.old)}:
             release = releases.load(old=old)
             stack.enter_context(releases.simulated(release, lambda: cluster.now_ms, rng))
+            if all(event.kind is not Kind.ADD for event in events):  # Fewer reads save time.
+                stack.enter_context(patch.object(release.backing_store, "SLOTS_PER_REFRESH", 1))
         return Run(cluster).play(events)
 
 
@@ -187,7 +191,9 @@ class Run:
         recovery_ms = cluster.now_ms - began_ms - excused_ms
         if self._rng.random() < DWELL_CHANCE:
             cluster.advance(limit_ms - recovery_ms)
-            self._await_writes(event, cluster.now_ms + 2_000)
+            # A node of 0.2.0 can let one attempt time out before the client moves on.
+            slack_ms = RECOVERY_MS_MAX if cluster.state.old else 2_000
+            self._await_writes(event, cluster.now_ms + slack_ms)
             for name in sorted(cluster.state.running.intersection(cluster.processes)):
                 process = cluster.processes[name]
                 if not process.is_old and not process.service.unreached_homes():

@@ -65,6 +65,9 @@ class Cluster:
     def _maintain_links(self) -> None:
         """Open and reset connections, retransmit, and exchange the nodes' health."""
         self.after(self.rng.randint(50, limits.NODE_HEARTBEAT_MS), self._maintain_links)
+        for process in self.processes.values():
+            if process.is_running and not process.is_old:
+                process.execute(process.close_silent_links)
         for one, other in combinations(self.processes.values(), 2):
             ends = ((one, other), (other, one))
             if not self.state.connected(one.name, other.name):
@@ -86,6 +89,7 @@ class Outbox:
     def __init__(self, source: Process, target: Process, connection: int) -> None:
         self.target, self.peer, self.connection = target, target.identity, connection
         self._cluster, self._source = source.cluster, source.name
+        self.heard_ms = source.cluster.now_ms
         self._queue: deque[Action] = deque()
 
     def send(self, action: Action) -> None:
@@ -103,6 +107,7 @@ class Outbox:
     def _receive(self, action: Action) -> None:
         back = self.target.outboxes.get(self._source)
         if back is not None and back.connection == self.connection:
+            back.heard_ms = self._cluster.now_ms
             action()
 
 
@@ -232,6 +237,13 @@ class Process:
             outbox.send(partial(outbox.target.disconnect, self.name))
             self.problems.pop(name, None)
             self._on_link(name, False, "")
+
+    def close_silent_links(self) -> None:
+        """Follow transport/heartbeats.py, which spares the links within one peer list."""
+        for name, outbox in list(self.outboxes.items()):
+            is_silent = self.cluster.now_ms - outbox.heard_ms > limits.PEER_SILENCE_MS
+            if is_silent and outbox.peer.cache_list.nodes != self._list.nodes:
+                self.disconnect(name)
 
     def reconnect_as(self, boot_id: str, cache_list: CacheList | None = None) -> None:
         self._boot, self._list = boot_id, cache_list or self._list

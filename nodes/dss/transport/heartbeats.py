@@ -156,8 +156,12 @@ class Heartbeats:
         checks_max = math.ceil(self._silence_ms / NODE_HEARTBEAT_MS)
         for node_id, sender in list(self._senders.items()):
             link = self._links.up.get(node_id)
+            if not link or not link.peer:
+                continue
             # Cache nodes fail over by their own leases, and must reset their state after a break.
-            if not link or not link.peer or link.peer.role == self._links.identity.role == "cache":
+            # A frozen one with another peer list would keep this node from starting, however.
+            own, peer = self._links.identity, link.peer
+            if peer.role == own.role == "cache" and peer.cache_list.nodes == own.cache_list.nodes:
                 continue
             traffic = link.frames, len(link.buffer)  # A large frame arrives in many reads.
             sender.silent_checks = sender.silent_checks + 1 if traffic == sender.traffic else 0

@@ -674,6 +674,8 @@ class Agent:
             reason = f"{owner} serves it, but {self.me} cannot reach that node: retry there"
         elif not self.routes.reachable.get(node):
             reason = f"its home {home} is not reachable"
+        elif self.routes.has_yielded and node == self.me:
+            reason = f"{node} cannot reach the backing store: retry at another cache node"
         elif node in self.routes.silent:
             reason = f"its home {node} is not responding"
         elif node in self._detector and (type(op) is Read or self._may_park(home, now_ms)):

@@ -269,6 +269,10 @@ class CacheNode:
             if self.ownership is not None and self.takeovers is not None:
                 self.ownership.on_tick(now_ms)
                 self.peers.on_tick(now_ms)
+                may_be_replaced = self.directory.uncached
+                self.agent.routes.has_yielded = may_be_replaced and self.peers.lacks_store_alone(
+                    now_ms
+                )
                 self.takeovers.on_tick(now_ms)
             if self.audit is not None:
                 self.audit.on_tick(now_ms)

@@ -57,11 +57,12 @@ class Peers:
         lacks_store = name in self._without_store and now_ms >= self._store_is_back_ms
         return self.processes[name].is_responsive and not lacks_store
 
-    def has_peer_with_store(self, now_ms: int) -> bool:
-        """Return True if a peer reports no outage, although it has had time to notice one."""
+    def lacks_store_alone(self, now_ms: int) -> bool:
+        """Return True if a peer has had time to notice this node's outage, and reports none."""
+        if self.has_store or now_ms < self._reported_ms + limits.MEMORY_TIMEOUT_MS:
+            return False
         others = (peer for name, peer in self.processes.items() if name not in self._without_store)
-        is_settled = now_ms >= self._reported_ms + limits.MEMORY_TIMEOUT_MS
-        return is_settled and any(peer.is_responsive for peer in others)
+        return any(peer.is_responsive for peer in others)
 
     def next_deadline_ms(self) -> int:
         responsive = (name for name, peer in self.processes.items() if peer.is_responsive)

@@ -25,6 +25,8 @@ class Routes:
         """The nodes whose link is up, but carries no messages in at least one direction."""
         self.elsewhere: dict[str, tuple[str, int]] = {}
         """Maps a home to the unreachable node that serves its keys, and when that news expires."""
+        self.has_yielded = False
+        """True while this node alone lacks the backing store, and has no ownership lease."""
         self.refused: dict[str, None] = {}
         """The homes whose successor has refused a key since it announced the failover."""
         self._discovery_until_ms = discovery_until_ms

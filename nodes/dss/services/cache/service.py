@@ -56,8 +56,7 @@ class CacheService(CacheProcess):
         reason = self._failure or self.core.directory.unavailable_reason(self._clock_ms())
         if reason and self._store_driver.problem:
             return f"{reason}: {self._store_driver.problem}"
-        peers, may_be_replaced = self.core.peers, self.core.directory.uncached
-        if may_be_replaced and not peers.has_store and peers.has_peer_with_store(self._clock_ms()):
+        if self._agent.routes.has_yielded:
             return "this node cannot reach the backing store, so other cache nodes serve its keys"
         return reason or None
 

@@ -17,7 +17,7 @@ from dss.core.mesi import effects as fx
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.entries import Entry, LoadLease
 from dss.core.mesi.load_leases import LoadLeaseTable
-from dss.core.mesi.messages import DELETE, INCR, PUT, GetLoadLease, LoadLeaseReply
+from dss.core.mesi.messages import DELETE, INCR, PUT, GetLoadLease, HandoverRequest, LoadLeaseReply
 from dss.core.mesi.node import CacheNode
 from dss.services.cache.service import CacheService
 
@@ -364,10 +364,15 @@ def test_second_failover_of_a_home__revokes_the_leases_of_the_first() -> None:
         assert isinstance(result, CacheResult)
         return result
 
-    node.step([fx.SlotsTakenOver("a", "a1", {0: 100})], 5_001)
+    def hand_over(boot: str, sequence: int, now_ms: int) -> None:
+        node.step([fx.LinkUp("a", boot, True)], now_ms)
+        (request,) = node.step([fx.Receive("a", boot, HandoverRequest(1, boot))], now_ms)
+        node.step([fx.SlotsTakenOver("a", request.owner, {0: sequence})], now_ms)
+
+    hand_over("a1", 100, 5_001)
     first = claim_at(5_002)
     assert first.claim == 101
-    node.step([fx.LinkUp("a", "a2", True), fx.SlotsTakenOver("a", "a2", {0: 200})], 5_003)
+    hand_over("a2", 200, 5_003)
     (result,) = node.step([fx.Write(1, "k", PUT, b"old", claim=first.claim)], 5_004)
     assert isinstance(result, CacheResult)
     assert (result.status, result.code) == (412, "claim_ended")
