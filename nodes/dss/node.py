@@ -51,6 +51,7 @@ from dss.consensus.admin import RaftAdmin
 from dss.consensus.bootstrap import Bootstrap, serve_bootstrap_status
 from dss.consensus.bridge import BridgeMonitor
 from dss.consensus.disk_monitor import DiskMonitor
+from dss.consensus.handover import HandoverMonitor
 from dss.consensus.host import Host
 from dss.consensus.isolation import IsolationMonitor
 from dss.consensus.level_upgrader import LevelUpgrader
@@ -200,6 +201,7 @@ class Node:
         self._store: StoreMonitor | None = None
         self._host: Host | None = None
         self._disk: DiskMonitor | None = None
+        self._handover: HandoverMonitor | None = None
         self._service_problems: Callable[[], list[str]] = list
         self._seeding: Seeding | None = None
         self._nodes: Callable[[], NodeConfig] = lambda: config
@@ -410,10 +412,10 @@ class Node:
 
         self.installation.on_change = on_installation_change
         app.on_shutdown.append(close_streams)
-        if self._host is not None and (disk := self._disk) is not None:
-            disk.on_stalled = lambda: evict_streams(app, "this node has a stalled disk")
+        if self._host is not None and self._disk is not None and self._handover is not None:
+            self._disk.on_refusing = lambda reason: evict_streams(app, reason)
             isolation = IsolationMonitor(self._host, lambda: evict_streams(app))
-            self._services += [isolation, BridgeMonitor(self._host, lambda: not disk.verdict)]
+            self._services += [isolation, BridgeMonitor(self._host, self._handover.can_lead)]
             app[ADMISSION_CHECK] = isolation.refusal
         if self._store is not None:
             self._store.on_isolated = lambda: evict_streams(app)
@@ -498,9 +500,10 @@ class Node:
         )
         self._host = host
         self._disk = DiskMonitor(host, DiskMeter(wal, config.data_dir), self._heartbeats)
+        self._handover = HandoverMonitor(host, self._disk, self._heartbeats)
         presence = Presence(Path(data_dir.path), wal)
         presence.on_missing = host.on_fatal_error
-        self._services += [self._disk, presence]
+        self._services += [self._disk, self._handover, presence]
         self._seeding = Seeding(host, seed, self._fail) if seed is not None else None
         self._routes += backup.routes(host, config.cluster_id)
         raft_metrics.register(self.registry, host)
@@ -532,8 +535,8 @@ class Node:
     def _problems(self) -> list[str]:
         """Return the causes of the problems that this node has found in itself."""
         causes = self._service_problems() if self._started else []
-        if self._disk is not None:
-            causes += self._disk.problems()
+        if self._disk is not None and self._handover is not None:
+            causes += self._disk.problems() + self._handover.problems()
         if self._heartbeats.is_slow:
             causes.append(node_problems.PROCESS_SLOW)
         if self._heartbeats.is_clock_skewed:
@@ -604,6 +607,8 @@ class Node:
         if self._shared is None:
             log.info("this node's memory limit is %d MiB", self._memory_limit // limits.MIB)
         serve_bootstrap_status(host, links, self._seeding)
+        assert self._disk is not None
+        self._disk.bypass = queues.bypass
         queue_metrics.register(self.registry, queues)
         self._nodes = view.nodes
         host.wall_clock = WallClock(host, view.queue_node_count)

@@ -1,4 +1,4 @@
-"""Real nodes whose disks or processes become slow or hang: what they do, and what they report."""
+"""Real nodes whose disks, processes or networks fail: what they do, and what they report."""
 
 import contextlib
 import itertools
@@ -10,6 +10,7 @@ import time
 
 import pytest
 from cluster_process import dss, request
+from fault_proxy import PASS, FaultProxy
 from node_processes import NodeProcesses
 
 from dss.base.limits import DISK_EXIT_MS
@@ -37,6 +38,15 @@ class Nodes(NodeProcesses):
         endpoints = ",".join(map(self.url, names))
         return json.loads(dss("status", "--json", "--endpoints", endpoints).stdout)["problems"]
 
+    def causes(self, name):
+        return list(self.get(name, "/v1/raft/status").body.get("problems", ()))
+
+    def check_gives_way(self, name, cause):
+        self.until(lambda: cause in self.causes(name) and not self.led(name), "a handover", 60)
+        others = [other for other in self.names("lock") if other != name]
+        report = f"{name}: {MESSAGES[cause]}"
+        self.until(lambda: report in self.problems(*others), "status names the node")
+
     def set_disks(self, **faults):
         for name in self.all_names():
             self.host(name).set(**faults)
@@ -51,9 +61,11 @@ class Nodes(NodeProcesses):
 def start(tmp_path):
     with contextlib.ExitStack() as stack:
 
-        def start_nodes(counts, **env):
+        def start_nodes(counts, proxy=None, **env):
             nodes = Nodes(tmp_path, counts, env)
             nodes.set_disks()
+            if proxy is not None:
+                nodes.route_peers(nodes.all_names(), proxy.listen)
             stack.callback(nodes.stop)
             nodes.start()
             return nodes
@@ -61,23 +73,109 @@ def start(tmp_path):
         yield start_nodes
 
 
-def test_process_keeps_stalling__status_names_it_until_it_recovers(start):
-    nodes, done = start((3, 0, 0)), threading.Event()
+@contextlib.contextmanager
+def stalling(nodes, name, pause_s):
+    done = threading.Event()
 
     def stall():
-        while not done.wait(0.05):
-            nodes.send(["lock-3"], signal.SIGSTOP)
-            time.sleep(0.85)
-            nodes.send(["lock-3"], signal.SIGCONT)
+        while not done.wait(pause_s / 10):
+            nodes.send([name], signal.SIGSTOP)
+            time.sleep(pause_s)
+            nodes.send([name], signal.SIGCONT)
 
     (thread := threading.Thread(target=stall)).start()
     try:
-        report = f"lock-3: {MESSAGES['process_slow']}"
-        nodes.until(lambda: report in nodes.problems("lock-1"), "status names the node")
+        yield
     finally:
         done.set()
         thread.join()
-    nodes.until(lambda: report not in nodes.problems("lock-1"), "the report ends")
+
+
+@pytest.mark.parametrize("pause_s", [0.25, 0.85])
+def test_process_keeps_stalling__it_hands_over_and_is_named_until_it_recovers(start, pause_s):
+    # With these timeouts, no pause causes an election.
+    nodes = start((3, 0, 0), ELECTION_MIN_MS="2000", ELECTION_MAX_MS="4000")
+    bad, *_ = nodes.leader_first()
+    with stalling(nodes, bad, pause_s):
+        nodes.check_gives_way(bad, "process_slow")
+    nodes.until(lambda: "process_slow" not in nodes.causes(bad), "the report ends", 60)
+
+
+def test_distant_node__leads_nothing_until_it_is_near_again(start):
+    with contextlib.ExitStack() as stack:
+        stack.callback((proxy := FaultProxy()).stop)
+        nodes, far = start((1, 3, 0), proxy, PARTITIONS="3"), "queue-3"
+        nodes.until(lambda: nodes.led(far), "the node leads a partition")
+        links = [pair for pair in itertools.permutations(nodes.names("queue"), 2) if far in pair]
+        proxy.change(links, PASS, delay_ms=60)
+        nodes.check_gives_way(far, "network_slow")
+        won = [group["elections"]["won"] for group in nodes.groups(far)]
+        time.sleep(INTERVAL_S + 1)
+        assert [group["elections"]["won"] for group in nodes.groups(far)] == won
+        proxy.change(links, PASS)
+        nodes.until(lambda: nodes.led(far), "the balancer hands back", 120)
+
+
+def test_full_queue_node__keeps_serving_and_replaces_a_lost_node_once_it_has_space(start):
+    nodes, bad = start((1, 3, 0), PARTITIONS="3", SNAPSHOT_EVERY_ENTRIES="20"), "queue-3"
+    url, sent = f"{nodes.url(bad)}/v1/queues/jobs", []
+
+    def send():
+        message = {"body": [len(sent), "x" * 30_000], "dedup_id": str(len(sent))}
+        return request("POST", f"{url}/messages", message).status
+
+    def send_many():
+        for _ in range(60):
+            nodes.until(lambda: send() in (200, 201), "a send succeeds")
+            sent.append(len(sent))
+
+    assert request("PUT", url, {"partitions": 3}).status == 201
+    nodes.until(lambda: nodes.led(bad), "the node leads a partition")
+    nodes.host(bad).set(disk_full=True)
+    send_many()
+    nodes.check_gives_way(bad, "disk_full")
+    nodes.restart(bad)
+    nodes.wait_ready()
+    send_many()
+    assert request("PATCH", url, {"max_length": len(sent)}).status == 200
+    assert send() == 429, "the limit is not checked against the stale replicas"
+    assert request("PATCH", url, {"max_length": 1_000}).status == 200
+    received = set()
+
+    def receive():
+        response = request("POST", f"{url}/receive", {"max": 10})
+        received.update(one["body"][0] for one in response.body.get("messages", ()))
+        return sorted(received)
+
+    nodes.until(receive, "the full node delivers")
+    nodes.kill("queue-2")
+    nodes.until(lambda: send() in (429, 503), "one disk is no quorum")
+    nodes.host(bad).set()
+    send_many()
+    nodes.until(lambda: receive() == sent, "every message is delivered", 60)
+
+
+def test_full_lock_node__gives_way_unless_the_quorum_needs_it(start):
+    nodes = start((3, 1, 0), PARTITIONS="1", SNAPSHOT_EVERY_ENTRIES="20")
+    for bad, good in itertools.pairwise(["lock-1", "lock-2", "lock-3", "lock-1"]):
+        nodes.set_disks()
+        nodes.wait_ready()
+        nodes.host(bad).set(disk_full=True)
+        nodes.check_gives_way(bad, "disk_full")
+        assert nodes.write(bad) == 503
+        for _ in range(30):
+            nodes.until(lambda good=good: nodes.write(good) == 201, "the other nodes commit")
+        url = f"{nodes.url('queue-1')}/v1/queues/{bad}"
+        assert request("PUT", url, {}).status == 201
+        assert request("POST", f"{url}/messages", {"body": 1}).status == 201
+    nodes.restart(bad)
+    nodes.until(lambda: "full" in str(nodes.get(bad, "/readyz").body), "it starts while full")
+    nodes.host(bad).set()
+    nodes.kill(good)
+    nodes.until(lambda: nodes.write(bad) == 201, "the node catches up")
+    nodes.set_disks(disk_full=True)
+    for _ in range(60):
+        nodes.until(lambda: nodes.write(bad) == 201, "the nodes use the rest of their logs")
 
 
 @pytest.mark.smoke(first_only=True)

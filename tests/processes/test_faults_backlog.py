@@ -24,7 +24,7 @@ from pathlib import Path
 import pytest
 from cluster_process import environment, request
 from fault_backlog import BODY_BYTES, MESSAGES_PER_MIB, Backlog, body_of
-from fault_disk import flip_bit_at, mounted_small_disk, payload_bytes, payload_files
+from fault_disk import fill, flip_bit_at, mounted_small_disk, payload_bytes, payload_files
 from fault_growing_cluster import PARTITIONS, GrowingCluster
 from fault_proxy import PASS
 from fault_restarts import levels
@@ -225,7 +225,7 @@ def test_partition_move__resumes_after_a_crash_and_frees_the_old_replica(tmp_pat
         drain_from(cluster, backlog, "queue-4")
 
 
-def test_full_disk__sends_are_refused_until_the_queue_is_drained(tmp_path: Path) -> None:
+def test_full_disk_in_the_only_quorum__sends_are_refused_until_a_drain(tmp_path: Path) -> None:
     victim, disk = "queue-2", tmp_path / "small"
     # The extra space is for the Raft log and the reserve that sends must leave free.
     with mounted_small_disk(disk, BACKLOG_MIB * 5 // 4 + 128) as problem:
@@ -233,15 +233,53 @@ def test_full_disk__sends_are_refused_until_the_queue_is_drained(tmp_path: Path)
             pytest.skip(problem)
         with empty_backlog(tmp_path, dirs={victim: disk / "node"}) as (cluster, backlog):
             backlog.fill(MESSAGES)
+            cluster.kill("queue-3")
             error = backlog.fill_until_refused()
             assert f"{victim} has too little disk left" in error.message
             cluster.kill(victim)
             cluster.start_node(victim)
-            cluster.wait_ready()
+            url = f"{cluster.url(victim)}/readyz"
+            cluster.until(lambda: request("GET", url).status == 200, "the full node is ready")
             backlog.drain()
+            cluster.start_node("queue-3")
             backlog.fill(MESSAGES // 2)
             backlog.drain()
             assert cluster.running() == cluster.all_names(), cluster.report()
+
+
+@pytest.mark.parametrize("filled_by", ["the backlog", "another program"])
+def test_one_full_disk__sends_continue_and_a_drain_lets_it_catch_up(
+    tmp_path: Path, filled_by: str
+) -> None:
+    victim, disk = "queue-2", tmp_path / "small"
+    with mounted_small_disk(disk, 2 * BACKLOG_MIB) as problem:
+        if problem:
+            pytest.skip(problem)
+        with empty_backlog(tmp_path, 2, {victim: disk / "node"}) as (cluster, backlog):
+            backlog.fill(MESSAGES)
+            if filled_by == "another program":
+                fill(disk)
+            backlog.fill(2 * MESSAGES)
+            assert any("its disk is full" in line for line in cluster.logs[victim])
+            cluster.kill(victim)
+            cluster.start_node(victim)
+            cluster.wait_ready()
+            backlog.drain()
+
+            def has_recovered() -> bool:
+                problems = request("GET", f"{cluster.url(victim)}/v1/raft/status").body.get(
+                    "problems"
+                )
+                applied = [
+                    [row["applied_index"] for row in cluster.raft_groups(name)]
+                    for name in (victim, "queue-1")
+                ]
+                return not problems and applied[0] == applied[1]
+
+            cluster.until(has_recovered, "the full node frees its space and catches up", COPY_S)
+            cluster.kill("queue-3")
+            backlog.fill(MESSAGES // 20)
+            backlog.drain()
 
 
 def back_up_while_the_leader_fails(cluster: MeasuredCluster, directory: Path) -> Path:

@@ -1,4 +1,4 @@
-"""Disk faults: the affected lock node exits or refuses to start, and the other nodes continue."""
+"""Disk faults: the affected lock node gives way, exits or refuses to start. The others continue."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def trio(tmp_path: Path) -> Iterator[FaultCluster]:
     yield from running_cluster(tmp_path, 3)
 
 
-def test_full_disk__node_exits_with_an_error_and_recovers(small_disk: Path, tmp_path: Path) -> None:
+def test_full_disk__node_gives_way_and_recovers(small_disk: Path, tmp_path: Path) -> None:
     victim = "lock-3"
     cluster = FaultCluster(
         tmp_path / "data",
@@ -43,12 +43,11 @@ def test_full_disk__node_exits_with_an_error_and_recovers(small_disk: Path, tmp_
         with lock_scenario(cluster) as scenario:
             with scenario.fault("full disk", cluster.others(victim)):
                 filler = fill(small_disk)
-                assert cluster.wait_for_exit(victim, 60) == 1
+                cluster.until(lambda: not cluster.all_ready(), "the node gives way")
             lines = cluster.logs[victim]
-            assert any(os.strerror(errno.ENOSPC) in line for line in lines), cluster.report()
+            assert any("its disk is full" in line for line in lines), cluster.report()
             assert not any("Traceback" in line for line in lines), cluster.report()
             filler.unlink()
-            cluster.start_node(victim)
             scenario.heal_and_wait("disk space freed")
     finally:
         cluster.stop()

@@ -168,28 +168,16 @@ def one_link_cut_then_slow_links(scenario: QueueScenario) -> None:
 
 
 def disk_full(scenario: QueueScenario) -> None:
-    """Fill a node's disk.
-
-    Sends are refused, unless a write fails first and stops the node. The other nodes continue
-    without it.
-    """
+    """Fill a node's disk. The other nodes continue without it, until it has space again."""
     cluster = scenario.cluster
-    url = f"{cluster.url(cluster.names('queue')[1])}/v1/queues/disk-probe"
-    assert request("PUT", url, {}).status == 201
     filler = fill(cluster.dir_of(VICTIM).parent)
-
-    def refused_or_stopped() -> bool:
-        response = request("POST", f"{url}/messages", {"body": 1})
-        if response.status == 429:
-            assert (response.body["resource"], response.body["node"]) == ("disk", VICTIM)
-        return response.status == 429 or cluster.nodes[VICTIM].poll() == 1
-
-    cluster.until(refused_or_stopped, "the full disk is noticed", 60)
-    cluster.nodes[VICTIM].kill()
-    cluster.nodes[VICTIM].wait()
+    cluster.until(
+        lambda: any("its disk is full" in line for line in list(cluster.logs[VICTIM])),
+        "the node gives way",
+    )
     scenario.wait_for_progress()
     filler.unlink()
-    cluster.start_node(VICTIM)
+    assert cluster.nodes[VICTIM].poll() is None, cluster.report()
 
 
 def writes_fail(scenario: QueueScenario) -> None:

@@ -85,6 +85,8 @@ INSTALLATION_LEVEL: Final = 6
 a queue's messages are deleted only with such a record, and an unused partition takes its first
 sequence number from the clock.
 """
+FULL_DISK_LEVEL: Final = 6
+"""The lowest feature level at which a group leaves a replica with a nearly full disk behind."""
 
 CACHE_LEASES_LEVEL: Final = 6
 """The lowest feature level at which the metadata records each cache node's lease length."""

@@ -111,8 +111,20 @@ DISK_SLOW_MS: Final = 25
 """A disk that usually syncs faster than this never counts as slow. Ordinary cloud volumes, and
 the scheduling delays of a busy machine, stay below it.
 """
-DISK_SLOW_RATIO: Final = 5
-"""A disk counts as slow or stalled only if a quorum of other disks is this many times as fast."""
+PROCESS_SLOW_MS: Final = 100
+"""A process whose recurring stalls are shorter than this keeps its leaderships. The scheduling
+delays of a busy machine stay below it.
+"""
+NETWORK_SLOW_MS: Final = 20
+"""A node whose round trip to a quorum is shorter than this keeps its leaderships. The zones of one
+region stay below it.
+"""
+HANDOVER_RATIO: Final = 5
+"""A disk, process or network is slow only if a quorum of peers is this many times as fast."""
+PROBATION_MS_MIN: Final = 15_000
+"""How long a node that has recovered from stalls or slow round trips gets no leadership back."""
+PROBATION_MS_MAX: Final = 3_600_000
+"""The limit to which relapses extend that time. A repaired node thus leads again within an hour."""
 DISK_STALL_MS: Final = 1_000
 """A disk counts as stalled if a sync takes this long. A node cannot lead at that speed."""
 DISK_RECOVERY_MS: Final = 3_000

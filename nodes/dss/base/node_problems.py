@@ -14,6 +14,7 @@ DISK_FULL: Final = "disk_full"
 MEMORY_FULL: Final = "memory_full"
 CATCH_UP_STUCK: Final = "catch_up_stuck"
 PROCESS_SLOW: Final = "process_slow"
+NETWORK_SLOW: Final = "network_slow"
 CLOCK_SKEW: Final = "clock_skew"
 NO_TOKENS: Final = "no_tokens"
 STORE_UNREACHABLE: Final = "store_unreachable"
@@ -29,6 +30,8 @@ MESSAGES: Final = {
     MEMORY_FULL: "its memory for messages is full. Drain the largest queues, or add memory",
     CATCH_UP_STUCK: "a replica cannot catch up with its leader. The node's log has the reason",
     PROCESS_SLOW: "its process keeps stalling. Check its CPU limit, the load and swapping",
+    NETWORK_SLOW: "it is much farther from its peers than they are from each other. Check its "
+    "network, or move it closer",
     CLOCK_SKEW: "its clock differs from most other nodes' clocks. Synchronize it with NTP",
     NO_TOKENS: "it has no valid tokens. Restore its token file, or add a token",
     STORE_UNREACHABLE: "its backing store does not respond. Run `dss store status` for the cause",

@@ -1,7 +1,7 @@
-"""Takes a node with a slow or stalled disk out of the way of the other nodes and of its clients.
+"""Takes a node with a stalled or full disk out of the way of the other nodes and of its clients.
 
-A node with a slow disk hands over its leaderships, and keeps serving as a follower. A node with a
-stalled disk has already lost them (`Engine.overlap_ms`), and refuses all work. This monitor needs a
+A node with a stalled disk has already lost its leaderships (`Engine.overlap_ms`), and refuses all
+work. A node with a full disk suspends its replicas (engine/disk_space.py). This monitor needs a
 running event loop. api/server/disk_watchdog.py covers a loop that is blocked on the disk.
 """
 
@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from dss.base import limits, node_problems
 from dss.base.errors import Unavailable
-from dss.consensus.disk_policy import DiskPolicy, Peers, faster_peers, has_quorum
+from dss.base.levels import FULL_DISK_LEVEL
+from dss.consensus.disk_policy import STALLED_CHECKS, Hysteresis, Peers, has_quorum, is_stalled
 from dss.consensus.monitor import Monitor
 from dss.storage.disk_meter import DiskMeter
 from dss.transport.heartbeats import DiskSample, Heartbeats
@@ -30,31 +31,37 @@ SYNC_MS_MAX: Final = 5_000
 """A sync that takes this long is reported as a stall, even if no peer can do better. Heartbeats
 stop by then too, because the responses to them accumulate during a sync.
 """
-LAG_MAX: Final = 16
-"""The most entries that a successor may lack. Writes wait until the successor has caught up."""
-TRANSFER_BACKOFF_ELECTIONS: Final = 3
-"""The time between transfers, in election timeouts. A failed transfer blocks writes for one."""
 
 
 class DiskMonitor(Monitor):
     """Compares this node's disk with its peers' disks, and acts on the verdict.
 
     Attributes:
-        on_stalled: called each time the disk becomes stalled.
-        groups: the other voters of this node's groups, at the last check.
+        on_refusing: called with the reason each time the node begins to refuse its clients.
+        bypass: called after each check with the groups whose local replica is stale for lack of
+            space, and the nodes that lack space. Without it, such a replica makes the node refuse.
+        peers_by_group: the other voters of this node's groups, at the last check.
+        groups: the distinct values of `peers_by_group`.
+        peers: the nodes in `groups`.
+        peers_with_space: those of `peers` that respond and can store entries.
         checked_s: the monotonic time of the last check.
     """
 
     def __init__(self, host: Host, meter: DiskMeter, heartbeats: Heartbeats) -> None:
         super().__init__(host)
         self.meter = meter
-        self.on_stalled: Callable[[], None] = lambda: None
+        self.on_refusing: Callable[[str], None] = lambda reason: None
+        self.bypass: Callable[[set[int], set[str]], None] | None = None
+        self.peers_by_group: dict[int, Peers] = {}
+        self.peers: set[str] = set()
+        self.peers_with_space: set[str] = set()
         self.groups: frozenset[Peers] = frozenset()
         self.checked_s = time.monotonic()
         self._heartbeats = heartbeats
-        self._policy = DiskPolicy()
-        self._transfers: dict[int, tuple[int, int]] = {}
-        """For each group, the number of leader transfers so far, and the time for the next."""
+        self._stalled = Hysteresis(STALLED_CHECKS)
+        self._is_suspended = False
+        self._stale: set[int] = set()
+        host.engine.space.update(*meter.space)
 
     async def start(self) -> None:
         self.meter.start()
@@ -67,29 +74,35 @@ class DiskMonitor(Monitor):
     @property
     def verdict(self) -> str:
         """The cause for which this node steps aside, or "" if it does not."""
-        if self._policy.stalled.is_set:
+        if self._stalled.is_set:
             return node_problems.DISK_STALLED
-        return node_problems.DISK_SLOW if self._policy.slow.is_set else ""
+        return node_problems.DISK_FULL if self._is_suspended else ""
 
     def problems(self) -> list[str]:
         """Return the causes of the disk's problems, including those that the node must endure."""
-        is_stuck = self.meter.running_ms() >= SYNC_MS_MAX
-        speed = node_problems.DISK_STALLED if is_stuck else self.verdict
-        free_bytes = self.meter.free_bytes
-        is_full = free_bytes is not None and free_bytes < limits.WAL_SEGMENT_BYTES
-        return [cause for cause in (speed, node_problems.DISK_FULL if is_full else "") if cause]
+        is_stuck = self._stalled.is_set or self.meter.running_ms() >= SYNC_MS_MAX
+        is_full = self._host.engine.space.is_full or self.meter.space[1] < limits.WAL_SEGMENT_BYTES
+        found = {node_problems.DISK_STALLED: is_stuck, node_problems.DISK_FULL: is_full}
+        return [cause for cause, applies in found.items() if applies]
 
     def readiness(self) -> str | None:
-        return node_problems.MESSAGES[self.verdict] if self._policy.stalled.is_set else None
+        return None if self.refusal() is None else node_problems.MESSAGES[self.verdict]
 
     def refusal(self) -> Unavailable | None:
-        """Return the error for a new request while the disk is stalled, and otherwise None."""
-        return self.stall_error() if self._policy.stalled.is_set else None
+        """Return the error for a new request if the disk keeps this node from serving it."""
+        if self._stalled.is_set:
+            return self.stall_error()
+        if self._is_suspended and self.bypass is None:
+            return self._error("full", node_problems.DISK_FULL)
+        return None
 
     def stall_error(self) -> Unavailable:
+        return self._error("stalled", node_problems.DISK_STALLED)
+
+    def _error(self, state: str, cause: str) -> Unavailable:
         node_id = self._host.node_id
-        message = f"{node_id} has a stalled disk; nothing was done: retry on another node"
-        return Unavailable(message, node_id=node_id, cause=node_problems.DISK_STALLED)
+        message = f"{node_id} has a {state} disk; nothing was done: retry on another node"
+        return Unavailable(message, node_id=node_id, cause=cause)
 
     def sample(self) -> DiskSample:
         """Return the speed of this node's disk, for its peers."""
@@ -98,29 +111,63 @@ class DiskMonitor(Monitor):
 
     async def _run(self) -> None:
         while not self._host.stopped:
-            self._check()
+            try:
+                self._check()
+            except Exception as error:  # The check runs engine code, which uses the disk.
+                self._host.on_fatal_error(error)
             await asyncio.sleep(limits.DISK_CHECK_MS / 1_000)
 
     def _check(self) -> None:
         host, before = self._host, self.verdict
         self.checked_s = time.monotonic()
-        peers_by_group = {
+        self.peers_by_group = {
             gid: tuple(voter for voter in group.raft.membership.voters if voter != host.node_id)
             for gid, group in host.engine.groups.items()
             if group.raft.membership.is_voter
         }
-        self.groups = frozenset(peers_by_group.values())
-        peers = {peer for each in self.groups for peer in each}
+        self.groups = frozenset(self.peers_by_group.values())
+        peers = self.peers = {peer for each in self.groups for peer in each}
         disks = {peer: disk for peer, disk in self._heartbeats.disks().items() if peer in peers}
         usual_ms, running_ms = self.meter.sync_ms()[0], self.meter.running_ms()
-        self._policy.update(usual_ms, running_ms, self.groups, disks)
+        self._stalled.update(is_stalled(max(usual_ms, running_ms), self.groups, disks))
         self._follow_peers(disks)
-        if self._policy.stalled.is_set and running_ms >= limits.DISK_STALL_MS:
+        self._check_space()
+        if self._stalled.is_set and running_ms >= limits.DISK_STALL_MS:
             host.engine.applier.fail_writes("has a stalled disk")
-        elif self.verdict:
-            self._hand_over(peers_by_group, faster_peers(usual_ms, disks))
+        elif self._is_suspended:
+            for gid, group in host.engine.groups.items():
+                if gid in self._stale and not host.is_leader(gid):
+                    host.engine.applier.fail_in_flight(group)  # It will not see their outcomes.
         if self.verdict != before:
-            self._on_new_verdict(max(usual_ms, running_ms))
+            self._on_new_verdict()
+
+    def _check_space(self) -> None:
+        """Tell the engine which groups can do without this node, and which peers lack space."""
+        engine, space, heartbeats = self._host.engine, self._host.engine.space, self._heartbeats
+        space.update(*self.meter.space)
+        full = {peer for peer, vitals in heartbeats.vitals().items() if vitals.is_full}
+        stuck = {p for p in self.peers if node_problems.CATCH_UP_STUCK in heartbeats.problems_of(p)}
+        self.peers_with_space = {
+            p for p in self.peers - full - stuck if not heartbeats.is_silent(p)
+        }
+        dispensable = set(filter(self._is_dispensable, engine.groups if space.is_full else ()))
+        space.dispensable = dispensable
+        self._is_suspended = space.is_exhausted or bool(dispensable)
+        if full or stuck:
+            engine.log_budget.leave_behind(full, stuck)
+        self._stale = dispensable | set(filter(self._is_catching_up, self._stale))
+        if self.bypass is not None:
+            self.bypass(self._stale, full | stuck)
+
+    def _is_dispensable(self, gid: int) -> bool:
+        engine, peers = self._host.engine, self.peers_by_group.get(gid)
+        # An older leader would not send the snapshot that lets a suspended replica free its space.
+        may_suspend = engine.space.is_exhausted or engine.groups[gid].level >= FULL_DISK_LEVEL
+        return may_suspend and peers is not None and has_quorum(peers, self.peers_with_space)
+
+    def _is_catching_up(self, gid: int) -> bool:
+        group = self._host.engine.groups[gid]
+        return any(step is not None for step in (group.receiver, group.incoming, group.stall))
 
     def _follow_peers(self, disks: dict[str, DiskSample]) -> None:
         """Adapt to the peers' sync times, and exchange fresh samples while the disks differ."""
@@ -133,25 +180,16 @@ class DiskMonitor(Monitor):
             self.meter.keep_fresh()
             self._heartbeats.send(disks)
 
-    def _hand_over(self, peers_by_group: dict[int, Peers], faster: list[str]) -> None:
-        host, now_ms = self._host, self._host.now_ms()
-        for gid, peers in peers_by_group.items():
-            attempts, retry_at_ms = self._transfers.get(gid, (0, now_ms))
-            if now_ms < retry_at_ms or not (host.is_leader(gid) and has_quorum(peers, faster)):
-                continue
-            lags = host.engine.groups[gid].raft.follower_lags()
-            if targets := [peer for peer in peers if peer in faster and lags[peer] <= LAG_MAX]:
-                backoff_ms = TRANSFER_BACKOFF_ELECTIONS * host.settings.election_max_ms
-                self._transfers[gid] = attempts + 1, now_ms + backoff_ms
-                host.transfer(gid, targets[(gid + attempts) % len(targets)])
-
-    def _on_new_verdict(self, sync_ms: int) -> None:
+    def _on_new_verdict(self) -> None:
         refusal = self.refusal()
         self._host.links.refuse_calls(refusal)
         if refusal is not None:
-            self.on_stalled()
+            self.on_refusing(
+                f"this node has a {'stalled' if self._stalled.is_set else 'full'} disk"
+            )
         if self.verdict:
-            message = node_problems.MESSAGES[self.verdict]
-            log.warning("this node gives way to its peers (%d ms per sync): %s", sync_ms, message)
+            log.warning(
+                "this node gives way to its peers: %s", node_problems.MESSAGES[self.verdict]
+            )
         else:
-            log.info("the disk is no longer slower than the peers' disks")
+            log.info("this node uses its disk again")

@@ -1,4 +1,4 @@
-"""Decides whether this node's disk is slow or stalled. No I/O.
+"""Decides whether this node's disk is stalled. No I/O.
 
 A disk is judged only against its peers' disks. Stepping aside helps only if a quorum can do better
 without this node, so a single node, or one among equally slow nodes, keeps working as it can.
@@ -12,9 +12,8 @@ from typing import Final
 from dss.base.limits import (
     DISK_CHECK_MS,
     DISK_RECOVERY_MS,
-    DISK_SLOW_MS,
-    DISK_SLOW_RATIO,
     DISK_STALL_MS,
+    HANDOVER_RATIO,
 )
 from dss.transport.heartbeats import DiskSample
 
@@ -24,7 +23,6 @@ peer's sync is more recent than the start of a stall, which a shared disk would 
 """
 STALLED_CHECKS: Final = 2
 """One check is not enough, because a process that was paused during a sync looks stalled."""
-SLOW_CHECKS: Final = 5
 
 Peers = tuple[str, ...]
 """The voters of one Raft group, without this node."""
@@ -35,7 +33,7 @@ def faster_peers(own_ms: int, disks: Mapping[str, DiskSample]) -> list[str]:
     return [
         node_id
         for node_id, disk in disks.items()
-        if disk.age_ms <= SAMPLE_AGE_MS_MAX and disk.sync_ms * DISK_SLOW_RATIO <= own_ms
+        if disk.age_ms <= SAMPLE_AGE_MS_MAX and disk.sync_ms * HANDOVER_RATIO <= own_ms
     ]
 
 
@@ -44,7 +42,7 @@ def has_quorum(peers: Peers, among: Collection[str]) -> bool:
     return 2 * sum(peer in among for peer in peers) > len(peers) + 1
 
 
-class _Hysteresis:
+class Hysteresis:
     """A flag that is set after `checks` consecutive findings, and cleared after a time without."""
 
     def __init__(self, checks: int) -> None:
@@ -58,24 +56,7 @@ class _Hysteresis:
             self.is_set, self._contrary = found, 0
 
 
-class DiskPolicy:
-    """The verdict on this node's disk. Call `update` every DISK_CHECK_MS."""
-
-    def __init__(self) -> None:
-        self.stalled = _Hysteresis(STALLED_CHECKS)
-        self.slow = _Hysteresis(SLOW_CHECKS)
-
-    def update(
-        self,
-        usual_ms: int,
-        running_ms: int,
-        groups: Collection[Peers],
-        disks: Mapping[str, DiskSample],
-    ) -> None:
-        """Compare this node's usual and running sync times with its peers' disks."""
-        worst_ms = max(usual_ms, running_ms)
-        faster = faster_peers(worst_ms, disks) if worst_ms >= DISK_STALL_MS else ()
-        self.stalled.update(any(has_quorum(peers, faster) for peers in groups))
-        faster = faster_peers(usual_ms, disks) if usual_ms >= DISK_SLOW_MS else ()
-        # A busy disk is slower than an idle one, so it is compared in most groups, not in any one.
-        self.slow.update(2 * sum(has_quorum(peers, faster) for peers in groups) > len(groups))
+def is_stalled(sync_ms: int, groups: Collection[Peers], disks: Mapping[str, DiskSample]) -> bool:
+    """Return True if a sync time is too long to work with, and any group can do much better."""
+    faster = faster_peers(sync_ms, disks) if sync_ms >= DISK_STALL_MS else ()
+    return any(has_quorum(peers, faster) for peers in groups)

@@ -382,7 +382,7 @@ class Host(GroupViews):
         The work runs in a thread, because filling the file with zeros takes tens of milliseconds.
         """
         self._spare_at_bytes = self._wal.bytes_written + SPARE_EVERY_BYTES
-        if not self._wal.prepared and not self._preparing:
+        if not (self._wal.prepared or self._preparing or self.engine.space.is_full):
             self._preparing = True
             self.offload(self._prepare, self._prepared)
 
@@ -433,7 +433,7 @@ class Host(GroupViews):
             return
         try:
             self.engine.receive(peer.node_id, peer.incarnation, messages)
-        # For example, the disk is full when a snapshot starts to arrive.
+        # For example, the disk fails when a snapshot starts to arrive.
         except Exception as error:
             self.on_fatal_error(error)
 

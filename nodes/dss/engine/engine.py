@@ -40,6 +40,7 @@ from dss.core.raft.raft import Raft
 from dss.core.raft.settings import RaftSettings, RandomSource
 from dss.engine import levels
 from dss.engine.applier import Applier
+from dss.engine.disk_space import DiskSpace
 from dss.engine.group import (
     NULL_SINK,
     ChangeDone,
@@ -113,6 +114,7 @@ class Engine:
         self.snapshots = snapshots
         self.settings = settings
         self.groups: dict[int, Group] = {}
+        self.space = DiskSpace(self)
         self.ticker = Ticker(self)
         self.applier = Applier(self)
         self.snapshotter = Snapshotter(
@@ -284,6 +286,8 @@ class Engine:
             if group.members.get(peer) != incarnation and isinstance(message, RESPONSES):
                 self._drop_from_non_member(group, peer, incarnation)
                 continue
+            if not self.space.admits(group, message):
+                continue
             if type(message) is SnapshotChunk and self.snapshotter.withhold_chunk(
                 group, peer, message
             ):
@@ -335,6 +339,10 @@ class Engine:
                 rids, items, commands = refuse(group, rids, commands, refusals, sink)
                 if not rids:
                     return
+        if not self.space.reserve(len(items)):
+            group.due_in_flight &= sink is not NULL_SINK
+            refuse(group, rids, commands, [self.space.refusal()] * len(rids), sink)
+            return
         pending = group.pending
         if (
             not pending
@@ -466,7 +474,7 @@ class Engine:
         Return True if the WAL needs an fsync. The caller must then call `sync` before `finish`.
         """
         self.cycles += 1
-        self.applier.submissions_completed = 0
+        self.applier.submissions_completed = self.space.promised_bytes = 0
         now_ms = self._began_ms = self.hooks.now_ms()
         dirty, self._dirty = self._dirty, []
         for group in dirty:
@@ -474,7 +482,10 @@ class Engine:
             events, group.inbox = group.inbox, []
             if group.pending:
                 self._take_pending(group, events, now_ms)
-            self._execute_effects(group, group.raft.step(events, now_ms), now_ms)
+            effects = group.raft.step(events, now_ms)
+            if self.space.is_full:
+                effects = self.space.filter_effects(group, effects)
+            self._execute_effects(group, effects, now_ms)
             self.ticker.changed_groups[group] = None
             if group.incoming is not None:
                 self.snapshotter.discard_if_rejected(group)

@@ -21,11 +21,16 @@ snapshotting such groups. Finally, it limits the number of entries that a restar
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from dss.base.limits import LOG_ENTRY_BYTES, REPLAY_ENTRIES_MAX, WAL_SEGMENT_BYTES
+from dss.base.limits import (
+    LOG_BUDGET_BYTES_MAX,
+    LOG_ENTRY_BYTES,
+    REPLAY_ENTRIES_MAX,
+    WAL_SEGMENT_BYTES,
+)
 from dss.core.machine import PiecewiseMachine
 from dss.core.raft import effects as fx
 from dss.core.raft.log import RaftLog
@@ -58,6 +63,27 @@ class LogBudget:
         """Return the number of bytes that the logs of all groups occupy in memory."""
         logs = (group.raft.log for group in self._engine.groups.values())
         return sum(_memory(log, log.base_index, log.last_index) for log in logs)
+
+    def is_overrun(self) -> bool:
+        """Return True if the logs take far more memory than snapshots normally let them."""
+        return 2 * self.usage() > 3 * (self._limit_bytes or LOG_BUDGET_BYTES_MAX)
+
+    def leave_behind(self, full: Collection[str], stuck: Collection[str]) -> None:
+        """Drop the tails that are kept only for followers that cannot store them.
+
+        A follower with a `full` disk then gets a snapshot, which lets it delete obsolete payloads.
+        A `stuck` follower has a snapshot that it cannot install, in at least one group.
+        """
+        for group in self._engine.groups.values():
+            raft, lags = group.raft, group.raft.follower_lags()
+            left = {*full, *stuck} if raft.snapshot_in_transfer is not None else full
+            matches = {peer: raft.commit_index - lag for peer, lag in lags.items()}
+            needed = [
+                at for p, at in matches.items() if p not in left and at >= raft.log.base_index
+            ]
+            index = min([_snapshot_index(raft.log), *needed])
+            if index > raft.log.base_index and any(matches.get(p, index) < index for p in left):
+                self._engine.post_event(group.gid, fx.TrimLog(index))
 
     def check_soon(self) -> None:
         """Check the memory limit of the Raft logs at the end of the next group commit."""

@@ -165,16 +165,16 @@ class PayloadManager:
         self._enforce_budget()
 
     def _enforce_budget(self) -> None:
-        waiting = sorted(
-            (one for one in self.groups.values() if not one.spilling), key=lambda one: one.spillable
-        )
+        may_write = self._engine.space.may_write
+        waiting = [one for one in self.groups.values() if not one.spilling and may_write(one.group)]
+        waiting.sort(key=lambda one: one.spillable)
         total = sum(one.spillable for one in waiting)
         while total > self.budget_bytes:
             total -= waiting[-1].spillable
             self.spill(waiting.pop().group, self._enforce_budget)
 
     def spill(self, group: Group, done: Callable[[], None]) -> None:
-        """Write the group's buffered payloads to files, free them, and call `done`."""
+        """Write the group's buffered payloads to files, free them if they fit, and call `done`."""
         state = self.groups[group.gid]
         state.spilling = True
         state.writing.acquire(partial(self._spill, state, done))
@@ -195,21 +195,24 @@ class PayloadManager:
                 # The files cover the whole gap, so that a reader can tell deleted from lost.
                 bounds = [start, *(next(reversed(batch)) for batch in batches[:-1]), end]
                 for batch, (after, last) in zip(batches, pairwise(bounds), strict=True):
-                    written.append(state.new_file(after, last))
-                    self.store.write(written[-1], batch)
+                    self._engine.space.check_spill(state.group, min(size, self.file_bytes))
+                    file = state.new_file(after, last)
+                    self.store.write(file, batch)
+                    written.append(file)
             payloads.clear()
 
-        def finish() -> None:
+        def finish(is_complete: bool) -> None:
             for file in written:
                 self._add(state, file)
                 self.spilled_bytes += file.size
-            state.stored_bytes += size
-            buffer.evict(through)
+            if is_complete:
+                state.stored_bytes += size
+                buffer.evict(through)
             state.spilling, state.checked_memory = False, 0
             state.writing.release()
             done()
 
-        self._engine.hooks.offload(work, finish)
+        self._engine.space.offload(state.group, work, finish)
 
     def _add(self, state: GroupFiles, file: PayloadFile) -> None:
         file.checked_ms = self._engine.hooks.now_ms()

@@ -162,8 +162,12 @@ class SnapshotInstaller:
         group.incoming = incoming
 
         def finish_file() -> None:
-            receiver.write_chunk(incoming.chunk.offset, incoming.chunk.data)
-            receiver.finish()
+            try:
+                receiver.write_chunk(incoming.chunk.offset, incoming.chunk.data)
+                receiver.finish()
+            except OSError:
+                receiver.abandon()
+                raise
 
         self._decode(group, incoming, finish_file)
 
@@ -184,7 +188,10 @@ class SnapshotInstaller:
             else:
                 incoming.replace = lambda: machine.restore(data)
 
-        def done() -> None:
+        def done(is_saved: bool) -> None:
+            if not is_saved:
+                self._drop(group, incoming)
+                return
             if missing:
                 self._release_slot(incoming)
                 self._fetch(group, incoming, missing[0])
@@ -193,7 +200,7 @@ class SnapshotInstaller:
             self._engine.push(group, fx.Receive(incoming.peer, chunk))
             self._engine.hooks.wake()
 
-        start = partial(self._engine.hooks.offload, work, done)
+        start = partial(self._engine.space.offload, group, work, done)
         if chunk.size < LARGE_BYTES:
             start()
         else:

@@ -126,6 +126,7 @@ class Snapshotter:
         """
         return (
             not group.snapshot_busy
+            and self._engine.space.may_write(group)
             and group.applied_index > group.snapshot_index
             and group.applied_index >= self._retry_at.get(group.gid, 0)
         )
@@ -149,11 +150,12 @@ class Snapshotter:
 
         Return True if a snapshot was started and was cheap, meaning smaller than SMALL_BYTES.
 
-        The call does nothing in two cases, and a later call retries:
+        The call does nothing in three cases, and a later call retries:
 
         * This node has just joined and does not yet know the group's members, which a snapshot must
           record (consensus/bootstrap.py).
         * The group's state is large, and another large state is already being copied in memory.
+        * The disk has just had no space for one of the group's files.
         """
         if not self._may_start(group):
             return False
@@ -165,7 +167,8 @@ class Snapshotter:
 
     def _may_start(self, group: Group) -> bool:
         must_wait = self._slot.busy and self._large(group.machine) is not None
-        return bool(group.configuration.voters) and not must_wait
+        may_write = self._engine.space.may_write(group)
+        return bool(group.configuration.voters) and may_write and not must_wait
 
     def _take_after_spill(self, group: Group) -> None:
         group.snapshot_busy = False
@@ -298,9 +301,11 @@ class Snapshotter:
         def work() -> None:
             self._store.save(group.gid, index, term, log_ms, configuration, pieces)
 
-        def done() -> None:
+        def done(is_saved: bool) -> None:
             group.snapshot_busy = False
             release()
+            if not is_saved:
+                return
             if index <= group.snapshot_index:
                 return  # A newer snapshot from the leader was installed in the meantime.
             group.snapshot_index = index
@@ -312,7 +317,7 @@ class Snapshotter:
             self._engine.log_budget.check_soon()
             self._engine.hooks.wake()
 
-        self._engine.hooks.offload(work, done)
+        self._engine.space.offload(group, work, done)
 
     def _refuse(self, group: Group, index: int, size: int) -> None:
         """Log an error for a snapshot that is too large to save, and schedule a later attempt.
@@ -390,7 +395,17 @@ class Snapshotter:
 
         Chunks are withheld while a thread decodes a fully received snapshot of this group.
         """
-        return self._installer.withhold_chunk(group, peer, chunk)
+        try:
+            return self._installer.withhold_chunk(group, peer, chunk)
+        except OSError as error:
+            self._abandon_transfer(group, error)
+            return True
+
+    def _abandon_transfer(self, group: Group, error: OSError) -> None:
+        self._engine.space.write_failed(group, error)
+        if group.receiver is not None:
+            group.receiver.abandon()
+            group.receiver = None
 
     def store_chunk(self, group: Group, effect: fx.StoreChunk) -> None:
         """Store and acknowledge a snapshot chunk that the Raft core has accepted.
@@ -407,9 +422,13 @@ class Snapshotter:
         if group.incoming is not None:
             return  # A thread is using the file, which this chunk would start over.
         self._engine.payloads.keep(group)
-        receiver = self._installer.receiver(group, chunk)
-        if chunk.offset == receiver.received and not is_last(chunk):
-            receiver.write_chunk(chunk.offset, chunk.data)
+        try:
+            receiver = self._installer.receiver(group, chunk)
+            if chunk.offset == receiver.received and not is_last(chunk):
+                receiver.write_chunk(chunk.offset, chunk.data)
+        except OSError as error:
+            self._abandon_transfer(group, error)
+            return
         response = SnapshotResponse(group.gid, group.raft.term, chunk.index, receiver.received)
         self._engine.after_sync.append((effect.peer, response))
 

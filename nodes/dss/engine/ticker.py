@@ -61,7 +61,9 @@ class Ticker:
                 and self._engine.applier.leaderless_deadline_ms(group) <= now_ms
             ):
                 self._engine.applier.on_leaderless_timeout(group, now_ms)
-            if raft.role == "leader" and not group.due_in_flight:
+            if raft.role == "leader" and not (
+                group.due_in_flight or self._engine.space.is_exhausted
+            ):
                 self._propose_due(group, now_ms, checkpoint_due)
         if self._engine.settings.quiesce_after and self._node_heartbeat_due_ms <= now_ms:
             self._check_quiescent_peers(now_ms)
@@ -155,7 +157,7 @@ class Ticker:
         soonest = self._node_heartbeat_due_ms if raft.quiescent else raft.next_deadline_ms
         if group.leaderless_since_ms is not None:
             soonest = min(soonest, self._engine.applier.leaderless_deadline_ms(group))
-        if raft.role == "leader" and not group.due_in_flight:
+        if raft.role == "leader" and not (group.due_in_flight or self._engine.space.is_exhausted):
             due_ms = due_bound_of(group.machine)
             if due_ms is not None and (at_ms := now_ms + due_ms - raft.log_ms(now_ms)) < soonest:
                 soonest = at_ms

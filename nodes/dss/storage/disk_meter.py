@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import tempfile
 import threading
 from collections import deque
@@ -12,7 +11,7 @@ from time import perf_counter_ns
 from typing import Final
 
 from dss.base.limits import DISK_CHECK_MS
-from dss.storage.files import OsFile
+from dss.storage.files import OsFile, OsFiles
 from dss.storage.wal import Wal
 
 SAMPLES: Final = 5
@@ -32,7 +31,7 @@ class DiskMeter:
     The methods may be called from any thread.
 
     Attributes:
-        free_bytes: the free space on the disk, or None if it is not known yet.
+        space: the total and the free bytes of the disk.
     """
 
     def __init__(self, wal: Wal, path: str) -> None:
@@ -42,7 +41,8 @@ class DiskMeter:
         self._finished_ns = perf_counter_ns()
         self._probe_started_ns = self._doubted_ns = 0
         self._stopped = threading.Event()
-        self.free_bytes: int | None = None
+        self._files = OsFiles(path)
+        self.space = self._files.space()
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="disk-meter", daemon=True).start()
@@ -79,7 +79,7 @@ class DiskMeter:
                     self._record(wal.last_sync_ns)
                 started_ns = self._probe_started_ns = perf_counter_ns()
                 with contextlib.suppress(OSError):  # The WAL reports a broken disk.
-                    self.free_bytes = shutil.disk_usage(self._path).free
+                    self.space = self._files.space()
                     if self._is_probe_due():
                         probe = probe or stack.enter_context(contextlib.closing(self._open()))
                         probe.pwrite(b"\1", 0)

@@ -22,6 +22,8 @@ try:
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
+NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+"""The errors of a write that may succeed once space has been freed."""
 _ZEROS: Final = bytes(64 << 10)
 """The chunk with which `allocate` fills a file. Linux may cache each chunk as one folio, and scans
 the whole folio for every later write and sync in it. Larger chunks would slow down WAL syncs.

@@ -178,7 +178,8 @@ def _lock(path: str, fd: int) -> None:
             " directory of its own (DATA_DIR)"
         ) from None
     os.ftruncate(fd, 0)
-    os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+    with contextlib.suppress(OSError):  # A node must start on a full disk too.
+        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
 
 
 def _describe(holder: str) -> str:

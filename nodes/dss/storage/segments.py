@@ -161,6 +161,13 @@ class SparePool:
             self._zeroed[name] = True
             self._names.append(name)
 
+    def release(self) -> None:
+        """Delete one spare file, if there is any."""
+        if self._names:
+            name = self._names.pop()
+            self._zeroed.pop(name, None)
+            remove_if_exists(self._files, name)
+
     def _create(self, size: int) -> str:
         number = next(self._counter)
         name = f"spare-{number:08d}.free"

@@ -86,7 +86,11 @@ class SnapshotReceiver:
         self._sums: list[int] = []
         self._file: File = store.files.open(tmp, create=True)
         self._file.truncate(0)
-        self._file.pwrite(_PREFIX.pack(_MAGIC, len(header), self._seed) + header, 0)
+        try:
+            self._file.pwrite(_PREFIX.pack(_MAGIC, len(header), self._seed) + header, 0)
+        except OSError:
+            self._file.close()
+            raise
 
     def write_chunk(self, offset: int, data: bytes) -> int:
         """Append `data` if `offset` is the expected one, and return the next expected offset.

@@ -49,7 +49,7 @@ class Wal:
 
     def __init__(self, files: Files, segment_bytes: int, mark: DurableMark) -> None:
         self._files = files
-        self._segment_bytes = segment_bytes
+        self.segment_bytes = segment_bytes
         self._mark = mark
         self._spares = fmt.SparePool(files, segment_bytes, limits.WAL_SPARES_MAX)
         self._logs: dict[int, GroupLog] = {}
@@ -265,7 +265,7 @@ class Wal:
         previous = (self._offset, self._seed)
         version = self._version
         preamble_bytes = len(fmt.encode_preamble(number, *previous, True, checkpoints, version)[0])
-        size = max(self._segment_bytes, preamble_bytes + record_bytes)
+        size = max(self.segment_bytes, preamble_bytes + record_bytes)
         spare, recycled = self._spares.take(size)
         content, length, self._seed = fmt.encode_preamble(
             number, *previous, recycled, checkpoints, version
@@ -326,6 +326,20 @@ class Wal:
     def prepared(self) -> bool:
         """True if a spare segment file is ready. If not, call `prepare`."""
         return len(self._spares) > 0
+
+    @property
+    def spares(self) -> int:
+        """The number of spare segment files."""
+        return len(self._spares)
+
+    def release_spare(self) -> None:
+        """Return the space of one spare segment file, if there is any, to the file system."""
+        self._spares.release()
+
+    @property
+    def remaining_bytes(self) -> int:
+        """The space that is left in the current segment."""
+        return self._usable_end - self._offset
 
     # --- reclaiming ---------------------------------------------------------------------------
 

@@ -40,12 +40,25 @@ class DiskSample(msgspec.Struct, frozen=True):
     """The time since a sync last finished."""
 
 
+class Vitals(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How fit a node is to lead Raft groups. See consensus/handover_policy.py."""
+
+    is_full: bool = False
+    """True if the node stores entries only for the groups that cannot do without it."""
+    gives_way: bool = False
+    stall_ms: int = 0
+    round_trips_ms: dict[str, int | None] = {}
+    """The round-trip time to each connected voter, or None if it is not known yet."""
+    probation: dict[str, int] = {}
+
+
 class Health(msgspec.Struct, frozen=True):
     """The content of a heartbeat."""
 
     unix_ms: int
     problems: list[str]
     disk: DiskSample | None
+    vitals: Vitals | None = None
 
 
 class _Sender(msgspec.Struct):
@@ -70,6 +83,9 @@ class Heartbeats:
         silence_ms: how long a peer may be silent before its link is closed.
         problems: returns the causes of this node's problems (base/node_problems.py).
         disk: returns the speed of this node's disk, or None if it has no Raft log.
+
+    Attributes:
+        own_vitals: returns this node's vitals, or None if it has no Raft log.
     """
 
     def __init__(
@@ -84,6 +100,7 @@ class Heartbeats:
         self._silence_ms = silence_ms
         self._problems = problems
         self._disk = disk
+        self.own_vitals: Callable[[], Vitals | None] = lambda: None
         self._unix_ms = unix_ms
         self._senders: dict[str, _Sender] = {}
         self._skewed_checks = 0
@@ -134,9 +151,17 @@ class Heartbeats:
             if (disk := one.health.disk) is not None
         }
 
+    def vitals(self) -> dict[str, Vitals]:
+        """Return the vitals of the peers that send them and are not silent."""
+        return {
+            node_id: one.health.vitals
+            for node_id, one in self._senders.items()
+            if one.health.vitals is not None and not self.is_silent(node_id)
+        }
+
     def send(self, node_ids: Iterable[str]) -> None:
         """Send a heartbeat to some peers now."""
-        body = _encode(Health(self._unix_ms(), self._problems(), self._disk()))
+        body = _encode(Health(self._unix_ms(), self._problems(), self._disk(), self.own_vitals()))
         for node_id in node_ids:
             peer = self._links.peer(node_id)
             if peer is not None and peer.feature_level >= TIMERS_LEVEL:

@@ -5,9 +5,10 @@ from unittest import mock
 import pytest
 
 from dss.base.limits import DISK_CHECK_MS, DISK_RECOVERY_MS
-from dss.consensus.disk_monitor import DiskMonitor
-from dss.consensus.disk_policy import SLOW_CHECKS, DiskPolicy
-from dss.transport.heartbeats import DiskSample
+from dss.consensus.disk_policy import STALLED_CHECKS, Hysteresis, is_stalled
+from dss.consensus.handover import HandoverMonitor
+from dss.consensus.handover_policy import SLOW_CHECKS, HandoverPolicy, Situation
+from dss.transport.heartbeats import DiskSample, Vitals
 
 THREE = [("b", "c")]
 
@@ -16,10 +17,21 @@ def disks(*sync_ms, age_ms=0):
     return {name: DiskSample(ms, age_ms) for name, ms in zip("bcde", sync_ms, strict=False)}
 
 
-def verdict(policy, *inputs, checks=SLOW_CHECKS):
+class DiskPolicy:
+    """Both verdicts on a disk."""
+
+    def __init__(self):
+        self.stalled, self.handover = Hysteresis(STALLED_CHECKS), HandoverPolicy()
+
+
+def verdict(policy, usual_ms, running_ms, groups, peers, checks=SLOW_CHECKS):
+    situation = Situation(
+        node_id="a", groups=groups, sync_ms=usual_ms, own=Vitals(), disks=peers, vitals={}
+    )
     for _ in range(checks):
-        policy.update(*inputs)
-    return "stalled" if policy.stalled.is_set else "slow" if policy.slow.is_set else ""
+        policy.stalled.update(is_stalled(max(usual_ms, running_ms), groups, peers))
+        policy.handover.update(0, situation)
+    return "stalled" if policy.stalled.is_set else policy.handover.cause.removeprefix("disk_")
 
 
 CASES = {
@@ -51,10 +63,10 @@ def test_handover_fails__is_retried_after_a_backoff_with_a_current_follower(lag_
     host = mock.MagicMock()
     host.settings.election_max_ms = 900
     host.engine.groups[0].raft.follower_lags.return_value = {"b": lag_of_b, "c": 1}
-    monitor = DiskMonitor(host, None, None)
+    monitor = HandoverMonitor(host, None, mock.Mock())
     for now_ms in range(0, 5_000, DISK_CHECK_MS):
         host.now_ms.return_value = now_ms
-        monitor._hand_over({0: ("b", "c")}, ["b", "c"])
+        monitor._hand_over(0, ["b", "c"])
     assert [call.args[1] for call in host.transfer.call_args_list] == targets
 
 

@@ -138,21 +138,21 @@ def test_fsync_error__the_node_stops_and_no_request_hangs():
     run_with_hosts(scenario)
 
 
-def test_disk_is_full_when_a_snapshot_arrives__the_node_stops():
+def test_disk_fails_when_a_snapshot_arrives__the_node_stops():
     async def scenario(world):
         leader = world.leader
         follower = next(m for m in world.members.values() if m is not leader)
 
-        def full(*of):
-            raise OSError(errno.ENOSPC, "No space left on device")
+        def fail(*of):
+            raise OSError(errno.EIO, "Input/output error")
 
-        follower.host.engine.snapshotter.withhold_chunk = full
+        follower.host.engine.snapshotter.withhold_chunk = fail
         term = leader.host.engine.groups[GROUP].raft.term
         chunk = SnapshotChunk(GROUP, term, 9, 1, 5, Configuration(()), 1, 0, b"x")
         leader.links.send(follower.name, chunk)
         leader.links.flush()
         await until(lambda: follower.reasons)
-        assert "No space left on device" in follower.reasons[0]
+        assert "Input/output error" in follower.reasons[0]
 
     run_with_hosts(scenario)
 

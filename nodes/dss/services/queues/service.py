@@ -154,6 +154,11 @@ class QueueService:
     def readiness(self) -> str | None:
         return self.partitions.readiness()
 
+    def bypass(self, stale: set[int], lacking: set[str]) -> None:
+        """Stop relying on the local replicas of some Raft groups, and on peers that lack space."""
+        self.partitions.bypass(stale)
+        self.admission.left_behind = lacking
+
     def status(self) -> dict[str, Any]:
         return {
             "partitions": len(self.partitions.machines),

@@ -69,7 +69,7 @@ class Partitions:
         self.machines: dict[int, QueueMachine] = {}
         """The state machines of this node's replicas, by partition."""
         self.non_voting: dict[int, QueueMachine] = {}
-        """The state machines of partitions that this node is still joining, or has left."""
+        """The state machines of partitions that this node is joining, bypasses or has left."""
         self.led: list[int] = []
         """The partitions that this node leads, in ascending order."""
         self.occupied: dict[int, QueueMachine] = {}
@@ -80,6 +80,7 @@ class Partitions:
         """How far each partition's clock is ahead of this node's. A follower sees that clock only
         in log entries, so the messages of an idle partition would otherwise never seem to age.
         """
+        self._stale: Container[int] = ()
         self._opened = False
         self._caught_up = False
         """True once this process has been a voter in all of its assigned partitions. From then on,
@@ -381,12 +382,26 @@ class Partitions:
         )
         self._promote(partition, machine)
 
+    def bypass(self, stale: Container[int]) -> None:
+        """Serve the partitions of the `stale` Raft groups as if this node had no replica."""
+        before, self._stale = self._stale, stale
+        for partition in filter(self._is_bypassed, list(self.machines) if stale else ()):
+            self.non_voting[partition] = self.machines.pop(partition)
+            self.occupied.pop(partition, None)
+        for partition, machine in list(self.non_voting.items()):
+            if partition_group(partition) in before:
+                self._promote(partition, machine)
+
+    def _is_bypassed(self, partition: int) -> bool:
+        group = partition_group(partition)
+        return group in self._stale and not self._consensus.is_leader(group)
+
     def _promote(self, partition: int, machine: QueueMachine) -> None:
         """Start serving requests from the local replica of `partition`, if it has become a voter.
 
         A replica that is not a voter yet is still catching up, and is too stale to use.
         """
-        if self.is_voter(partition):
+        if self.is_voter(partition) and not self._is_bypassed(partition):
             del self.non_voting[partition]
             self.machines[partition] = machine
             self._update_occupied(partition, machine)

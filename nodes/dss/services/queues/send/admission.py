@@ -1,4 +1,7 @@
-"""Admission control: a partition's leader refuses a send if a replica lacks the capacity for it.
+"""Admission control: a partition's leader refuses a send if its replicas lack the capacity.
+
+Every replica must have the memory for a send, but only a quorum needs the disk space. The other
+replicas stop storing entries before their disks run out (engine/disk_space.py).
 
 The check runs before a command is proposed and never in `apply`, because replicas differ in their
 memory and disk. Receives and settlements are never checked, so consumers can drain a full node.
@@ -13,10 +16,12 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
+from itertools import product
 from typing import Any, Final
 
 from dss.base.errors import Unavailable
 from dss.base.ids import GroupId, group_partition
+from dss.base.levels import FULL_DISK_LEVEL
 from dss.base.limits import (
     MIB,
     NODE_OVERDRAFT_DIVISOR,
@@ -47,18 +52,20 @@ class Admission:
 
     Attributes:
         refused: how many sends this node has refused as a leader, by resource.
+        left_behind: the peers whose disks are full, or that cannot catch up.
     """
 
     def __init__(self, capacity: Capacity, partitions: Partitions) -> None:
         self._capacity = capacity
         self._partitions = partitions
         self.refused: Counter[str] = Counter(dict.fromkeys(_REMEDIES, 0))
+        self.left_behind: set[str] = set()
         self._logged_s = -LOG_EVERY_S
         self._measured: dict[str, dict[str, int]] = {}
         self._measured_with: Report | None = None
 
     def __call__(self, group: int, command: Any) -> Result | None:
-        """Return an error if `command` is a send that a replica has no memory or disk space for.
+        """Return an error if `command` is a send that the replicas have no capacity for.
 
         Implements engine.ports.Admission.
         """
@@ -70,13 +77,28 @@ class Admission:
             return None
         partition = group_partition(GroupId(group))
         replicas = self._replicas(partition)
-        for report in tight:
-            resource = self._lacking(report, command.queue, added)
-            if resource is not None and report.node_id in replicas:
+        resources = ["disk", "memory"]
+        if self._has_disk_quorum(partition, command.queue, added):
+            resources.remove("disk")
+            # A suspended replica takes no more memory, and draining the queues frees none there.
+            tight = [r for r in tight if r.disk.free > 0 or r.node_id not in self.left_behind]
+        for report, resource in product(tight, resources):
+            if report.node_id in replicas and self._lacks(report, resource, command.queue, added):
                 if _is_duplicate(self._partitions.machines.get(partition), command):
                     return None
                 return self._refusal(report, resource, command.queue)
         return None
+
+    def _has_disk_quorum(self, partition: int, queue: str, added: int) -> bool:
+        """Return True if the partition can store a send without the replicas that lack space."""
+        members = self._partitions.members(partition)
+        ids = (voter.node_id for voter in members.voters if voter.node_id not in self.left_behind)
+        reports = filter(None, map(self._capacity.of, ids))
+        count = sum(not self._lacks(report, "disk", queue, added) for report in reports)
+        level = (
+            self._partitions.machines[partition].level if partition in self._partitions.led else 0
+        )
+        return level >= FULL_DISK_LEVEL and 2 * count > len(members.voters)
 
     def _check_redrive(self, group: int, command: Redrive) -> Result | None:
         """Refuse a redrive into a fair queue on a full node, because its keys need new memory."""
@@ -121,13 +143,10 @@ class Admission:
                     f"{needs[resource] // MIB} MiB. Drain the queues, or {_REMEDIES[resource]}"
                 )
 
-    def _lacking(self, report: Report, queue: str, added: int) -> str | None:
-        """Return the resource of which a node has too little for `added` more bytes of `queue`."""
-        sizes = self._measure(queue)
-        for resource, usage in (("disk", report.disk), ("memory", report.memory)):
-            if not _has_capacity(usage, sizes[resource], added):
-                return resource
-        return None
+    def _lacks(self, report: Report, resource: str, queue: str, added: int) -> bool:
+        """Return True if a node has too little of a resource for `added` more bytes of `queue`."""
+        usage = report.memory if resource == "memory" else report.disk
+        return not _has_capacity(usage, self._measure(queue)[resource], added)
 
     def _measure(self, queue: str) -> dict[str, int]:
         """Return the memory and the disk space that `queue` uses.

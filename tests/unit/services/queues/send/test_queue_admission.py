@@ -163,7 +163,29 @@ def test_headers_and_dedup_ids__count_although_the_bodies_are_empty():
     run_with_limit(scenario)
 
 
-def test_one_follower_lacks_disk__the_leader_refuses_until_it_is_gone():
+@pytest.mark.parametrize("full", [0, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("second_fault", ["full", "down", "stuck", "memory"])
+def test_one_replica_lacks_disk__sends_are_refused_only_after_a_second_fault(full, second_fault):
+    async def scenario(world, services):
+        for group in world.queue_groups():
+            world.lead(group, "queue-1")
+        services[full].capacity.resources.disk_free = DISK_RESERVE_BYTES
+        assert (await send(services[full], "jobs", LARGE)).status == 200
+        if second_fault == "full":
+            services[1].capacity.resources.disk_free = DISK_RESERVE_BYTES
+        elif second_fault == "down":
+            world.link("queue-2", up=False)
+        elif second_fault == "stuck":
+            services[0].bypass(set(), {"queue-2"})
+        else:
+            services[full].capacity.resources.resident = 200 * MIB
+        refusal = (await send(services[0], "jobs", LARGE)).body
+        assert refusal["resource"] == ("memory" if second_fault == "memory" else "disk")
+
+    run_with_limit(scenario)
+
+
+def test_one_follower_lacks_disk_at_level_5__the_leader_refuses_until_it_is_gone():
     async def scenario(world, services):
         for group in world.queue_groups():
             world.lead(group, "queue-1")
@@ -176,7 +198,7 @@ def test_one_follower_lacks_disk__the_leader_refuses_until_it_is_gone():
         world.link("queue-3", up=True)
         assert (await send(services[0], "jobs", SMALL)).status == 429
 
-    run_with_limit(scenario)
+    run_with_limit(scenario, level=5)
 
 
 def test_volume_smaller_than_the_usual_reserve__still_takes_messages():
@@ -226,7 +248,8 @@ def test_full_node__a_retried_send_is_still_recognized_as_a_duplicate():
     async def scenario(world, services):
         message = MessageWithOptions(SMALL, dedup_id="order-1")
         first = await send(services[0], "jobs", message)
-        services[0].capacity.resources.disk_free = 0
+        for service in services:
+            service.capacity.resources.disk_free = 0
         again = await send(services[0], "jobs", message)
         assert (again.body, again.duplicate) == (first.body, True)
         assert (
