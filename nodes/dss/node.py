@@ -589,6 +589,7 @@ class Node:
 
     def _build_queue_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api.queues import routes as queues_api
+        from dss.services.metadata.saved import SavedMetadata
         from dss.services.metadata.view import MetadataView
         from dss.services.queues import metrics as queue_metrics
         from dss.services.queues.service import QueueService
@@ -613,6 +614,7 @@ class Node:
         self._nodes = view.nodes
         host.wall_clock = WallClock(host, view.queue_node_count)
         self._services += [host.wall_clock, monitor, view, queues, LevelUpgrader(host)]
+        self._services.append(SavedMetadata(view, self.installation, Path(data_dir.path)))
         self._routes += queues_api.routes(queues)
         self._service_problems = lambda: node_status.queue_problems(queues, host)
         return lambda: node_status.queue_status(queues)

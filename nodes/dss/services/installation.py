@@ -96,6 +96,16 @@ class Installation(BackgroundService):
         """The installation id, or "" below feature level 6 and until this node has learned it."""
         return self._saved.installation
 
+    @property
+    def recoveries(self) -> tuple[str, ...]:
+        return self._saved.recoveries
+
+    def is_disputed(self) -> bool:
+        """Return True if this node has met lock nodes, but none that has its installation."""
+        locks = [node.id for node in self._config.raft_peers]
+        theirs = {peer.lineage.installation for peer in map(self._transport.peer, locks) if peer}
+        return self.id not in theirs and bool(theirs or self._refusals.keys() & locks)
+
     def adopt(self, installation: str) -> None:
         """Make this node a part of the installation that the metadata names."""
         if installation != self.id:

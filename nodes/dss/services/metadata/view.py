@@ -86,7 +86,8 @@ class MetadataView:
         """The id of this node's data directory, as the lock nodes authenticated it. Empty until
         this node has registered.
         """
-        self._registered_at: int | None = None
+        self.registered_at: int | None = None
+        """The version of the lock nodes' metadata when this process registered."""
         self._assigned = frozenset(node.id for node in config.queue_nodes)
         self.problem = "waiting for a lock node to respond"
         """The reason why this node is not registered, or an empty string if it is."""
@@ -135,7 +136,7 @@ class MetadataView:
         While this is False, the metadata may have come from a lock node that is arbitrarily far
         behind. It must then not be used to bootstrap a partition or to delete a replica.
         """
-        return self._registered_at is not None and self.version >= self._registered_at
+        return self.registered_at is not None and self.version >= self.registered_at
 
     async def start(self) -> None:
         self._transport.on_link(self._on_link)
@@ -189,6 +190,20 @@ class MetadataView:
                 while self.version < version:
                     await self._updated.wait()
 
+    def adopt(self, state: State) -> None:
+        """Replace this node's metadata with `state`, unless `state` is no newer."""
+        if state.version <= self.version:
+            return
+        self.state = state
+        self.queues = {queue.name: queue for queue in state.queues}
+        self._nodes = with_discovered(self._config, state.members)
+        self._transport.learn(self._nodes.peers)
+        if state.table:
+            self._assigned = assigned_nodes(state.table)
+        self._updated.set()
+        self._updated.clear()
+        self._changed()
+
     # --- helpers ------------------------------------------------------------------------
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
@@ -233,18 +248,18 @@ class MetadataView:
             try:
                 response = await self._call(REGISTER, _encode(address))
             except DssError as error:
-                if self._registered_at is None:  # Otherwise this was only an address update.
+                if self.registered_at is None:  # Otherwise this was only an address update.
                     self.problem = f"not registered with the lock nodes: {error.message}"
             else:
                 self.incarnation = response.incarnation
                 if response.status == 200:
                     self.problem = ""
-                    self._registered_at = response.body["version"]
+                    self.registered_at = response.body["version"]
                     self._changed()
                     await self._wait_until_address_missing(address)
                     continue
                 lost_disk = response.body.get("code") == "lost_disk"
-                if lost_disk or self._registered_at is None:
+                if lost_disk or self.registered_at is None:
                     self.problem = (
                         f"not registered: {response.body.get('message', response.status)}"
                     )
@@ -296,7 +311,7 @@ class MetadataView:
                 continue
             retries = 0
             if state is not None:
-                self._adopt(state)
+                self.adopt(state)
             else:
                 # No change. Try another lock node, in case this one is cut off from its leader.
                 number += 1
@@ -313,20 +328,6 @@ class MetadataView:
         if own.id or (await INSTALLATION.call(self._transport, node, b"")).id != theirs:
             raise Unavailable(f"{node} does not have the metadata of this installation")
         own.adopt(theirs)
-
-    def _adopt(self, state: State) -> None:
-        """Replace this node's metadata with `state`, unless `state` is no newer."""
-        if state.version <= self.version:
-            return
-        self.state = state
-        self.queues = {queue.name: queue for queue in state.queues}
-        self._nodes = with_discovered(self._config, state.members)
-        self._transport.learn(self._nodes.peers)
-        if state.table:
-            self._assigned = assigned_nodes(state.table)
-        self._updated.set()
-        self._updated.clear()
-        self._changed()
 
     def _changed(self) -> None:
         for listener in self._listeners:

@@ -578,8 +578,8 @@ def test_change_or_deletion__returns_once_the_other_nodes_have_it(monkeypatch, d
         one, two, _ = services
         await one.put("jobs", QueueSettings())
         await two.get("jobs")
-        adopt, states = two._view._adopt, []
-        monkeypatch.setattr(two._view, "_adopt", states.append)
+        adopt, states = two._view.adopt, []
+        monkeypatch.setattr(two._view, "adopt", states.append)
         pause = QueueSettings(paused=True)
         request = asyncio.create_task(
             one.delete("jobs") if deletes else one.change("jobs", pause, ("paused",))
@@ -627,7 +627,7 @@ def test_copy_of_the_metadata_lags__an_existing_queue_is_never_called_unknown(
         await services[1].get("old")
         view = services[1]._view
         with monkeypatch.context() as held:
-            held.setattr(view, "_adopt", lambda state: None)
+            held.setattr(view, "adopt", lambda state: None)
             await services[0].put("new", QueueSettings())
             await services[0].delete("old")
             await services[0].put("old", QueueSettings())
