@@ -38,6 +38,16 @@ class _Register:
         return value if kind in ("PUT", "DELETE") or value == state else None
 
 
+def is_key_linearizable(operations: list[Operation]) -> bool:
+    """Check one key's history.
+
+    A write with an unknown outcome is left out if nothing has read its value. That cannot change
+    the result, and each such write would double the search.
+    """
+    seen = {one.what[1] for one in operations if not one.optional}
+    return is_linearizable(_Register(), [one for one in operations if one.what[1] in seen])
+
+
 class History:
     """The operations on each key. The clients use HTTP, so that nothing is retried."""
 
@@ -53,7 +63,7 @@ class History:
             while not stop.wait(INTERVAL_S):
                 method = random.choice(("PUT", "PUT", "PUT", "DELETE", "GET", "GET"))
                 number = int(time.monotonic() / KEY_S) - random.choice(KEY_AGES[method])
-                self._send(url, method, f"{self._prefix}-{number}")
+                self.send(url, method, f"{self._prefix}-{number}")
 
         with ThreadPoolExecutor(CLIENTS_PER_NODE * len(urls)) as pool:
             clients = [pool.submit(run_client, url) for url in CLIENTS_PER_NODE * urls]
@@ -64,7 +74,7 @@ class History:
         for client in clients:
             client.result()
 
-    def _send(self, url: str, method: str, key: str) -> None:
+    def send(self, url: str, method: str, key: str) -> None:
         value = secrets.token_hex(4) if method == "PUT" else MISSING
         called_s = time.monotonic()
         reply = request(
@@ -86,7 +96,7 @@ class History:
             final = [
                 Operation(now_s, now_s, (n, read(key) or MISSING)) for n, read in servers.items()
             ]
-            if not is_linearizable(_Register(), operations + final):
+            if not is_key_linearizable(operations + final):
                 found.append(f"{key} is not linearizable: {operations + final}")
         done = {
             one.what[0] for some in self.operations.values() for one in some if not one.optional

@@ -1,4 +1,5 @@
-/* An LD_PRELOAD library that gives one process a bad disk or a wrong clock (Linux, glibc).
+/* An LD_PRELOAD library that gives one process a bad disk or a wrong clock, or redirects its
+ * connections to a proxy (Linux, glibc).
  *
  * host_faults.py writes the settings to the file HOST_FAULTS_FILE. The library maps that file, so
  * a change applies at once, and a call without a fault costs only a read from memory.
@@ -7,10 +8,13 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <netinet/in.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <time.h>
@@ -30,7 +34,8 @@ struct settings {
 static const struct settings healthy;
 static const volatile struct settings *faults = &healthy;
 
-__attribute__((constructor)) static void map_settings(void) {
+/* A forked process calls this again to get a file of its own. */
+__attribute__((constructor)) void host_faults_map_settings(void) {
     const char *path = getenv("HOST_FAULTS_FILE");
     if (!path) return;
     int fd = open(path, O_RDONLY | O_CLOEXEC);
@@ -99,4 +104,17 @@ int statvfs64(const char *path, struct statvfs64 *usage) {
     int result = real(path, usage);
     if (result == 0 && faults->disk_full) usage->f_bfree = usage->f_bavail = 0;
     return result;
+}
+
+/* HOST_FAULTS_PORTS has an entry " PORT:PROXY_PORT" for each redirected port. */
+int connect(int fd, const struct sockaddr *address, socklen_t size) {
+    REAL(connect);
+    const char *ports = getenv("HOST_FAULTS_PORTS");
+    if (!ports || address->sa_family != AF_INET) return real(fd, address, size);
+    struct sockaddr_in target = *(const struct sockaddr_in *)address;
+    char prefix[sizeof " 65535:"];
+    int length = snprintf(prefix, sizeof prefix, " %u:", ntohs(target.sin_port));
+    const char *entry = strstr(ports, prefix);
+    if (entry) target.sin_port = htons(atoi(entry + length));
+    return real(fd, (const struct sockaddr *)&target, sizeof target);
 }

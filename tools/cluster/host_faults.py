@@ -8,6 +8,7 @@ import struct
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -60,6 +61,15 @@ class HostFaults:
         sync_us = round(sync_delay_ms * 1_000)
         with open(self._path, "r+b") as file:  # truncating a mapped file would cause SIGBUS
             file.write(_SETTINGS.pack(sync_us, disk_hung, disk_full, clock_offset_s))
+
+
+def redirect_env(ports: Iterable[tuple[int, int]]) -> dict[str, str]:
+    """Return the variable that redirects a process's connections, by (port, proxy's port).
+
+    Unlike a changed peer list, this covers the addresses that a node learns from other nodes. The
+    process also needs `HostFaults.env`.
+    """
+    return {"HOST_FAULTS_PORTS": "".join(f" {port}:{proxy}" for port, proxy in ports)}
 
 
 def sync_delay_env(sync_delay_ms: float) -> dict[str, str]:
