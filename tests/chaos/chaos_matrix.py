@@ -76,7 +76,7 @@ FAULTS = {
     "hung_volume": Fault(
         "Hung 8 ms volume", HUNG_DISK, LEADERS, 12, FAILOVER, "disk", inject.network_volumes
     ),
-    "full_disk": Fault("Full disk", FULL_DISK, EACH_NODE, 8, FAILOVER, "disk|not responding"),
+    "full_disk": Fault("Full disk", FULL_DISK, EACH_NODE, 8, FAILOVER, "disk"),
     "dropped_packets": Fault("Dropped packets", inject.drop_packets, EACH_NODE, 12, FAILOVER),
     "token_file": Fault(
         "No token file", inject.remove_token_file, EACH_NODE, 12, FAILOVER, "token"
@@ -119,12 +119,6 @@ EXCEPTIONS = {
     ("slow_disk", "cache"): NO_DISK,
     ("hung_disk", "cache"): NO_DISK,
     ("full_disk", "cache"): NO_DISK,
-    # A partition refuses sends while any of its replicas is full.
-    ("full_disk", "queue"): {
-        "limits": replace(
-            FAILOVER, outage=True, errors=frozenset({"Overloaded", "OperationalError"})
-        )
-    },
     # A client that cannot renew its session must assume that its locks are lost.
     ("outage", "lock"): {
         "limits": replace(OUTAGE, errors=UNAVAILABLE | {"LockLost", "LockTimeout"})
