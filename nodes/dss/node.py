@@ -330,6 +330,7 @@ class Node:
             tls=lambda: tls_status.report(plaintext, plaintext_peers()) if plaintext else None,
             problems=self._problems,
             installation=lambda: self.installation.id,
+            is_silent=self._heartbeats.is_silent,
         )
         node_status.register_metrics(self.registry, self._problems)
         member_metrics.register(self.registry, self._nodes, self._peer_lists, links)

@@ -49,6 +49,7 @@ from dss.client.locks.wait import LockRequest
 from dss.client.queues.queue import Queue
 from dss.client.transport.cache_router import CacheRouter
 from dss.client.transport.channel import Channel, DirectTransport
+from dss.client.transport.detours import Detours
 from dss.client.transport.discovery import Nodes, endpoints_of
 from dss.client.transport.http import HttpTransport, default_context, http_session
 from dss.client.transport.lock_router import LockRouter
@@ -343,6 +344,7 @@ class Connection(AsyncOnly):
             cache_router = caches.interceptor = CacheRouter(
                 caches.stream, nodes, lambda url: to_home([url]), affinity.post
             )
+            caches.detours = Detours(caches.stream, nodes, lambda url: to_home([url]))
             # A near cache replaces the router: its copies and writes belong on one node.
             near = NearCache(caches, self._near_bytes) if self._near_bytes else None
             kept = AsyncExitStack()

@@ -76,8 +76,9 @@ class Operation(msgspec.Struct, frozen=True):
 def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[CacheResult]:
     check_put(args)
     if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
+    states = tags.decode_states(args.tag_states)
     if args.request_id is None:
-        return operations.put(service, args, if_match, if_none_match, args.claim)
+        return operations.put(service, args, if_match, if_none_match, args.claim, None, states)
     if args.if_none_match != "*" or if_match is not None or args.claim or args.ttl_ms == 0:
         raise Invalid(
             'request_id is only for a write that adds a value: with if_none_match "*", and '
@@ -85,7 +86,7 @@ def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[CacheResult]
             field="request_id",
         )
     request_id = _request_id(service, args.request_id)
-    return operations.put(service, args, None, if_none_match, request_id=request_id)
+    return operations.put(service, args, None, if_none_match, request_id=request_id, states=states)
 
 
 def _delete(service: CacheService, args: schemas.DeleteArgs) -> Awaitable[CacheResult]:
@@ -110,6 +111,7 @@ def _increment(service: CacheService, args: schemas.Increment) -> Awaitable[Cach
         keep_expiry=keep_expiry,
         create=args.create,
         request_id=None if args.request_id is None else _request_id(service, args.request_id),
+        states=tags.decode_states(args.tag_states),
     )
 
 
@@ -131,7 +133,7 @@ def _request_id(service: CacheService, uuid: str) -> RequestId:
 def _touch(service: CacheService, args: schemas.Touch) -> Awaitable[CacheResult]:
     check_key(args.key)
     check_ttl(args.ttl_ms)
-    return operations.touch(service, args.key, args.ttl_ms)
+    return operations.touch(service, args.key, args.ttl_ms, tags.decode_states(args.tag_states))
 
 
 def _claim(service: CacheService, args: schemas.ClaimValue) -> Awaitable[tuple[CacheResult, str]]:
@@ -144,6 +146,7 @@ def _claim(service: CacheService, args: schemas.ClaimValue) -> Awaitable[tuple[C
         wait_ms=args.wait_ms,
         stale_ms=args.stale_ms,
         tag_names=args.tags,
+        states=tags.decode_states(args.tag_states),
     )
 
 
@@ -160,6 +163,11 @@ def _wait(service: CacheService, args: schemas.WaitForKeys) -> Awaitable[list[st
 def _forget(service: CacheService, args: schemas.Forget) -> Awaitable[None]:
     check_tags(args.tags)
     return tags.invalidate(service, args.tags)
+
+
+def _check_tag(service: CacheService, args: schemas.CheckTag) -> Awaitable[str]:
+    check_tags([args.tag])
+    return tags.check(service, args.tag, args.generation)
 
 
 def _get_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[CacheResult]]:
@@ -285,7 +293,8 @@ def _render_delete_many(args: schemas.GetMany, results: Sequence[CacheResult]) -
 
 def _batch_item(key: str, result: CacheResult) -> dict[str, Any]:
     if result.status >= 400:
-        return {"ok": False, "key": key, "code": result.code, "message": result.message}
+        home = {"home": result.home} if result.home else {}
+        return {"ok": False, "key": key, "code": result.code, "message": result.message, **home}
     return {"ok": True, "key": key, "version": result.version}
 
 
@@ -301,6 +310,9 @@ OPERATIONS: Final[dict[str, Operation]] = {
     ),
     "forget": Operation(
         schemas.Forget, _forget, lambda args, _: (200, schemas.Forgotten()), CACHE_TAGS_INVALIDATED
+    ),
+    "check_tag": Operation(
+        schemas.CheckTag, _check_tag, lambda args, state: (200, schemas.CheckedTag(state))
     ),
     "get_many": Operation(schemas.GetMany, _get_many, render_values),
     "set_many": Operation(schemas.SetManyArgs, _set_many, _render_set_many),

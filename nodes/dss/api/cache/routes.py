@@ -31,7 +31,7 @@ from dss.api.common.routes import Handler, Route
 from dss.base import limits
 from dss.base.errors import Invalid
 from dss.config.scopes import CACHE_READ, CACHE_WRITE
-from dss.services.cache import backups, load_leases, operations
+from dss.services.cache import backups, load_leases, operations, tags
 from dss.services.cache.errors import require_success
 from dss.services.cache.peek import peek
 from dss.services.cache.service import CacheService
@@ -48,6 +48,9 @@ or the backing store is unavailable (503), and the outcome is unknown (504).
 _CONDITION_HEADERS: Final = {
     IF_MATCH: "* or a list of versions (ETags); proceed only if the value has one of them",
     IF_NONE_MATCH: "* or a list of versions (ETags); proceed only if the value has none of them",
+}
+_STATE_QUERY: Final = {
+    "tag_state": "A result of `cache:check-tag`, if a 503 has asked for it; may be repeated",
 }
 _GET_QUERY: Final = {
     "peek": "`true`: inspect the value without caching it on this node or counting a hit or miss",
@@ -124,6 +127,12 @@ def routes(service: CacheService) -> list[Route]:
             summary="Invalidate every value that has any of these tags",
         ),
         Route(
+            method="POST", path="/v1/cache:check-tag", handler=handlers.operation("check_tag"),
+            request=schemas.CheckTag, response=schemas.CheckedTag, errors=(409, *_TRANSIENT),
+            action=CACHE_READ,
+            summary="Read a tag at its home, for a node that cannot reach that home",
+        ),
+        Route(
             method="POST", path="/v1/cache:delete", handler=handlers.operation("delete_many"),
             request=schemas.GetMany, response=schemas.KeyResults, errors=(429,), action=CACHE_WRITE,
             summary="Delete up to 1,000 keys",
@@ -167,7 +176,7 @@ def _value_routes(handlers: _Handlers, path: str, query: dict[str, str]) -> list
     """
     get = Route(
         method="GET", path=path, handler=handlers.get,
-        query=query | _GET_QUERY, headers=_CONDITION_HEADERS,
+        query=query | _GET_QUERY | _STATE_QUERY, headers=_CONDITION_HEADERS,
         response=bytes, also={304: None}, errors=(404, 412, *_TRANSIENT), action=CACHE_READ,
         summary="Read a value as the raw body, with its content type, its version as the ETag, "
         f"and its remaining TTL, if any, in {TTL_HEADER}",
@@ -179,7 +188,7 @@ def _value_routes(handlers: _Handlers, path: str, query: dict[str, str]) -> list
         ),
         Route(
             method="PUT", path=path, handler=handlers.put,
-            query=query | _PUT_QUERY, headers=_CONDITION_HEADERS, request=bytes,
+            query=query | _PUT_QUERY | _STATE_QUERY, headers=_CONDITION_HEADERS, request=bytes,
             response=schemas.Version, also={201: schemas.Version}, errors=(409, 412, *_TRANSIENT),
             action=CACHE_WRITE,
             summary="Store the raw body with its Content-Type; acknowledged once the backing store "
@@ -220,8 +229,9 @@ class _Handlers:
         if request.rel_url.raw_query_string and _parse_peek(request):
             result = require_success(await peek(self._service, key))
         else:
+            states = tags.decode_states(_parse_states(request))
             read = operations.start_read(self._service, key)
-            result = require_success(await operations.finish_read(self._service, read))
+            result = require_success(await operations.finish_read(self._service, read, states))
         headers = {
             "Content-Type": result.content_type or DEFAULT_CONTENT_TYPE,
             "ETag": f'"{result.version}"',
@@ -250,7 +260,7 @@ class _Handlers:
                 "not stored",
                 field="claim",
             )
-        args.claim = request.query.get("claim", "")
+        args.claim, args.tag_states = request.query.get("claim", ""), _parse_states(request)
         status, body = await self._run(request, "set", args)
         response = result_response(status, body)
         if body.version:  # 0 means that the key has no value after this write
@@ -366,11 +376,15 @@ def _parse_ttl(request: web.Request) -> int | None:
     return ttl_ms
 
 
+def _parse_states(request: web.Request) -> list[str]:
+    return request.query.getall("tag_state", []) if request.rel_url.raw_query_string else []
+
+
 def _parse_tags(request: web.Request) -> list[str]:
-    tags = request.query.getall("tag", [])
-    if len(tags) > limits.CACHE_TAGS_MAX or "" in tags:
+    names = request.query.getall("tag", [])
+    if len(names) > limits.CACHE_TAGS_MAX or "" in names:
         raise Invalid(f"?tag=…: expected up to {limits.CACHE_TAGS_MAX} tags, and none empty")
-    return tags
+    return names
 
 
 def _decode_item(item: schemas.SetItem) -> schemas.Put:

@@ -17,7 +17,7 @@ from dss.api.cache.keys import check_key
 from dss.base import limits
 from dss.base.errors import Invalid, TooLarge
 from dss.core.mesi.messages import TAGS, WRITE_LOG
-from dss.services.cache.prefixes import COPIES_CURSOR_PREFIX
+from dss.services.cache.prefixes import PASS_CURSOR_CHARS
 
 DEFAULT_CONTENT_TYPE: Final = "application/octet-stream"
 CONTENT_TYPE_MAX: Final = 256
@@ -32,6 +32,11 @@ Ttl = Annotated[int, msgspec.Meta(ge=0, le=limits.CACHE_TTL_MS_MAX)]
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 Tag = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.CACHE_TAG_BYTES_MAX)]
 Tags = Annotated[list[Tag], msgspec.Meta(max_length=limits.CACHE_TAGS_MAX)]
+TagStates = Annotated[
+    list[Annotated[str, msgspec.Meta(max_length=2 * limits.CACHE_TAG_BYTES_MAX)]],
+    msgspec.Meta(max_length=2 * limits.CACHE_TAGS_MAX),
+]
+"""A write may need the states of both the old and the new value's tags."""
 LoadMs = Annotated[int, msgspec.Meta(ge=limits.CACHE_LOAD_MS_MIN, le=limits.CACHE_LOAD_MS_MAX)]
 ContentType = Annotated[str, msgspec.Meta(max_length=CONTENT_TYPE_MAX)]
 LeaseToken = Annotated[str, msgspec.Meta(max_length=4_096)]
@@ -57,16 +62,18 @@ list of versions, or None for no precondition.
 # --- requests -----------------------------------------------------------------------------
 
 
-class GetArgs(msgspec.Struct, forbid_unknown_fields=True):
-    """The key to read, with optional preconditions."""
+class DeleteArgs(msgspec.Struct, forbid_unknown_fields=True):
+    """The key to delete, with optional preconditions."""
 
     key: str
     if_match: Condition = None
     if_none_match: Condition = None
 
 
-class DeleteArgs(GetArgs, forbid_unknown_fields=True):
-    """The key to delete, with optional preconditions."""
+class GetArgs(DeleteArgs, forbid_unknown_fields=True):
+    """The key to read, with optional preconditions."""
+
+    tag_states: TagStates = []
 
 
 class Put(msgspec.Struct, forbid_unknown_fields=True):
@@ -91,6 +98,7 @@ class SetArgs(Put, forbid_unknown_fields=True):
     claim: LeaseToken = ""
     request_id: Uuid7 | None = None
     """As in `Increment`. It requires that `if_none_match` is "*" and the only condition."""
+    tag_states: TagStates = []
 
 
 class SetManyArgs(msgspec.Struct, forbid_unknown_fields=True):
@@ -156,6 +164,8 @@ class Increment(msgspec.Struct, forbid_unknown_fields=True):
     with one id add `delta` at most once. If an attempt cannot be checked, it has no effect and gets
     409 `request_id_expired`.
     """
+    tag_states: TagStates = []
+    """The results of `POST /v1/cache:check-tag` for this request, if a 503 has asked for any."""
 
 
 class Touch(msgspec.Struct, forbid_unknown_fields=True):
@@ -167,6 +177,17 @@ class Touch(msgspec.Struct, forbid_unknown_fields=True):
     """The new TTL in ms, counted from now: at least 100, or 0 to expire immediately. If null, the
     value never expires.
     """
+    tag_states: TagStates = []
+    """The results of `POST /v1/cache:check-tag` for this request, if a 503 has asked for any."""
+
+
+class CheckTag(msgspec.Struct, forbid_unknown_fields=True):
+    """The `tag_check` of a 503 from a node that cannot reach the tag's home."""
+
+    tag: Tag
+    """The tag to read."""
+    generation: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+    """The version of the tag that a stored value has, or 0 to create the tag if it is missing."""
 
 
 class Forget(msgspec.Struct, forbid_unknown_fields=True):
@@ -197,6 +218,8 @@ class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
     """
     tags: Tags = []
     """The tags that the loaded value will have."""
+    tag_states: TagStates = []
+    """The results of `POST /v1/cache:check-tag` for this request, if a 503 has asked for any."""
 
 
 class WaitForKeys(msgspec.Struct, forbid_unknown_fields=True):
@@ -237,9 +260,7 @@ class DeletePrefix(msgspec.Struct, forbid_unknown_fields=True):
 
     prefix: Prefix
     """The text that the keys start with."""
-    after: Annotated[
-        str, msgspec.Meta(max_length=len(COPIES_CURSOR_PREFIX) + limits.NAME_BYTES_MAX)
-    ] = ""
+    after: Annotated[str, msgspec.Meta(max_length=2 * PASS_CURSOR_CHARS)] = ""
     """The `next` cursor of the previous page, or "" for the first page."""
     keep_control_state: bool = False
     """Whether to spare revocations, chords, bindings, last runs and the bodies of large tasks."""
@@ -318,6 +339,13 @@ class Counted(msgspec.Struct):
     """The counter's new version, which is also its ETag."""
 
 
+class CheckedTag(msgspec.Struct):
+    """A tag's state, for one repetition of the request that needed it."""
+
+    state: str
+    """The text to add to that request's `tag_states`, or to pass in `?tag_state=`."""
+
+
 class Forgotten(msgspec.Struct):
     """An empty object, which confirms that all values with the given tags have been invalidated."""
 
@@ -348,6 +376,8 @@ class KeyResult(msgspec.Struct):
     """The error code of a failure, such as `not_found` for a missing key."""
     message: str | msgspec.UnsetType = msgspec.UNSET
     """A human-readable description of the failure."""
+    home: str | msgspec.UnsetType = msgspec.UNSET
+    """With `home_unavailable`, the id of the node at which to retry this key, if it is known."""
 
 
 class KeyResults(msgspec.Struct):

@@ -16,6 +16,8 @@
 | delete_many | `keys` | 200 `{results}` |
 | keys | `prefix`, `after`, `limit` | 200 `{keys, next}` |
 | delete_prefix | `prefix`, `after` | 200 `{deleted, next}` |
+| check_tag | `tag`, `generation` | 200 `{state}` |
+| node | | 200 `{node_id}` |
 | homes | | 200 `{boot_id, nodes, slots}` |
 
 Values are msgpack bytes. The conditions are `if_match` and `if_none_match`: `"*"` or a list of
@@ -96,6 +98,7 @@ class CacheStream(StreamDispatcher):
             "wait": (WaitForKeys, partial(self._start_waiting, OPERATIONS["wait"])),
             "keys": (ListKeys, self._keys),
             "homes": (NoArguments, self._homes),
+            "node": (NoArguments, self._node),
             **self._near.ops(),
         }
 
@@ -124,6 +127,10 @@ class CacheStream(StreamDispatcher):
         self.connection.respond(request_id, 200, self._service.homes())
         return False
 
+    def _node(self, request_id: int, args: NoArguments, size: int) -> bool:
+        self.connection.respond(request_id, 200, {"node_id": self._service.node_id})
+        return False
+
     def _get(self, request_id: int, args: GetArgs, size: int) -> bool:
         key = args.key
         check_key(key)
@@ -136,6 +143,7 @@ class CacheStream(StreamDispatcher):
                 ttl_left_ms = line.expires_ms - self._now_ms
             self.connection.respond(request_id, *_render_value(args, line, ttl_left_ms))
             return False
+        states = tags.decode_states(args.tag_states)
         read = service.read(key) if line is None else service.result_from(line)
         if (
             isinstance(read, CacheResult)
@@ -143,7 +151,7 @@ class CacheStream(StreamDispatcher):
         ):
             self.connection.respond(request_id, *_render_read(args, result))
             return False
-        future = asyncio.ensure_future(operations.finish_read(service, read))
+        future = asyncio.ensure_future(operations.finish_read(service, read, states))
         return self.finish_when_done(request_id, future, partial(_render_read, args))
 
     def _get_key(self, request_id: int, key: str, size: int) -> bool:

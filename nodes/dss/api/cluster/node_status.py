@@ -112,6 +112,15 @@ class NodeTraffic(msgspec.Struct):
     """The samples after `since_ms`, oldest first."""
 
 
+class NodeUnreachedHome(msgspec.Struct):
+    """A cache node to whose keys the responding node has no working route."""
+
+    owner: str
+    """The running node that serves those keys, or "" if none is known."""
+    wait_ms: int
+    """How much longer the responding node's takeover waits for an absent node's lease, or 0."""
+
+
 class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The health of the responding node, from its own state."""
 
@@ -153,6 +162,10 @@ class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     """How full a queue or cache node is. Absent on lock nodes."""
     links_down: list[str]
     """The ids of the nodes to which this node should be connected, but is not."""
+    links_silent: list[str] = []
+    """The ids of the connected nodes whose heartbeats do not arrive. Absent if there are none."""
+    unreached_homes: dict[str, NodeUnreachedHome] = {}
+    """By id, the cache nodes whose keys fail at this cache node. Absent if there are none."""
     groups: NodeGroups
     """A summary of the node's Raft groups."""
     leads_locks: bool
@@ -184,6 +197,7 @@ class ServiceStatus(msgspec.Struct):
     store: StoreStatus | None = None
     problems: dict[str, str] = {}
     """Detailed messages, which replace the standard ones for their causes."""
+    unreached_homes: dict[str, NodeUnreachedHome] = {}
 
 
 def lock_status(service: LockService) -> ServiceStatus:
@@ -218,7 +232,11 @@ def cache_status(service: CacheService, store: StoreMonitor) -> ServiceStatus:
     counts = {"keys": agent.line_count, "bytes": agent.held_bytes}
     counts |= {name: getattr(agent.counters, name) for name in ("hits", "misses", "evictions")}
     capacity = NodeCapacity(_used_share(agent.held_bytes, service.capacity_bytes))
-    return ServiceStatus(counts, capacity, store.status(), store.problems())
+    unreached = {
+        home: NodeUnreachedHome(one.owner, one.wait_ms)
+        for home, one in service.unreached_homes().items()
+    }
+    return ServiceStatus(counts, capacity, store.status(), store.problems(), unreached)
 
 
 def _used_share(used: int, capacity: int) -> float:
@@ -235,6 +253,7 @@ class NodeReporter:
         readiness: returns None if the node is ready, or else the reason why it is not.
         tokens_reload_failed: returns True while the node cannot reload its token file.
         problems: returns the causes of the node's problems.
+        is_silent: returns True for a peer whose heartbeats do not arrive.
     """
 
     def __init__(
@@ -252,7 +271,9 @@ class NodeReporter:
         tls: Callable[[], NodeTls | None] = lambda: None,
         problems: Callable[[], list[str]] = list,
         installation: Callable[[], str] = str,
+        is_silent: Callable[[str], bool] = lambda node_id: False,
     ) -> None:
+        self._is_silent = is_silent
         self._installation = installation
         self._problems = problems
         self._tls = tls
@@ -294,6 +315,8 @@ class NodeReporter:
             capacity=service.capacity,
             problems=self._describe_problems() | service.problems,
             links_down=[peer.id for peer in config.peers if _is_down(links.get(peer.id))],
+            links_silent=[name for name in links if links[name]["up"] and self._is_silent(name)],
+            unreached_homes=service.unreached_homes,
             groups=NodeGroups(
                 total=len(groups),
                 led=len(led),

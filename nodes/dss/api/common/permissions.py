@@ -159,6 +159,10 @@ CACHE: Final[Mapping[str, Permission]] = {
     "set_many": lambda args: _store(*args.items),
     **dict.fromkeys(("delete", "incr", "touch", "claim_back"), _on_name(CACHE_WRITE, "key")),
     "homes": _on_any_name(CACHE_WRITE),
+    "node": _on_any_name(CACHE_READ),
+    "check_tag": lambda args: (
+        Requirement(CACHE_READ if args.generation else CACHE_WRITE, args.tag),
+    ),
     "delete_many": _on_names(CACHE_WRITE, "keys"),
     "delete_prefix": _on_name(CACHE_WRITE, "prefix"),
     "forget": _on_names(CACHE_WRITE, "tags"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -12,6 +13,8 @@ from dss.base.errors import DssError
 
 JSON_TYPE: Final = "application/json"
 PROBLEM_TYPE: Final = "application/problem+json"
+CLUSTER: Final = web.AppKey[Callable[[str], dict[str, Any]]]("cluster")
+"""Returns the body of `GET /v1/cluster`, with URLs of the given scheme."""
 
 _JSON_HEADERS: Final = {"Content-Type": JSON_TYPE, "Server": "dss"}
 _encode = msgspec.json.Encoder().encode
@@ -29,6 +32,13 @@ class ErrorReply(DssError):
         self.extra = fields
         self.status = status
         self.code = str(code or "internal")
+
+
+def add_home_url(error: DssError, app: web.Application, *, is_tls: bool) -> None:
+    """Add the advertised URL of the node that an error names as its `home`."""
+    for node in app[CLUSTER]("https" if is_tls else "http").get("nodes", ()):
+        if node["id"] == error.extra["home"]:
+            error.extra["home_url"] = node["url"]
 
 
 def problem_response(error: DssError) -> web.Response:

@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final, TypeVar
 import msgspec
 
 from dss.api.common.permissions import Permission
+from dss.api.common.problem import add_home_url
 from dss.api.common.request_memory import REQUEST_MEMORY
 from dss.api.common.requests import field_error
 from dss.api.common.stream import StreamConnection
@@ -97,7 +98,7 @@ class StreamDispatcher:
             try:
                 deferred = self._handle(request_id, op, raw)
             except Exception as exception:
-                connection.respond(request_id, *_error_response(exception))
+                connection.respond(request_id, *_error_response(exception, connection))
                 continue
             if deferred:
                 size = self._sizes[request_id] = len(raw)
@@ -199,7 +200,7 @@ class StreamDispatcher:
         try:
             status, body = render(future.result())
         except Exception as exception:
-            status, body = _error_response(exception)
+            status, body = _error_response(exception, self.connection)
         self.finish(request_id, status, body)
 
     def spawn(
@@ -229,7 +230,7 @@ class StreamDispatcher:
 
     def fail(self, request_ids: Sequence[int], exception: Exception) -> None:
         """Respond with an error to those of `request_ids` that are still pending."""
-        status, body = _error_response(exception)
+        status, body = _error_response(exception, self.connection)
         for request_id in request_ids:
             if request_id in self._sizes:
                 self.finish(request_id, status, body)
@@ -240,7 +241,7 @@ def _decoder(schema: Any) -> msgspec.msgpack.Decoder[Any]:
     return msgspec.msgpack.Decoder(schema)
 
 
-def _error_response(error: Exception) -> tuple[int, Any]:
+def _error_response(error: Exception, connection: StreamConnection) -> tuple[int, Any]:
     """Return the status and body for an error. An unexpected one is logged and becomes a 500."""
     if not isinstance(error, DssError):
         log_unexpected(_log, "stream", error)
@@ -248,4 +249,7 @@ def _error_response(error: Exception) -> tuple[int, Any]:
     # The traceback's frames hold the request. In a reference cycle, a refused request would stay in
     # memory until the next garbage collection, and overload would then exhaust the memory.
     error.__traceback__ = None
+    if "home" in error.extra:
+        is_tls = connection.transport.get_extra_info("sslcontext") is not None
+        add_home_url(error, connection.app, is_tls=is_tls)
     return error.status, error.body()

@@ -28,7 +28,7 @@ from dss.api.common.auth import GUARDED_PREFIX, Guard, Token, authorize, check_o
 from dss.api.common.callers import AUDIT_LOG, TOKEN, caller_of
 from dss.api.common.permissions import ANY_TOKEN
 from dss.api.common.plaintext import PlaintextClients
-from dss.api.common.problem import problem_response, result_response
+from dss.api.common.problem import CLUSTER, add_home_url, problem_response, result_response
 from dss.api.common.request_memory import REQUEST_MEMORY, RequestMemory
 from dss.api.common.routes import Handler, Route
 from dss.api.common.stream import INSTALLATION_ID, STREAM_METRICS, drain_streams
@@ -185,6 +185,7 @@ def build_app(
     app = web.Application(client_max_size=BODY_BYTES_MAX)
     app[STREAM_METRICS] = traffic.streams
     app[INSTALLATION_ID] = installation
+    app[CLUSTER] = cluster
     app[AUDIT_LOG] = AuditLog()
     if memory is not None:
         app[REQUEST_MEMORY] = memory
@@ -497,6 +498,8 @@ def _error_response(request: web.Request, error: DssError) -> web.Response:
     """Return the problem document for `error`, or abort the connection if a response has begun."""
     if request.writer.output_size > 0:
         raise ConnectionResetError(f"the response had already begun: {error.message}") from error
+    if "home" in error.extra:
+        add_home_url(error, request.app, is_tls=request.secure)
     return problem_response(error)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from dss.base.node_problems import STORE_UNREACHABLE
 from dss.cli.common.http import CliError, HttpClient
 
 
@@ -22,14 +23,19 @@ def check_cache_homes(
         probes: the probe result of each node that responded, by node id.
     """
     responding = [view for view in caches if probes.get(view["id"])]
-    healthy = {view["id"] for view in responding if not view["problem"]}
+    storeless = without_store(probes)
+    healthy = {view["id"] for view in responding if not view["problem"]} - storeless
     disconnected = {node for view in responding for node in probes[view["id"]]["disconnected"]}
+    unreached = [pair for v in responding for pair in probes[v["id"]]["unreached_homes"].items()]
+    disconnected |= {home for home, _ in unreached}
+    owners = {home: route["owner"] for home, route in unreached if route["owner"]}
     # Stats are expensive, since a node scans all its entries. Skip them if all nodes are healthy.
     stats = _stats(client, responding) if len(healthy - disconnected) < len(caches) else {}
     failover_homes = {
         home: node
         for node, node_stats in stats.items()
         for home in node_stats.get("stands_in_for", ())
+        if node not in storeless
     }
     homes = {home for node in healthy & stats.keys() for home in stats[node].get("homes", ())}
     all_known = all(view["id"] in stats or view["state"] == "down" for view in caches)
@@ -43,7 +49,9 @@ def check_cache_homes(
             )
         elif name in healthy:
             view["served_by"] = name
-        elif not view["problem"] or (homes and name not in homes):
+        elif name in owners and owners[name] not in probes:
+            view["served_by"] = owners[name]
+        elif view["state"] == "linked" or (homes and name not in homes):
             continue  # the node is unreachable from this machine, or owns no keys yet
         elif all_known:
             view["served_by"] = ""
@@ -51,6 +59,21 @@ def check_cache_homes(
         else:
             lines.append(f"the keys of {name} are served by no node that is reachable from here")
     return lines
+
+
+def without_store(probes: Mapping[str, Any]) -> set[str]:
+    """Return the cache nodes that cannot use the backing store."""
+    return {name for name, one in probes.items() if STORE_UNREACHABLE in one.get("problems", ())}
+
+
+def lease_waits(probes: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the takeovers that are waiting for the lease of an absent node to expire."""
+    return [
+        {"node": name, "home": home, "wait_ms": route["wait_ms"]}
+        for name, probe in sorted(probes.items())
+        for home, route in probe["unreached_homes"].items()
+        if route["wait_ms"]
+    ]
 
 
 def _stats(client: HttpClient, caches: Sequence[dict[str, Any]]) -> dict[str, dict[str, Any]]:

@@ -16,6 +16,7 @@ _TIMEOUT_S: Final = 2.0
 _PROBES_MAX: Final = 32
 _CONNECT_MS: Final = 5_000
 """A node that has run for less than this may still be connecting to its peers."""
+_REPORTED: Final = ("tls", "problems", "uptime_ms", "links_down", "links_silent", "unreached_homes")
 
 Probe = dict[str, Any]
 
@@ -63,9 +64,42 @@ def cut_off_from(node_id: str, probes: dict[str, Probe]) -> list[str]:
     return sorted(lost) if is_alone else []
 
 
+def lost_peers(probe: Probe) -> set[str]:
+    """Return the nodes with which a node cannot exchange messages."""
+    owners = {home["owner"] for home in probe["unreached_homes"].values()}
+    return {*probe["links_down"], *probe["links_silent"], *owners} - {"", probe["id"]}
+
+
+def is_linked(node: dict[str, Any], probes: dict[str, Probe]) -> bool:
+    """Return True if a node that this machine cannot probe is running, according to its peers."""
+    witnesses = [one for one in probes.values() if node["id"] in one.get("connected", ())]
+    if not witnesses:
+        return bool(node.get("up"))
+    # Cache nodes stay connected to a paused peer, and older ones do not report its silence.
+    if node["role"] == "cache" and any(one.get("role") != "cache" for one in probes.values()):
+        witnesses = [one for one in witnesses if one["role"] != "cache"]
+    return any(node["id"] not in one["links_silent"] for one in witnesses)
+
+
+def failed_links(probes: dict[str, Probe], linked: set[str]) -> list[list[str]]:
+    """Return the pairs of running nodes whose link has failed, in one direction or both.
+
+    Args:
+        linked: the running nodes that this machine cannot probe.
+    """
+    settled = {name for name, one in probes.items() if one["uptime_ms"] >= _CONNECT_MS}
+    pairs = {
+        frozenset((name, peer))
+        for name in settled
+        for peer in lost_peers(probes[name]) & (settled | linked)
+    }
+    return sorted(map(sorted, pairs))
+
+
 def _probe(client: HttpClient, url: str) -> Probe | None:
     found: Probe = {"url": url, "groups": [], "problem": "", "supports": None}
     found |= {"disconnected": [], "uptime_ms": 0, "installation": ""}
+    found |= {"links_down": [], "links_silent": [], "unreached_homes": {}}
     try:
         response = client.get_from(url, "/v1/cluster", _TIMEOUT_S)
         if response is None:
@@ -74,6 +108,7 @@ def _probe(client: HttpClient, url: str) -> Probe | None:
         found |= {"id": str(view["node_id"]), "role": view.get("role")}
         found["installation"] = view.get("installation_id", "")
         found["disconnected"] = [node["id"] for node in view["nodes"] if not node.get("up")]
+        found["connected"] = [node["id"] for node in view["nodes"] if node.get("up")]
         _add_state(client, url, found)
     except Problem as refusal:
         if refusal.code == WrongInstallation.code:
@@ -92,13 +127,13 @@ def _add_state(client: HttpClient, url: str, found: Probe) -> None:
     with contextlib.suppress(Problem):  # older releases lack the route
         response = client.get_from(url, "/v1/node")
         report = response.json() if response is not None else {}
-        found |= {key: report[key] for key in ("tls", "problems", "uptime_ms") if key in report}
+        found |= {key: report[key] for key in _REPORTED if key in report}
     try:
         client.get_from(url, "/readyz")
     except Problem as problem:
         found["problem"] = str(problem)
-        return
-    if (response := client.get_from(url, "/v1/raft/status")) is not None:
-        raft = response.json()
-        found["groups"] = raft["groups"]
-        found["supports"] = raft.get("feature_level")  # absent before feature levels
+    with contextlib.suppress(Problem):  # A node that is not ready may still lead its groups.
+        if (response := client.get_from(url, "/v1/raft/status")) is not None:
+            raft = response.json()
+            found["groups"] = raft["groups"]
+            found["supports"] = raft.get("feature_level")  # absent before feature levels

@@ -15,8 +15,9 @@ from typing import Any, Final
 from dss.base.errors import EXIT_FAILED
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
 from dss.base.levels import BASE_LEVEL, MISSING_REPLICAS_LEVEL
+from dss.cli.cluster.availability import assess
 from dss.cli.cluster.cache_homes import check_cache_homes
-from dss.cli.cluster.node_probes import cut_off_from, probe_cluster, reported_problems
+from dss.cli.cluster.node_probes import cut_off_from, is_linked, probe_cluster, reported_problems
 from dss.cli.cluster.tls_summary import tls_lines, tls_problems
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, HttpClient
@@ -58,7 +59,10 @@ def _watch(args: argparse.Namespace) -> int:
 def _collect_status(client: HttpClient) -> dict[str, Any]:
     """Probe every node and return the status summary, which is also the --json document."""
     cluster, probes = probe_cluster(client)
-    views = [_merge(node, probes.get(node["id"])) for node in cluster["nodes"]]
+    views = [
+        _merge(node | {"up": is_linked(node, probes)}, probes.get(node["id"]))
+        for node in cluster["nodes"]
+    ]
     problems = []
     for node, view in zip(cluster["nodes"], views, strict=True):
         texts = [view["problem"], *reported_problems(node, probes)]
@@ -94,13 +98,17 @@ def _collect_status(client: HttpClient) -> dict[str, Any]:
     unknown = 2 * linked > len(locks) and not any(probes.get(view["id"]) for view in locks)
     if leader is None and not unknown:
         problems.insert(0, _NO_LEADER)
+    faults, lines = assess(
+        cluster, views, probes, partition_rows, has_locks=bool(leader or unknown)
+    )
     return {
         "cluster_id": cluster.get("cluster_id"),
         "installation_id": cluster.get("installation_id") or None,
         "leader": leader and leader["id"],
         "term": leader and leader["term"],
-        "problems": problems,
+        "problems": problems + lines,
         "nodes": views,
+        **faults,
     }
 
 
@@ -156,14 +164,18 @@ def _lines(summary: dict[str, Any]) -> list[str]:
     lines = list(summary["problems"])
     if summary["leader"] is not None:
         lines.append(f"leader {summary['leader']}, term {summary['term']}")
-    elif _NO_LEADER in lines and any(view["served_by"] for view in summary["nodes"]):
+    elif (
+        _NO_LEADER in lines
+        and "cache" not in summary["unavailable"]
+        and any(view["served_by"] for view in summary["nodes"])
+    ):
         lines.append("the cache is still available, unless a server of a Redis pair fails too")
     if installation := summary.get("installation_id"):
         lines.append(f"installation {installation}")
     if linked := sum(view["state"] == "linked" for view in summary["nodes"]):
         lines.append(
             f"{linked} of {len(summary['nodes'])} nodes are not reachable from here; "
-            "'linked' means that the queried node is connected to them"
+            "'linked' means that a queried node is connected to them"
         )
     return lines + tls_lines(_tls_reports(summary["nodes"]))
 

@@ -50,6 +50,7 @@ It must still exceed the time that a node takes to report that it has no quorum.
 """
 _PROBE_TIMEOUT_S = 1.0
 _TRY_AGAIN_CODES = frozenset({"lock_timeout", "deadlock", "no_quorum", "overloaded"})
+_NODE_FAULT_CODES = frozenset({WrongInstallation.code, "home_unavailable"})
 _TRY_AGAIN_STATUSES = frozenset({429, 503})
 
 
@@ -194,7 +195,9 @@ class HttpClient:
                 self._unresponsive.add(endpoint)
                 failures[endpoint] = error
             except Problem as problem:
-                if "cause" in problem.document or problem.code == WrongInstallation.code:
+                if "tag_check" in problem.document:
+                    raise
+                if "cause" in problem.document or problem.code in _NODE_FAULT_CODES:
                     refusal = problem  # Another node may not have this fault.
                 elif problem.code == "wrong_role":
                     self._join_installation(endpoint, problem.document)
@@ -207,6 +210,16 @@ class HttpClient:
         if refusal is not None:
             raise refusal
         raise CliError(self._unreachable_message(role, failures), EXIT_UNREACHABLE, "unreachable")
+
+    def prefer(self, node_id: str) -> None:
+        """Send the next requests for a node's role to that node first, if it responds."""
+        for node in [node for node in self.list_nodes() if node["id"] == node_id]:
+            for url in (node["url"], *self.endpoints):
+                with contextlib.suppress(CliError):
+                    response = self.get_from(url, "/v1/cluster", _PROBE_TIMEOUT_S)
+                    if response is not None and response.json().get("node_id") == node_id:
+                        self._endpoint_by_role[node["role"]] = url
+                        return
 
     def _candidates(self, role: str, *, is_write: bool) -> Iterator[str]:
         """Yield the URLs to try for a request, with the unresponsive ones last."""

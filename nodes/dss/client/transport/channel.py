@@ -25,6 +25,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, error_of
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler, Response, Transport
+from dss.client.transport.detours import REFUSALS, Detour, Detours
 from dss.client.transport.operations import OPERATIONS
 from dss.client.transport.retries import RETRY_S, Retries, ShouldRetry
 from dss.client.transport.stream import Stream
@@ -91,12 +92,14 @@ class Channel:
         interceptor: the transport for each request's first attempt: the WebSocket `stream`, or a
             wrapper around it such as `SendBatcher`. Retries and the HTTP fallback bypass it.
         direct: the blocking client's transport for direct calls, or None.
+        detours: the routes around a cut link between cache nodes, or None for the other roles.
     """
 
     def __init__(self, role: str, stream: Stream, http: Transport, affinity: Affinity) -> None:
         self.stream = stream
         self.interceptor: Interceptor = stream
         self.direct: DirectTransport | None = None
+        self.detours: Detours | None = None
         self._role = role
         self._http = http
         self._affinity = affinity
@@ -181,6 +184,8 @@ class Channel:
         stream = self.interceptor.stream_for(op, args)
         if stream is None or self.direct is None:
             return None
+        if self.detours and self.detours.routes and self.detours.remembered(op, args):
+            return None
         try:
             return self.direct.request(stream, op, args, deadline_s, should_stop)
         except BaseException as error:  # a signal handler has interrupted the request
@@ -207,9 +212,11 @@ class Channel:
             transport = self._http if self._http_until_s and self._uses_http() else self.interceptor
         else:
             started_s, transport = first.started_s, first
-        retries = None
+        retries, detours, attempt_s = None, self.detours, started_s
         try:
             while True:
+                if detours and detours.routes:
+                    transport = self._rerouted(transport, op, args, attempt_s)
                 try:
                     response = await transport.request(op, args, on_late_response)
                     if retries is not None:
@@ -218,8 +225,8 @@ class Channel:
                         return response
                     raise error_of(*response)
                 except (Indeterminate, *RETRYABLE) as error:
-                    if self._start_fallback(transport, error):
-                        transport = self._http
+                    if other := self._alternative(transport, error, attempt_s):
+                        transport = other
                         continue
                     operation = OPERATIONS[self._role][op]
                     retries = retries or Retries(operation, args, started_s, should_retry)
@@ -230,8 +237,7 @@ class Channel:
                     older_nodes.raise_if_unsupported(error, op, self._role)
                     raise
                 await asyncio.sleep(delay_s)
-                args = retries.arguments()
-                transport = self._http if self._uses_http() else self.stream
+                args, transport, attempt_s = retries.arguments(), self._default(), clock_s()
         except BaseException as error:
             scrub(error)
             raise
@@ -251,13 +257,31 @@ class Channel:
             self._http_until_s = 0.0
         return self._http_until_s > 0.0
 
-    def _start_fallback(self, transport: Transport, error: DssError) -> bool:
-        """If `error` means that the server refuses WebSockets, switch to HTTP and return True."""
+    def _default(self) -> Transport:
+        return self._http if self._uses_http() else self.stream
+
+    def _rerouted(
+        self, transport: Transport, op: str, args: dict[str, Any], attempt_s: float
+    ) -> Transport:
+        """Replace the transport of a new attempt, if a similar request has needed a detour."""
+        is_new = not isinstance(transport, Detour | FirstAttempt)
+        if is_new and self.detours and self.detours.remembered(op, args):
+            return Detour(self.detours, self._default(), attempt_s)
+        return transport
+
+    def _alternative(
+        self, transport: Transport, error: DssError, attempt_s: float
+    ) -> Transport | None:
+        """Return the transport that continues a failed attempt at once: a detour, HTTP or none."""
+        if isinstance(transport, Detour):
+            return None
+        if self.detours and error.code in REFUSALS:
+            return Detour(self.detours, self._default(), attempt_s, error)
         refused = self.stream.no_websockets and isinstance(error, Unavailable)
         if transport is self._http or not refused:
-            return False
+            return None
         self._http_until_s = clock_s() + HTTP_FALLBACK_S
-        return True
+        return self._http
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in a background task, which `close` waits for before it disconnects."""
@@ -267,3 +291,5 @@ class Channel:
         """Wait briefly for the background tasks, then fail pending requests and disconnect."""
         await self._background_tasks.wait(RETRY_S)
         await self.stream.close()
+        if self.detours:
+            await self.detours.streams.close()

@@ -79,6 +79,7 @@ class Nodes:
         self._skipped: dict[str, dict[str, str]] = {}
         self._by_role: dict[str, list[str]] = {}
         self._url_of: dict[str, str] = {}
+        self._role_of: dict[str, str] = {}
         self._given_as: dict[str, str] = {}
         """Maps each node id to the URL at which the node responded to discovery. The client prefers
         this URL to the one that the node advertises.
@@ -138,6 +139,18 @@ class Nodes:
         if self._url_of and node_id not in self._url_of:
             await self.refresh()
         return self._url_of.get(node_id)
+
+    async def attempts_at(self, node_id: str, role: str) -> list[str]:
+        """Return the URLs to try for one node: its own, and repeatedly those of any proxies."""
+        urls = filter(None, (await self.url_of(node_id), *filter(self.may_be_proxy, self._given)))
+        return self.health[role].ordered(self.attempts(list(dict.fromkeys(urls))))
+
+    def others(self, role: str, url: str | None) -> list[str]:
+        """Return the ids of the nodes of `role`, except the one that is certainly at `url`."""
+        ids = [node_id for node_id, own in self._role_of.items() if own == role]
+        if url is None or self.may_be_proxy(url):
+            return ids if len(ids) > 1 else []
+        return [node_id for node_id in ids if self._url_of[node_id] != url]
 
     def skipped(self, role: str) -> dict[str, str]:
         """Return the discovered URLs that the client must not use, each with the reason.
@@ -200,6 +213,7 @@ class Nodes:
                 if not url.startswith("https://"):
                     del listed[node_id]
                     self._skipped.setdefault(role, {})[url] = _PLAIN
+        self._role_of = {node_id: role for node_id, (role, _) in listed.items()}
         self._url_of = {node_id: url for node_id, (_, url) in listed.items()}
         for role in ("lock", "queue", "cache"):
             own = [url for node_role, url in listed.values() if node_role == role]

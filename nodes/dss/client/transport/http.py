@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import ssl
 from collections.abc import Callable, Iterable, Mapping
@@ -94,6 +95,13 @@ class HttpTransport:
         self._watch = HttpWatch(role, nodes)
         self._failed = False
         """True if the last request failed, so the node list is refreshed before the next one."""
+        self._node_id = ""
+
+    def to_node(self, node_id: str) -> HttpTransport:
+        """Return a transport that sends its requests to this node only."""
+        pinned = copy.copy(self)
+        pinned._node_id, pinned._failed = node_id, False
+        return pinned
 
     async def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
@@ -131,7 +139,7 @@ class HttpTransport:
             path += ("&" if "?" in path else "?") + parts.query
         reasons: dict[str, str] = {}
         refusal = None
-        for url in await self._nodes.of_role(role):
+        for url in await self._urls():
             if self._http.closed:
                 raise Closed
             try:
@@ -159,7 +167,10 @@ class HttpTransport:
                 self._health.avoid(url)
                 self._failed, reasons[url] = True, problem.message
                 continue
-            if isinstance(problem, WrongRole):
+            home = problem.extra.get("home")
+            if home and home != self._node_id:
+                raise problem  # The node is healthy, and serves its own keys.
+            if home or isinstance(problem, WrongRole):  # A proxy may choose better next time.
                 continue
             if reply.status == 401:
                 self._health.avoid(url)
@@ -181,6 +192,11 @@ class HttpTransport:
         self._failed = True
         reasons |= self._nodes.skipped(role)
         raise unreachable(role, reasons, reached_before=self._nodes.were_reached())
+
+    async def _urls(self) -> list[str]:
+        if self._node_id:
+            return await self._nodes.attempts_at(self._node_id, self._role)
+        return await self._nodes.of_role(self._role)
 
     async def _exchange(
         self, url: str, method: str, path: str, parts: Parts, request: health.Request

@@ -90,6 +90,7 @@ def _value(args: dict[str, Any]) -> Parts:
     query: list[tuple[str, Any]] = []
     query += [(name, args[name]) for name in ("ttl_ms", "claim", "failed") if name in args]
     query += [("tag", tag) for tag in args.get("tags", ())]
+    query += [("tag_state", state) for state in args.get("tag_states", ())]
     return Parts(args.get("value"), headers, urlencode(query))
 
 

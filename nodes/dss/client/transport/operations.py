@@ -174,6 +174,7 @@ CACHE: Final[Mapping[str, Operation]] = {
     "incr": Operation("POST", "/v1/cache:incr"),
     "keys": Operation("GET", "/v1/cache:keys", idempotent=True, codec=http_codecs.QUERY),
     "delete_prefix": Operation("POST", "/v1/cache:delete-prefix", idempotent=True),
+    "check_tag": Operation("POST", "/v1/cache:check-tag", idempotent=True),
     "forget": Operation("POST", "/v1/cache:forget", idempotent=True),
 }
 

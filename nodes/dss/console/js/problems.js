@@ -65,7 +65,8 @@ function* ofNode({ id, role, data, error, isDown, isOlderRelease }, down) {
     const next = "Renew it. The node loads the new files without a restart.";
     yield problem(validMs > 0 ? "warn" : "bad", `The certificate or CA of ${id} ${when}`, next);
   }
-  const cut = data.links_down.filter((peer) => !down.includes(peer));
+  const lost = [...data.links_down, ...(data.links_silent ?? [])];
+  const cut = lost.filter((peer) => !down.includes(peer));
   if (cut.length) {
     const next = "Check the network between their peer ports, and their CLUSTER_SECRET.";
     yield problem("warn", `${id} is not connected to ${list(cut)}`, next);

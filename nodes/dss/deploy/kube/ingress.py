@@ -26,6 +26,7 @@ COLON_ROUTES: Final = {
     "/v1/locks:waits": "lock",
     "/v1/queues:stream": "queue",
     "/v1/cache:stream": "cache",
+    "/v1/cache:check-tag": "cache",
     "/v1/cache:claim": "cache",
     "/v1/cache:delete": "cache",
     "/v1/cache:delete-prefix": "cache",

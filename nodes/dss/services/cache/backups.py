@@ -29,7 +29,12 @@ async def export(service: CacheService, keys: Sequence[str]) -> list[SavedValue 
     size = 0
     for start in range(0, len(keys), limits.BACKUP_CACHE_READS_MAX):
         some = keys[start : start + limits.BACKUP_CACHE_READS_MAX]
-        for saved in await asyncio.gather(*(_export_value(service, key) for key in some)):
+        reads = (_export_value(service, key) for key in some)
+        for saved in await asyncio.gather(*reads, return_exceptions=True):
+            if isinstance(saved, BaseException):
+                if found:  # The caller continues with this key, perhaps at another node.
+                    return found
+                raise saved
             found.append(saved)
             size += len(saved.value) if saved else 0
             if size >= limits.BACKUP_CACHE_FILE_BYTES:

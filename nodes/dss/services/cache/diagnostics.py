@@ -137,9 +137,7 @@ class Diagnostics:
             except DssError as error:
                 reason = f"{node} did not list its cached keys: retry the request"
                 raise Unavailable(reason) from error
-        keys = sorted(content_types)[: limits.BATCH_ITEMS_MAX]
-        last = keys[-1] if len(keys) == limits.BATCH_ITEMS_MAX else ""
-        return KeyPage([ListedKey(key, content_types[key]) for key in keys], last)
+        return _page(content_types)
 
     async def loading_keys(self, prefix: str, after: str) -> KeyPage:
         """Return the next sorted page of the keys that have a load lease on any node.
@@ -151,6 +149,14 @@ class Diagnostics:
             Unavailable: a node did not respond.
         """
         return await self.cached_keys(prefix, _LOADING_CURSOR_PREFIX + after)
+
+    async def served_keys(self, prefix: str, after: str) -> KeyPage:
+        """Return the same as `cached_keys` for the keys that this node serves, without any peer."""
+        return _page(self._page_of(self._core.directory.tracked_keys(), prefix, after))
+
+    async def served_loading_keys(self, prefix: str, after: str) -> KeyPage:
+        """Return the same as `loading_keys` for the keys that this node serves."""
+        return _page(self._local_keys(prefix, _LOADING_CURSOR_PREFIX + after))
 
     def stats(self) -> CacheStats:
         """Return this node's statistics. This scans the whole cache, so call it rarely."""
@@ -211,6 +217,9 @@ class Diagnostics:
             after = after.removeprefix(_LOADING_CURSOR_PREFIX)
             directories = (self._core.directory, *self._core.handover.failover_homes.values())
             keys = (key for directory in directories for key in directory.loading_keys())
+        return self._page_of(keys, prefix, after)
+
+    def _page_of(self, keys: Iterable[str], prefix: str, after: str) -> dict[str, str]:
         now_ms = self._clock_ms()
         matching = (key for key in keys if key > after and key.startswith(prefix))
         page = heapq.nsmallest(limits.BATCH_ITEMS_MAX, matching)
@@ -220,3 +229,9 @@ class Diagnostics:
     def _home_view(self, key: str) -> HomeView:
         _, owner, sharers, phase = self._core.directory.view(key, self._clock_ms())
         return HomeView(owner, sharers, "" if phase is Phase.IDLE else phase.name)
+
+
+def _page(content_types: dict[str, str]) -> KeyPage:
+    keys = sorted(content_types)[: limits.BATCH_ITEMS_MAX]
+    last = keys[-1] if len(keys) == limits.BATCH_ITEMS_MAX else ""
+    return KeyPage([ListedKey(key, content_types[key]) for key in keys], last)

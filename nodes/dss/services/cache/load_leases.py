@@ -21,7 +21,7 @@ from dss.base.errors import Invalid
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import DELETE
 from dss.services.cache import tags
-from dss.services.cache.errors import to_error
+from dss.services.cache.errors import served_elsewhere, to_error
 from dss.services.cache.service import CacheService
 
 
@@ -33,6 +33,7 @@ async def get_or_acquire(
     wait_ms: int,
     stale_ms: int = 0,
     tag_names: Sequence[str] = (),
+    states: tags.States = tags.NO_STATES,
 ) -> tuple[CacheResult, str]:
     """Read a value, or acquire the lease to load it.
 
@@ -58,17 +59,17 @@ async def get_or_acquire(
                 key, load_ms=load_ms, wait_ms=remaining_ms, stale_ms=stale_ms
             )
             lease = result.claim
-            visible = await tags.verify(service, result)
+            visible = await tags.verify(service, result, states)
             if visible is not tags.INVALIDATED:
                 break
-            await tags.delete_if_invalidated(service, key)
+            await tags.delete_if_invalidated(service, key, states)
         if not lease:
             return visible, ""
         if visible.status >= 400 and visible.status != 404:
             raise to_error(visible)
         # Read the generations only now: an invalidation during the wait for the lease does not
         # apply to a load that starts after it.
-        generations = await tags.current_generations(service, tag_names)
+        generations = await tags.current_generations(service, tag_names, states)
     except BaseException:  # includes cancellation, when the client disconnects
         if lease:
             service.write(key, DELETE, claim=lease)
@@ -89,7 +90,11 @@ def release(
 
     Raises:
         Invalid: `token` is not a lease token.
+        DssError: this node cannot reach the key's home.
     """
+    unreached = service.unreached_homes().get(service.ring.home(key))
+    if unreached is not None and unreached.owner:
+        raise to_error(served_elsewhere(unreached.owner))
     return service.write(key, DELETE, claim=decode_token(token)[0], failed=failed)
 
 

@@ -14,18 +14,19 @@ A failed read or write of the key itself is reported in the result's status, not
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
 from msgspec.structs import replace
 
 from dss.base import limits
-from dss.base.errors import Indeterminate, TooLarge
+from dss.base.errors import DssError, Indeterminate, TooLarge
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH, RequestId
 from dss.core.mesi.request_ids import FINAL_REFUSAL
 from dss.services.cache import load_leases, tags
+from dss.services.cache.errors import served_elsewhere, to_error
 from dss.services.cache.service import CacheService
 
 RETRY_AFTER_MS: Final = 100
@@ -57,9 +58,11 @@ def start_read(service: CacheService, key: str) -> PendingRead:
     return service.read_local(key) or service.read(key)
 
 
-async def finish_read(service: CacheService, read: PendingRead) -> CacheResult:
+async def finish_read(
+    service: CacheService, read: PendingRead, states: tags.States = tags.NO_STATES
+) -> CacheResult:
     """Wait for a read. A value with an invalidated tag is reported as missing."""
-    return await tags.verify(service, read if isinstance(read, CacheResult) else await read)
+    return await tags.verify(service, read if isinstance(read, CacheResult) else await read, states)
 
 
 async def finish_reads(service: CacheService, reads: Sequence[PendingRead]) -> list[CacheResult]:
@@ -98,6 +101,8 @@ async def _check_or_watch(service: CacheService, key: str, version: int) -> bool
     visible = await tags.verify(service, stored)
     if visible.status == 200 and visible.version != version:
         return True
+    if visible.home:
+        raise to_error(served_elsewhere(visible.home))
     if visible.status in (200, 404):
         await service.watch(key, stored.version if stored.status == 200 else 0)
     return False
@@ -110,6 +115,7 @@ def put(
     if_none_match: Versions = None,
     lease_token: str = "",
     request_id: RequestId | None = None,
+    states: tags.States = tags.NO_STATES,
 ) -> asyncio.Future[CacheResult]:
     """Store a value with the cache tags in `item.tags`.
 
@@ -121,13 +127,17 @@ def put(
         Invalid: `lease_token` is malformed.
     """
     if not item.tags and not lease_token:
-        return _store(service, item, item.content_type, if_match, if_none_match, 0, request_id)
+        return _store(
+            service, item, item.content_type, if_match, if_none_match, 0, request_id, states
+        )
     lease, at_grant = load_leases.decode_token(lease_token) if lease_token else (0, {})
 
     async def store_tagged() -> CacheResult:
-        generations = await tags.current_generations(service, item.tags) | at_grant
+        generations = await tags.current_generations(service, item.tags, states) | at_grant
         content_type = tags.tagged_content_type(item.content_type, generations)
-        return await _store(service, item, content_type, if_match, if_none_match, lease, request_id)
+        return await _store(
+            service, item, content_type, if_match, if_none_match, lease, request_id, states
+        )
 
     return asyncio.ensure_future(store_tagged())
 
@@ -138,7 +148,13 @@ async def put_many(service: CacheService, items: Sequence[Item]) -> list[CacheRe
     Raises:
         DssError: the current version of a cache tag could not be read. No value has been written.
     """
-    current = await tags.current_generations(service, (tag for item in items for tag in item.tags))
+    try:
+        current = await tags.current_generations(service, (t for item in items for t in item.tags))
+    except DssError as error:
+        if "home" not in error.extra:
+            raise
+        # Only a single write can bring tag states, and clients retry failed items singly.
+        return [served_elsewhere(error.extra["home"])] * len(items)
     writes = []
     for item in items:
         generations = {tag: current[tag] for tag in item.tags}
@@ -155,6 +171,7 @@ def _store(
     if_none_match: Versions = None,
     lease: int = 0,
     request_id: RequestId | None = None,
+    states: tags.States = tags.NO_STATES,
 ) -> asyncio.Future[CacheResult]:
     """Write one item. If its `ttl_ms` is 0 (expire immediately), delete the key instead."""
     if item.ttl_ms != 0 and if_match is None and if_none_match is None:
@@ -165,7 +182,7 @@ def _store(
         write = partial(service.write, item.key, PUT, item.value, content_type, item.ttl_ms or 0)
     write = partial(write, if_match=if_match, if_none_match=if_none_match, claim=lease)
     return asyncio.ensure_future(
-        _store_if(service, item, write, if_match, if_none_match, request_id)
+        _store_if(service, item, write, if_match, if_none_match, request_id, states)
     )
 
 
@@ -176,17 +193,20 @@ async def _store_if(
     if_match: Versions,
     if_none_match: Versions,
     request_id: RequestId | None,
+    states: tags.States,
 ) -> CacheResult:
     """Run a conditional write, treating a value with an invalidated tag as missing."""
     if if_match is not None:
-        await tags.delete_if_invalidated(service, item.key)
+        await tags.delete_if_invalidated(service, item.key, states)
+    elif request_id is not None and service.unreached_homes():
+        await tags.require_verifiable(service, item.key, states)
     result = await write(request_id=request_id)
     if result.code == FINAL_REFUSAL:
         return replace(result, code="precondition_failed")
     for _ in range(tags.RETRIES_MAX):
         if if_none_match is None or result.code != "precondition_failed":
             break
-        if not await tags.delete_if_invalidated(service, item.key):
+        if not await tags.delete_if_invalidated(service, item.key, states):
             break
         result = await write()
     if item.ttl_ms == 0 and (result.status < 400 or result.status == 404):
@@ -203,6 +223,7 @@ def increment(
     keep_expiry: bool = False,
     create: bool = True,
     request_id: RequestId | None = None,
+    states: tags.States = tags.NO_STATES,
 ) -> asyncio.Future[CacheResult]:
     """Add `delta` to a counter atomically. The result holds the new value.
 
@@ -217,22 +238,30 @@ def increment(
     core_ttl_ms = limits.CACHE_TTL_MS_MIN if expire_now else ttl_ms or 0
     write = partial(service.write, key, INCR, ttl_ms=core_ttl_ms, keep_end=keep_expiry)
     add = partial(write, delta=delta, if_match=None if create else (ANY_VERSION,))
-    first = add(request_id=request_id)
-    return asyncio.ensure_future(_finish_increment(service, key, add, first, expire_now=expire_now))
+
+    async def add_if_verifiable() -> CacheResult:
+        await tags.require_verifiable(service, key, states)
+        return await add(request_id=request_id)
+
+    first = add_if_verifiable() if service.unreached_homes() else add(request_id=request_id)
+    return asyncio.ensure_future(
+        _finish_increment(service, key, add, first, states, expire_now=expire_now)
+    )
 
 
 async def _finish_increment(
     service: CacheService,
     key: str,
     add: _StartWrite,
-    first_attempt: asyncio.Future[CacheResult],
+    first_attempt: Awaitable[CacheResult],
+    states: tags.States,
     *,
     expire_now: bool,
 ) -> CacheResult:
     """Wait for an increment. If the counter had an invalidated tag, delete it and retry."""
     result = await first_attempt
     for retries in range(tags.RETRIES_MAX + 1):
-        visible = await tags.verify(service, result)
+        visible = await tags.verify(service, result, states)
         if result.status < 400 <= visible.status != 404:
             raise Indeterminate(
                 f"{key!r} was incremented, but may have been invalidated: {visible.message}"
@@ -245,7 +274,7 @@ async def _finish_increment(
             return CacheResult(
                 result.ref, 503, "unavailable", message, retry_after_ms=RETRY_AFTER_MS
             )
-        await tags.delete_if_invalidated(service, key)
+        await tags.delete_if_invalidated(service, key, states)
         result = await add()
     if result.status == 412:  # the only precondition is that the counter exists
         return CacheResult(result.ref, 404, "not_found", f"cache key {key!r}: no such key")
@@ -254,11 +283,15 @@ async def _finish_increment(
     return result
 
 
-async def touch(service: CacheService, key: str, ttl_ms: int | None) -> CacheResult:
+async def touch(
+    service: CacheService, key: str, ttl_ms: int | None, states: tags.States = tags.NO_STATES
+) -> CacheResult:
     """Set a new TTL without changing the value. None removes the expiry; 0 deletes the value."""
     if ttl_ms == 0:
         return await service.write(key, DELETE)
-    return await tags.verify(service, await service.write(key, TOUCH, ttl_ms=ttl_ms or 0))
+    if service.unreached_homes():
+        await tags.require_verifiable(service, key, states)
+    return await tags.verify(service, await service.write(key, TOUCH, ttl_ms=ttl_ms or 0), states)
 
 
 def delete(

@@ -8,10 +8,14 @@ keys in three phases:
 2. Keys in the backing store.
 3. Keys that nodes have cached, because a cached copy can outlive an eviction from the backing
    store.
+
+While a link between cache nodes is cut, no node may be able to delete all keys. The deletion then
+starts again, and makes one pass for each home, at the node that serves that home's keys.
 """
 
 from __future__ import annotations
 
+import zlib
 from typing import Final
 
 from dss.backing_store.ports import KeyPage
@@ -20,13 +24,17 @@ from dss.base.control_keys import is_needed_by_tasks
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import DELETE, TAG_KEY_PREFIX
 from dss.services.cache import tags
-from dss.services.cache.errors import to_error
+from dss.services.cache.errors import served_elsewhere, to_error
 from dss.services.cache.service import CacheService
 from dss.services.cache.views import DeletedPage, Keys
 
 COPIES_CURSOR_PREFIX: Final = f"{TAG_KEY_PREFIX}\0"
 """The prefix of a `delete_prefix` cursor whose scan of the backing store has finished. The
 remaining pages list the keys that are still cached on nodes.
+"""
+PASS_CURSOR_CHARS: Final = len(COPIES_CURSOR_PREFIX) + limits.NAME_BYTES_MAX + 1
+"""The length of the part of a cursor that names one home's pass. It exceeds every other cursor, so
+an older node refuses such a cursor instead of skipping keys.
 """
 
 
@@ -47,10 +55,42 @@ async def delete_prefix(
     Raises:
         DssError: some keys of this page were not deleted. Retry with the same cursor.
     """
-    result = DeletedPage(0, None)
+    if len(after) < PASS_CURSOR_CHARS:
+        if any(unreached.owner for unreached in service.unreached_homes().values()):
+            return DeletedPage(0, _pass_cursors(service)[0])
+        return await _delete_next(service, prefix, after, "", keep_control_state)
+    passes, current = _pass_cursors(service), after[:PASS_CURSOR_CHARS]
+    if current not in passes:  # The keys have moved, because the list of cache nodes has changed.
+        return DeletedPage(0, passes[0])
+    index = passes.index(current)
+    home = sorted(service.peers)[index]
+    page = await _delete_next(service, prefix, after[len(current) :], home, keep_control_state)
+    page.next = current + page.next if page.next else [*passes, None][index + 1]
+    return page
+
+
+def _pass_cursors(service: CacheService) -> list[str]:
+    ring = zlib.crc32(",".join(sorted(service.peers)).encode())
+    return [f"{ring}/{n}".ljust(PASS_CURSOR_CHARS, ".") for n in range(len(service.peers))]
+
+
+async def _delete_next(
+    service: CacheService, prefix: str, after: str, home: str, keep_control_state: bool
+) -> DeletedPage:
+    """Delete the next page of the keys of `home`, or of all homes if it is ""."""
+    result, diagnostics = DeletedPage(0, None), service.diagnostics
+    loading_keys, cached_keys = diagnostics.loading_keys, diagnostics.cached_keys
+    if home and (unreached := service.unreached_homes()):
+        routes = service.core.agent.routes
+        node = unreached[home].owner if home in unreached else routes.node_of(home)
+        if node == service.node_id:
+            loading_keys, cached_keys = diagnostics.served_loading_keys, diagnostics.served_keys
+        elif node:
+            raise to_error(served_elsewhere(node))
 
     async def delete(page: KeyPage) -> str:
         names = [n for n in page.names if not (keep_control_state and is_needed_by_tasks(n.key))]
+        names = [name for name in names if not home or service.ring.home(name.key) == home]
         deleted = await _delete_page(service, KeyPage(names, ""))
         result.deleted += len(deleted)
         result.control_keys_deleted += sum(map(is_needed_by_tasks, deleted))
@@ -59,14 +99,14 @@ async def delete_prefix(
     if not after:
         # One call handles all keys with a load lease, as a node has at most CACHE_LOAD_LEASES_MAX.
         cursor = ""
-        while cursor := await delete(await service.diagnostics.loading_keys(prefix, cursor)):
+        while cursor := await delete(await loading_keys(prefix, cursor)):
             pass
     if not after.startswith(COPIES_CURSOR_PREFIX):
         if cursor := await delete(await service.memory.keys(prefix, after, limits.BATCH_ITEMS_MAX)):
             result.next = cursor
             return result
         after = COPIES_CURSOR_PREFIX
-    page = await service.diagnostics.cached_keys(prefix, after.removeprefix(COPIES_CURSOR_PREFIX))
+    page = await cached_keys(prefix, after.removeprefix(COPIES_CURSOR_PREFIX))
     if cursor := await delete(page):
         result.next = COPIES_CURSOR_PREFIX + cursor
     return result
@@ -97,11 +137,11 @@ def _without_tag_keys(page: KeyPage) -> KeyPage:
 
 
 async def _visible_keys(service: CacheService, page: KeyPage) -> list[str]:
-    """Return the page's keys, except those whose value has an invalidated tag."""
+    """Return the page's keys, except those whose value is known to have an invalidated tag."""
     stored = [CacheResult(0, 200, content_type=name.content_type) for name in page.names]
     visible = []
     for name, result in zip(page.names, await tags.verify_many(service, stored), strict=True):
-        if result.status < 400:
+        if result.status < 400 or result.home:
             visible.append(name.key)
         elif result is not tags.INVALIDATED:
             raise to_error(result)

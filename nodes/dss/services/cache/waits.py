@@ -9,6 +9,7 @@ and the other keys then cost no further reads.
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -16,7 +17,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from dss.base import limits
-from dss.base.errors import Overloaded, Unavailable
+from dss.base.errors import DssError, Overloaded, Unavailable
 from dss.base.tasks import TaskSet
 from dss.observe.logs import log_unexpected
 
@@ -38,10 +39,11 @@ _Target = tuple[str, int]
 class _Request:
     """One client's long poll."""
 
-    __slots__ = ("done", "ready")
+    __slots__ = ("done", "error", "ready")
 
     def __init__(self) -> None:
         self.ready: list[str] = []
+        self.error: DssError | None = None
         self.done = asyncio.Event()
 
 
@@ -65,6 +67,7 @@ class KeyWaits:
         Raises:
             Overloaded: too many keys are waited for.
             Unavailable: this node is shutting down.
+            DssError: `check` has raised it, and no key is ready.
         """
         targets = list(versions.items())
         self._admit(targets)
@@ -79,6 +82,8 @@ class KeyWaits:
             self.waited_keys -= len(targets)
             for requests in joined:
                 del requests[request]
+        if request.error is not None and not request.ready:
+            raise copy.copy(request.error)
         return request.ready
 
     @asynccontextmanager
@@ -141,6 +146,11 @@ class KeyWaits:
                     delay_s = 0.0
                 await asyncio.sleep(delay_s)
                 delay_s = min(2 * delay_s + POLL_STEP_S, POLL_MAX_S)
+        except DssError as error:
+            for request in requests:
+                request.error = error
+                request.done.set()
+            return
         except Exception as bug:  # the clients read the key themselves
             log_unexpected(log, "watch", bug)
         finally:

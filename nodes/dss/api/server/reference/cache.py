@@ -225,6 +225,13 @@ OPERATIONS: Final = {
         {200: Reply("The tags were invalidated.", {})},
         request={"tags": ["users"]},
     ),
+    "POST /v1/cache:check-tag": OperationDoc(
+        "Send the `tag_check` of a 503 to the `home` that it names, and repeat the refused request "
+        "with the result. Never use the result for another request, because it would miss later "
+        "invalidations.",
+        {200: Reply("The tag's state.", {"state": "k6V1c2VycxER"})},
+        request={"tag": "users", "generation": 17},
+    ),
     "GET /v1/cache:keys": OperationDoc(
         "Pass `next` as `after` until it is null. A key that is written or deleted during "
         "the listing may be missed, and a key can appear twice.",

@@ -52,8 +52,13 @@ RESPONSE_HEADERS: Final[dict[str, tuple[type, str]]] = {
 def _value_routes(path: str, suffix: str, key: dict[str, Any]) -> dict[str, Signature]:
     """Return the signatures of the routes for one cached value, which has any media type."""
     metadata = ("ETag", "DSS-TTL-MS")
-    read = key | {"peek": bool}
-    write = key | {"tag": cache.Tags, "claim": str, "ttl_ms": cache.Ttl}
+    read = key | {"peek": bool, "tag_state": cache.TagStates}
+    write = key | {
+        "tag": cache.Tags,
+        "claim": str,
+        "ttl_ms": cache.Ttl,
+        "tag_state": cache.TagStates,
+    }
     delete = key | {"claim": str, "failed": bool}
     return {
         f"GET {path}": Signature(f"get_value{suffix}", read, metadata, ANY_MEDIA_TYPE),
@@ -129,6 +134,7 @@ SIGNATURES: Final = {
     "POST /v1/cache:delete": Signature("delete_values"),
     "POST /v1/cache:incr": Signature("increment_counter"),
     "POST /v1/cache:touch": Signature("set_ttl"),
+    "POST /v1/cache:check-tag": Signature("check_tag"),
     "POST /v1/cache:claim": Signature("claim_load_lease"),
     "POST /v1/cache:wait": Signature("wait_for_values"),
     "POST /v1/cache:forget": Signature("invalidate_tags"),
