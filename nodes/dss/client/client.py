@@ -53,6 +53,7 @@ from dss.client.transport.detours import Detours
 from dss.client.transport.discovery import Nodes, endpoints_of
 from dss.client.transport.http import HttpTransport, default_context, http_session
 from dss.client.transport.lock_router import LockRouter
+from dss.client.transport.node_streams import NodeStreams
 from dss.client.transport.queue_router import QueueRouter
 from dss.client.transport.stream import Stream
 
@@ -337,6 +338,7 @@ class Connection(AsyncOnly):
             )
             router = QueueRouter(queues.stream, nodes, lambda url: direct([url]))
             queues.interceptor = router
+            queues.spares = NodeStreams("queue", nodes, lambda url: direct([url], hints=False))
             caches = channel_to(
                 Channel, "cache", _CACHE_STREAM, message_requests=REQUESTS_PER_MESSAGE
             )

@@ -17,7 +17,7 @@ from collections.abc import Callable, Container, Coroutine
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
-from dss.base.errors import DssError, Indeterminate, Unavailable
+from dss.base.errors import DssError, Indeterminate, NoQuorum, Unavailable
 from dss.base.redaction import scrub
 from dss.base.tasks import TaskSet
 from dss.client.affinity import Affinity, in_direct_call, to_io_thread
@@ -26,12 +26,15 @@ from dss.client.errors import RETRYABLE, error_of
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler, Response, Transport
 from dss.client.transport.detours import REFUSALS, Detour, Detours
+from dss.client.transport.node_streams import NodeStreams
 from dss.client.transport.operations import OPERATIONS
 from dss.client.transport.retries import RETRY_S, Retries, ShouldRetry
 from dss.client.transport.stream import Stream
 
 HTTP_FALLBACK_S: Final = 5.0
 """How long the channel falls back to HTTP before it tries to open a WebSocket again."""
+ROTATE_AFTER_S: Final = 1.0
+"""A queue request that has failed for longer than an election takes is retried at other nodes."""
 
 
 class CallTimeoutError(TimeoutError):
@@ -93,6 +96,7 @@ class Channel:
             wrapper around it such as `SendBatcher`. Retries and the HTTP fallback bypass it.
         direct: the blocking client's transport for direct calls, or None.
         detours: the routes around a cut link between cache nodes, or None for the other roles.
+        spares: the streams for retries at other queue nodes, or None for the other roles.
     """
 
     def __init__(self, role: str, stream: Stream, http: Transport, affinity: Affinity) -> None:
@@ -100,6 +104,7 @@ class Channel:
         self.interceptor: Interceptor = stream
         self.direct: DirectTransport | None = None
         self.detours: Detours | None = None
+        self.spares: NodeStreams | None = None
         self._role = role
         self._http = http
         self._affinity = affinity
@@ -228,6 +233,7 @@ class Channel:
                     if other := self._alternative(transport, error, attempt_s):
                         transport = other
                         continue
+                    is_refused = self._note_refusal(error, args)
                     operation = OPERATIONS[self._role][op]
                     retries = retries or Retries(operation, args, started_s, should_retry)
                     delay_s = retries.delay_after(error)
@@ -237,7 +243,9 @@ class Channel:
                     older_nodes.raise_if_unsupported(error, op, self._role)
                     raise
                 await asyncio.sleep(delay_s)
-                args, transport, attempt_s = retries.arguments(), self._default(), clock_s()
+                rotates = is_refused and clock_s() - started_s >= ROTATE_AFTER_S
+                transport = await self._next_node(transport) if rotates else self._default()
+                args, attempt_s = retries.arguments(), clock_s()
         except BaseException as error:
             scrub(error)
             raise
@@ -259,6 +267,18 @@ class Channel:
 
     def _default(self) -> Transport:
         return self._http if self._uses_http() else self.stream
+
+    def _note_refusal(self, error: DssError, args: dict[str, Any]) -> bool:
+        """Return True if the node may be cut off from a leader that other nodes reach."""
+        # Lock requests must share one stream, which carries the pushes, so the stream itself moves.
+        if self._role == "lock" and isinstance(error, NoQuorum) and self.stream.link is not None:
+            self.stream.link.watchdog.on_no_quorum(args)
+        return error.code in (NoQuorum.code, Unavailable.code)
+
+    async def _next_node(self, failed: Transport) -> Transport:
+        if self.spares is None or self._uses_http() or self.stream.link is None:
+            return self._default()
+        return await self.spares.next_after(failed, self.stream)
 
     def _rerouted(
         self, transport: Transport, op: str, args: dict[str, Any], attempt_s: float
@@ -291,5 +311,7 @@ class Channel:
         """Wait briefly for the background tasks, then fail pending requests and disconnect."""
         await self._background_tasks.wait(RETRY_S)
         await self.stream.close()
+        if self.spares:
+            await self.spares.close()
         if self.detours:
             await self.detours.streams.close()

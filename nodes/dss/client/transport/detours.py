@@ -44,7 +44,7 @@ class Detours:
 
     def __init__(self, default: Stream, nodes: Nodes, open_stream: Callable[[str], Stream]) -> None:
         self.routes: dict[int | str, tuple[str, float]] = {}
-        self.streams = NodeStreams(nodes, open_stream)
+        self.streams = NodeStreams("cache", nodes, open_stream)
         self._default = default
         self._nodes = nodes
         self._until_s = 0.0

@@ -5,6 +5,7 @@ All services and transports follow the same steps:
 1. When a response is late, the connection's `Watchdog` sends a ping, which finds a node that is
    paused or unreachable. It also sends a probe, a read, which finds a node that runs but cannot
    reach its leaders. A node that responds to both is healthy, however long a request takes.
+   A lock node that responds with `no_quorum` is probed too, because it may be the only one.
 2. After SUSPECT_S without a response, the client tries other connections (hedging.py).
 3. The client leaves the node only if another connection responds while the first still does not. It
    thus stays if the service has one node, if all nodes are slow, or if its own network is down.
@@ -161,6 +162,7 @@ class Watchdog:
         self._late_id = self._probe_id = 0
         self._other_works_s: float | None = None
         """When another connection was first known to work during this fault."""
+        self._refused_until_s = 0.0
         self._waits_probed_s = -PROBE_WAITING_S
         self.probe: Request | None = None
 
@@ -206,6 +208,12 @@ class Watchdog:
         self._pinged_s = self._now_s - max(self.silent_s, SUSPECT_S)
         self._ping()
 
+    def on_no_quorum(self, args: Any) -> None:
+        """Probe the node for up to DEAD_S, because it has refused a request with `no_quorum`."""
+        self._refused_until_s = self._now_s + DEAD_S
+        if self.probe is None:
+            self.probe, self._probed_s, self._probe_id = probe_for(self._role, args), self._now_s, 0
+
     def follow(self, request_id: int) -> None:
         """Apply the outstanding probe to this request, after the client has abandoned others."""
         self._late_id = request_id
@@ -221,14 +229,14 @@ class Watchdog:
         if request_id == self._probe_id:
             self._probe_id = 0
             if status < 500:
-                self.probe = None
+                self.probe, self._refused_until_s = None, 0.0
 
     def tick(self, requests: Mapping[int, InFlight]) -> None:
         """Advance by TICK_S, and send a ping or a probe if one is due."""
         quiet_s = self._now_s - self._heard_s
         now_s = self._now_s = self._now_s + TICK_S
         self._seen_s = {each: self._seen_s.get(each, now_s) for each in requests}
-        if self._late_id not in requests:
+        if self._late_id not in requests and now_s > self._refused_until_s:
             self.probe = None
         late = None if self.probe else self._find_late(requests)
         ping_s = TICK_S if late or self.probe else PING_WAITING_S if requests else PING_IDLE_S

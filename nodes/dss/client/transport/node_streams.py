@@ -1,4 +1,4 @@
-"""Connects to a particular cache node, also through a load balancer.
+"""Connects to a particular node, also through a load balancer.
 
 The addresses come only from the user's endpoints and from discovery, never from an error response.
 A proxy chooses the node for each connection, so it is tried until the right node responds.
@@ -17,7 +17,7 @@ from dss.base.errors import DssError
 from dss.base.tasks import TaskSet
 from dss.client.clock import clock_s
 from dss.client.transport.discovery import Nodes
-from dss.client.transport.health import CONNECT_S, DEAD_S
+from dss.client.transport.health import CONNECT_S, DEAD_S, HEDGE_S
 from dss.client.transport.hedging import race
 from dss.client.transport.stream import Stream
 
@@ -36,13 +36,14 @@ class _Target:
 
 
 class NodeStreams:
-    """Keeps at most one stream to each cache node.
+    """Keeps at most one stream to each node of one role.
 
     Args:
         open_stream: returns a new stream to a base URL.
     """
 
-    def __init__(self, nodes: Nodes, open_stream: Callable[[str], Stream]) -> None:
+    def __init__(self, role: str, nodes: Nodes, open_stream: Callable[[str], Stream]) -> None:
+        self._role = role
         self._nodes = nodes
         self._open_stream = open_stream
         self._targets: dict[str, _Target] = {}
@@ -60,11 +61,22 @@ class NodeStreams:
         target = self._targets.setdefault(node_id, _Target())
         if clock_s() >= target.check_at_s:
             target.check_at_s = math.inf
-            target.check = self._tasks.spawn(self._check(node_id, target), "dss-cache-node")
+            target.check = self._tasks.spawn(self._check(node_id, target), "dss-node-check")
         if target.check is not None and not target.has_failed:
             done, _ = await asyncio.wait([target.check], timeout=wait_s)
             target.has_failed |= not done
         return None if target.has_failed else target.stream
+
+    async def next_after(self, failed: object, default: Stream) -> Stream:
+        """Return the stream for a retry: the next working node's after `failed`, or `default`."""
+        ids = self._nodes.others(self._role, default.endpoint)
+        for node_id, target in self._targets.items():
+            if target.stream is failed and node_id in ids:
+                ids = ids[ids.index(node_id) + 1 :]
+        for node_id in ids:
+            if (stream := await self.get(node_id, HEDGE_S)) is not None:
+                return stream
+        return default
 
     async def close(self) -> None:
         """Disconnect from all nodes."""
@@ -78,7 +90,7 @@ class NodeStreams:
                 self._discard(target.stream, DEAD_S)  # Its writes may still get a response.
                 target.stream = None
             if target.stream is None:
-                urls = await self._nodes.attempts_at(node_id, "cache")
+                urls = await self._nodes.attempts_at(node_id, self._role)
                 target.stream = await race(urls, partial(self._connect, node_id), self._discard)
         finally:
             target.check, target.check_at_s = None, clock_s() + CHECK_INTERVAL_S
@@ -105,7 +117,7 @@ class NodeStreams:
 
 
 async def _leads_to(stream: Stream, node_id: str) -> bool:
-    """Return True if this node responds on the stream, or an older one that cannot name itself."""
+    """Return True if this node responds on the stream, or a node that cannot name itself."""
     with suppress(DssError, TimeoutError):
         async with asyncio.timeout(CONNECT_S):
             status, body = await stream.request("node", {})

@@ -3,7 +3,7 @@
 Any node serves any request, but the leader needs no forwarding and can write a send, a receive and
 an ack to its log together. A node that does not lead a queue pushes a hint that names the leader.
 The router follows the hint only after the leader has responded on a new connection, because a
-client behind an ingress may be unable to reach it. Retries always use the default stream.
+client behind an ingress may be unable to reach it. Retries bypass the router.
 """
 
 from __future__ import annotations

@@ -151,7 +151,29 @@ class Partitions:
 
         Without a replica, this node assumes that a partition is on its preferred leader.
         """
-        if not entry.layout or not self._view.table or any(p in self.led for p in entry.layout):
+        if not self._view.table:
+            return None
+        return self._leading_node(entry) or self._unreached_node(entry)
+
+    def _unreached_node(self, entry: QueueEntry) -> str | None:
+        """Return a disconnected node that may lead a partition of the queue.
+
+        A receive here would miss that partition's messages, but the client may reach the node.
+        """
+        table, reached = self._view.table, {self._me, *self.reachable_peers(0)}
+        if reached.issuperset(self._view.queue_nodes):
+            return None
+        nodes = [
+            node
+            for partition in self.layout(entry)
+            if partition not in self.machines or self.leader(partition) not in reached
+            for node in table[partition].nodes
+            if node not in reached
+        ]
+        return choice(nodes) if nodes else None  # noqa: S311  # not used for security
+
+    def _leading_node(self, entry: QueueEntry) -> str | None:
+        if not entry.layout or any(p in self.led for p in entry.layout):
             return None
         partition = choice(entry.layout)  # noqa: S311  # not used for security
         if partition in self.machines:
