@@ -122,12 +122,11 @@ def split_content_type(stored: str) -> tuple[str, Generations]:
 
 async def check(service: CacheService, tag: str, generation: int) -> str:
     """Return a tag's encoded state. If `generation` is 0, create the tag unless it exists."""
-    if generation:
-        result = await service.read(TAG_KEY_PREFIX + tag)
-        if result.status >= 400 and result.status != 404:
-            raise to_error(result)
-        current = result.version
-    else:
+    result = await service.read(TAG_KEY_PREFIX + tag)
+    if result.status >= 400 and result.status != 404:
+        raise to_error(result)
+    current = result.version
+    if not current and not generation:
         current = (await current_generations(service, [tag]))[tag]
     return base64.urlsafe_b64encode(_encode(TagState(tag, current, generation))).decode()
 
