@@ -47,7 +47,7 @@ help:
 	@echo "make bench-locks   benchmark the locks against etcd and PySyncObj"
 	@echo "make bench-queues  benchmark the queues against NATS, RabbitMQ and Redis"
 	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
-	@echo "make sim-long      simulate the queues and the cache with 2,000 seeds each"
+	@echo "make sim-long      2,000 seeds each for the queues, the cache and the fault sequences"
 	@echo "make zoo           check that the simulator finds every deliberately injected bug"
 	@echo "make mutants       measure how many of 150 sampled bugs the tests notice; needs Linux"
 	@echo "make fuzz          send 20,000 requests generated from the OpenAPI document"
@@ -153,11 +153,15 @@ sbom:
 	$(PYTHON) tools/sbom.py $(NODE_IMAGE) build/sbom/dss-node.spdx.json
 	$(PYTHON) tools/sbom.py $(OPERATOR_IMAGE) build/sbom/dss-operator.spdx.json
 
+SEQUENCES = for service in locks queues cache; do \
+  $(BIN)/python -m simulation.sequences --service $$service --seeds $(1) --jobs 2 || exit; done
+
 sim: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --seeds 200 --seconds 60 --jobs 2 $(ARGS)
 	$(BIN)/python -m simulation --workload queues --first 201 --seeds 164 --seconds 20 --jobs 2
 	$(BIN)/python -m simulation --moving --seeds 50 --seconds 30 --jobs 2
 	$(BIN)/python -m simulation.cache
+	$(call SEQUENCES,200)
 	$(PYTEST) -m sim tests
 
 # ARGS=--leak adds a program that leaks clients, to show that the check fails.
@@ -168,6 +172,7 @@ soak: $(VENV)/.installed-dev
 sim-long: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --workload queues --seeds 2000 --seconds 20 --jobs 2 $(ARGS)
 	CACHE_SEEDS=2000 $(PYTEST) tests/unit/core/mesi/test_cache_all_faults.py
+	$(call SEQUENCES,2000)
 
 zoo: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation.zoo $(ARGS)

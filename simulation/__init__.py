@@ -21,6 +21,7 @@ It runs the real Raft implementation, WAL and state machines on a simulated netw
 * `moving/`: a simulation of partitions that move between queue nodes
 * `cache/`: explores the interleavings of events on a few cache nodes
 * `sequences/`: generated sequences of faults, and the availability rule
+* `scripted/`: runs those sequences on the lock and queue simulations
 * `linearize.py`: a linearizability checker
 * `runner.py`: runs one seed in a worker process
 * `ledger.py`: records the outcome of each seed, so that a long run can resume

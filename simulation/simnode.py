@@ -135,6 +135,9 @@ class SimNode:
     def send(self, peer: str, message: GroupMessage) -> None:
         if type(message) is VoteResponse and message.granted and not message.pre:
             self.sim.invariants[message.group].voted(self.incarnation, message.term, peer)
+        self.transmit(peer, message)
+
+    def transmit(self, peer: str, message: GroupMessage) -> None:
         left = self.times_left(peer, message.group)
         self.sim.net.send(self.node_id, peer, (self.incarnation, left, _encode(message)))
 

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from simulation.moving.world import Moving
 
 NAMES: Final = ("lock-1", "lock-2", "lock-3")
-WATCH_TIMEOUT_MS: Final = 100.0
 NO_LEADER_PROBABILITY: Final = 0.05
 """The probability that a metadata change fails because the lock nodes have no leader."""
 
@@ -43,6 +42,7 @@ class LockNodes:
         self._config = config
         self._first = first
         self._rng = sim.world.rng("lock nodes")
+        self.watch_timeout_ms = 100.0
         self._index = 0
         self.meta = MetaMachine()
         self.meta.set_level(0, 0, FEATURE_LEVEL)
@@ -66,7 +66,7 @@ class LockNodes:
         if version > since:
             reply(200, state)
         else:
-            self._sim.world.after(WATCH_TIMEOUT_MS, lambda: reply(200, b""))
+            self._sim.world.after(self.watch_timeout_ms, lambda: reply(200, b""))
 
     def _make_table(self) -> None:
         if not self.meta.table and all(name in self.meta.members for name in self._first):

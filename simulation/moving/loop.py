@@ -7,6 +7,8 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any, cast
 
+from simulation.simnode import SimNode
+
 Later = Callable[[float, Callable[[], None]], None]
 """A scheduler, called as later(delay_ms, action). The action is held back while the process is
 paused, and dropped if the process restarts.
@@ -90,3 +92,14 @@ class SimLoop:
     def _run(self, handle: asyncio.Handle) -> None:
         if not handle.cancelled():
             self.run(handle._run)
+
+
+def loop_of(node: SimNode) -> SimLoop:
+    """Return an event loop for the node's current process."""
+    generation = node.generation
+
+    def later(delay_ms: float, action: Callable[[], None]) -> None:
+        if node.generation == generation:  # A crashed process's tasks must not run after a restart.
+            node.later(delay_ms, action)
+
+    return SimLoop(lambda: node.sim.world.now, later)

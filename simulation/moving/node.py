@@ -12,7 +12,7 @@ from dss.services.queues.replicas.leadership import LeaderBalancer
 from dss.services.queues.replicas.moves import Moves
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer
-from simulation.moving.loop import SimLoop
+from simulation.moving.loop import SimLoop, loop_of
 from simulation.moving.ports import SimConsensus, SimTransport, dispatch_call
 from simulation.simnode import SimNode
 
@@ -33,17 +33,12 @@ class QueueNode(SimNode):
         self.sim = cast("Moving", sim)
 
     def open_groups(self, engine: Engine) -> None:
-        generation = self.generation
-
-        def later(delay_ms: float, action: Callable[[], None]) -> None:
-            if (
-                self.generation == generation
-            ):  # Tasks of a crashed process must not run after the restart.
-                self.later(delay_ms, action)
-
-        self.loop = SimLoop(lambda: self.sim.world.now, later)
+        self.loop = loop_of(self)
         self.consensus = SimConsensus(self, engine)
         self.transport = SimTransport(self)
+        self.start_services()
+
+    def start_services(self) -> None:
         config = self.sim.config_of(self.node_id)
         self.view = MetadataView(self.transport, config)
         self.partitions = Partitions(

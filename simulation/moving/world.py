@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -32,8 +32,13 @@ KINDS: Final = (
     "crash", "partition", "slow_link", "pause", "disk_error", "disk_full", "wipe", "restart_all",
     "transfer", "stop", "fight", "slow_disk", "clock_jump",
 )  # fmt: skip
-INITIAL_NODES: Final = 3
-"""The number of queue nodes to which partitions are assigned at the start."""
+
+
+class Setup(NamedTuple):
+    plan: Plan
+    replication_factor: int
+    initial_nodes: int = 3
+    """The number of queue nodes to which partitions are assigned at the start."""
 
 
 def _slow_rejoin(plan: Plan) -> None:
@@ -55,6 +60,20 @@ def _slow_rejoin(plan: Plan) -> None:
     plan.leader_target_chance = 0.9
 
 
+def _draw_setup(seed: int) -> Setup:
+    rng = random.Random(f"{seed}/moving")
+    plan = Plan(rng)
+    plan.nodes = rng.choice([4, 5])
+    plan.workloads = ("queues",) * rng.choice([1, 2, 3])
+    plan.kinds = tuple(rng.sample(KINDS, rng.randint(0, 6)))
+    plan.joins_ms, plan.queues.restores = 0.0, False
+    replication_factor = rng.choice([1, 3, 3])
+    if rng.random() < 0.2:
+        replication_factor = 1
+        _slow_rejoin(plan)
+    return Setup(plan, replication_factor)
+
+
 class Moving(Simulation):
     """A simulation in which queue nodes are added, removed and replaced under faults.
 
@@ -62,20 +81,11 @@ class Moving(Simulation):
     """
 
     first_gid = FIRST_PARTITION_GROUP
-    node_kind = QueueNode
+    node_kind: type[SimNode] = QueueNode
     node_name = "queue-"
 
-    def __init__(self, seed: int, *, seconds: float = 60.0) -> None:
-        rng = random.Random(f"{seed}/moving")
-        plan = Plan(rng)
-        plan.nodes = rng.choice([4, 5])
-        plan.workloads = ("queues",) * rng.choice([1, 2, 3])
-        plan.kinds = tuple(rng.sample(KINDS, rng.randint(0, 6)))
-        plan.joins_ms, plan.queues.restores = 0.0, False
-        self.replication_factor = rng.choice([1, 3, 3])
-        if rng.random() < 0.2:
-            self.replication_factor = 1
-            _slow_rejoin(plan)
+    def __init__(self, seed: int, *, seconds: float = 60.0, setup: Setup | None = None) -> None:
+        plan, self.replication_factor, initial_nodes = setup or _draw_setup(seed)
         super().__init__(seed, seconds=seconds, plan=plan)
         self.upgrades.scenario = NEW
         self.bootstrapped: dict[int, Configuration] = {}
@@ -83,7 +93,7 @@ class Moving(Simulation):
         self.members_at: dict[int, tuple[int, Configuration]] = {}
         """For each Raft group, the highest index seen committed, and the members at that index."""
         self.lock_nodes = LockNodes(
-            self, self.config_of("lock-1"), list(self.nodes)[:INITIAL_NODES]
+            self, self.config_of("lock-1"), list(self.nodes)[:initial_nodes]
         )
         self.administrator = Administrator(self)
         self.chaos.members = self.administrator
@@ -230,10 +240,12 @@ class Administrator(MemberChanges):
         """Return True if a disk may be wiped now. DSS tolerates only one lost disk at a time."""
         return self.sim.replication_factor > 1 and not self.endangered
 
+    def _delay_s(self) -> float:
+        return self._rng.expovariate(1.0) * self._rng.choice([0.2, 2.0])
+
     async def _work(self) -> None:
-        rng = self._rng
         while True:
-            await asyncio.sleep(rng.expovariate(1.0) * rng.choice([0.2, 2.0]))
+            await asyncio.sleep(self._delay_s())
             try:
                 await self._step()
             except DssError as error:

@@ -109,6 +109,13 @@ class QueueWorkload:
             for user in flow_users.everyone(self):
                 self._spawn(user)
 
+    def start_light(self) -> None:
+        """Start only the plain producers and consumers, so that the partition is often idle."""
+        self._spawn(users.administrator(self))
+        for _ in range(self.sim.plan.clients):
+            self._spawn(users.producer(self))
+            self._spawn(users.consumer(self))
+
     def stop(self) -> None:
         """Stop all simulated clients abruptly, without acknowledging the messages they hold."""
         if self.sim.upgrades.level < DropDead.since_level:

@@ -12,8 +12,8 @@ from simulation.sequences.shrinker import shrink
 from simulation.sequences.state import State
 
 SERVICES: Final = {
-    "locks": "simulation.locks.availability",
-    "queues": "simulation.queueing.availability",
+    "locks": "simulation.scripted.locks",
+    "queues": "simulation.scripted.queues",
     "cache": "simulation.cache.availability",
 }
 

@@ -1,0 +1,106 @@
+"""A simulated node with the real links, heartbeats, forwarding and leadership transfers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from dss.base.limits import PEER_SILENCE_MS
+from dss.consensus.bridge import BridgeMonitor
+from dss.consensus.forward_messages import PeerSink
+from dss.consensus.forwarder import Forwarder
+from dss.consensus.graceful_shutdown import GracefulShutdown
+from dss.consensus.group_views import GroupViews
+from dss.consensus.host import Host
+from dss.core.raft.messages import GroupMessage
+from dss.engine.engine import Engine
+from dss.engine.group import Proposal
+from dss.transport.heartbeats import Heartbeats
+from simulation.moving.loop import SimLoop, loop_of
+from simulation.scripted.links import SimLinks
+from simulation.scripted.probes import Probe
+from simulation.simnode import SimNode
+
+if TYPE_CHECKING:
+    from simulation.scripted.faults import Faults
+
+
+class SimHost(GroupViews):
+    """The part of `Host` that the forwarder, the monitors and the graceful shutdown use."""
+
+    stopped = False
+
+    def __init__(self, engine: Engine, links: SimLinks) -> None:
+        self.engine, self.links, self.loop = engine, links, links.loop
+        self.node_id, self.settings = engine.node_id, engine.settings
+        host = cast(Host, self)
+        self.forwarder = Forwarder(host, links, hold_ms=self.settings.election_max_ms)
+        self.shutdown = GracefulShutdown(host, links)
+        links.on_raft(lambda peer, batch: engine.receive(peer.node_id, peer.incarnation, batch))
+        links.on_link(lambda node_id, up, _reason: engine.link_changed(node_id, up))
+        heartbeats = Heartbeats(links, PEER_SILENCE_MS, list, lambda: None, lambda: 0)
+        self._services = heartbeats, BridgeMonitor(host)
+
+    def now_ms(self) -> int:
+        return self.engine.hooks.now_ms()
+
+    async def start(self) -> None:
+        for service in self._services:
+            await service.start()
+
+
+class LinkedNode(SimNode):
+    loop: SimLoop
+    links: SimLinks
+    host: SimHost
+
+    @property
+    def faults(self) -> Faults:
+        return cast("Faults", self.sim.chaos)
+
+    def open_groups(self, engine: Engine) -> None:
+        self.connect(engine)
+        super().open_groups(engine)
+
+    def connect(self, engine: Engine) -> None:
+        """Create the event loop and the transport of a new process."""
+
+        def assemble() -> None:
+            self.links = SimLinks(self)
+            self.host = SimHost(engine, self.links)
+            self.loop.create_task(self.host.start())
+
+        self.loop = loop_of(self)
+        self.loop.run(assemble)
+
+    def crash(self, *, power: bool = True) -> None:
+        if self.engine is not None:
+            self.links.abort(notify=not power)
+        super().crash(power=power)
+
+    def transmit(self, peer: str, message: GroupMessage) -> None:
+        self.links.buffer(peer, message)
+
+    def flush(self) -> None:
+        self.links.flush()
+
+    def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
+        """Forward only the probes. The clients of the workloads find the leader themselves."""
+        start = 0
+        for count, sink in proposal.sinks:
+            span, start = slice(start, start + count), start + count
+            part = Proposal(proposal.rids[span], [(count, sink)], proposal.commands[span], [], 0)
+            if isinstance(sink, Probe | PeerSink):
+                self.host.forwarder.refused(group, part, code, leader)
+            else:
+                super().refused(group, part, code, leader)
+
+    def role_changed(
+        self, group: int, role: str, term: int, leader: str | None, reason: str
+    ) -> None:
+        super().role_changed(group, role, term, leader, reason)
+        self.host.forwarder.role_changed(group, leader)
+
+    def applied(self, group: int) -> None:
+        super().applied(group)
+        assert self.engine is not None
+        self.faults.record_applied(self.engine.groups[group])
