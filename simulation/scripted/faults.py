@@ -35,7 +35,7 @@ class Faults(Chaos):
         self.nodes = cast(dict[str, LinkedNode], sim.nodes)
         self._applied: dict[int, tuple[int, list[str]]] = {}
         """For each group, the highest index that a node has applied, and the voters there."""
-        self._copy_on_write = self.rng.random() < 0.5
+        self._copy_on_write = self.rng.random() < 0.25
         """If True, a full disk also fails the writes to a preallocated file."""
 
     def start(self) -> None:

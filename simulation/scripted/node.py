@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+import asyncio
+from typing import TYPE_CHECKING, Final, cast
 
-from dss.base.limits import PEER_SILENCE_MS
+from dss.base.levels import FULL_DISK_LEVEL
+from dss.base.limits import DISK_CHECK_MS, MIB, PEER_SILENCE_MS
+from dss.base.tasks import TaskSet
 from dss.consensus.bridge import BridgeMonitor
+from dss.consensus.disk_monitor import DiskMonitor
 from dss.consensus.forward_messages import PeerSink
 from dss.consensus.forwarder import Forwarder
 from dss.consensus.graceful_shutdown import GracefulShutdown
 from dss.consensus.group_views import GroupViews
+from dss.consensus.handover import HandoverMonitor
 from dss.consensus.host import Host
 from dss.core.raft.messages import GroupMessage
 from dss.engine.engine import Engine
 from dss.engine.group import Proposal
+from dss.storage.disk_meter import DiskMeter
 from dss.transport.heartbeats import Heartbeats
 from simulation.moving.loop import SimLoop, loop_of
 from simulation.scripted.links import SimLinks
@@ -22,6 +28,29 @@ from simulation.simnode import SimNode
 
 if TYPE_CHECKING:
     from simulation.scripted.faults import Faults
+
+
+DISK_BYTES: Final = 4 * MIB
+
+
+class SimMeter:
+    """The `DiskMeter` of a disk that may be full, but is never slow."""
+
+    def __init__(self, node: SimNode) -> None:
+        self._node = node
+
+    @property
+    def space(self) -> tuple[int, int]:
+        free = min(files.space()[1] for files in (self._node.wal_files, self._node.snapshot_files))
+        return DISK_BYTES, min(DISK_BYTES, max(0, free))
+
+    def sync_ms(self) -> tuple[int, int]:
+        return 0, 0
+
+    def running_ms(self) -> int:
+        return 0
+
+    age_ms = running_ms
 
 
 class SimHost(GroupViews):
@@ -37,15 +66,28 @@ class SimHost(GroupViews):
         self.shutdown = GracefulShutdown(host, links)
         links.on_raft(lambda peer, batch: engine.receive(peer.node_id, peer.incarnation, batch))
         links.on_link(lambda node_id, up, _reason: engine.link_changed(node_id, up))
-        heartbeats = Heartbeats(links, PEER_SILENCE_MS, list, lambda: None, lambda: 0)
-        self._services = heartbeats, BridgeMonitor(host)
+        self._node = links.node
+        self._heartbeats = Heartbeats(links, PEER_SILENCE_MS, list, lambda: None, lambda: 0)
 
     def now_ms(self) -> int:
-        return self.engine.hooks.now_ms()
+        return self._node.now_ms()
 
-    async def start(self) -> None:
-        for service in self._services:
-            await service.start()
+    async def run_monitors(self) -> None:
+        host, node = cast(Host, self), self._node
+        if node.supported_level < FULL_DISK_LEVEL:  # Such a release exits when its disk is full.
+            await self._heartbeats.start()
+            await BridgeMonitor(host).start()
+            return
+        disk = DiskMonitor(host, cast(DiskMeter, SimMeter(node)), self._heartbeats)
+        if node.sim.plan.has_queues:
+            disk.bypass = lambda _groups, _nodes: None
+        handover = HandoverMonitor(host, disk, self._heartbeats)
+        await self._heartbeats.start()
+        await BridgeMonitor(host, handover.can_lead).start()
+        while True:  # The monitors' own loops read real clocks.
+            disk._check()
+            handover._check()
+            await asyncio.sleep(DISK_CHECK_MS / 1_000)
 
 
 class LinkedNode(SimNode):
@@ -67,7 +109,7 @@ class LinkedNode(SimNode):
         def assemble() -> None:
             self.links = SimLinks(self)
             self.host = SimHost(engine, self.links)
-            self.loop.create_task(self.host.start())
+            TaskSet().spawn(self.host.run_monitors())
 
         self.loop = loop_of(self)
         self.loop.run(assemble)

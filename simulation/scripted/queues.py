@@ -26,7 +26,7 @@ from simulation.sequences.events import Event, Events, Kind
 from simulation.sequences.generator import generate
 from simulation.sequences.state import State
 
-TOPOLOGIES: Final = ((3, 3, 2), (4, 3, 2), (5, 5, 1))
+TOPOLOGIES: Final = ((3, 3, 1), (3, 3, 2), (4, 3, 2), (5, 5, 1))
 """The numbers of nodes, of replicas per partition, and of partitions."""
 
 

@@ -6,6 +6,7 @@ Raft's invariants and the workloads' reference models check safety throughout.
 from __future__ import annotations
 
 import random
+import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -47,7 +48,7 @@ def production_plan(seed: int, state: State, events: Events, *, quiesce_after: i
     plan.kinds = ("disk_full",)
     plan.drift, plan.joins_ms, plan.sync_ms = DRIFT_TOLERATED, 0.0, rng.choice([0.0, 0.3, 3.0])
     plan.clients, plan.think_ms, plan.ttl_ms = rng.choice([0, 2, 2]), 500.0, 1_000
-    plan.segment_bytes, plan.chunk_bytes = 16_384, rng.choice([1_000, 100_000])
+    plan.segment_bytes, plan.chunk_bytes = 4_096, rng.choice([1_000, 100_000])
     return plan
 
 
@@ -69,6 +70,8 @@ class Scripted(Simulation):
 
     def play(self, state: State, events: Events) -> list[float]:
         """Run the sequence, and return the recovery time of each check that required progress."""
+        # A process may crash before one of its tasks has taken its first step.
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         if events and events[0].kind is Kind.OLD:
             state, events = state.apply(events[0]), events[1:]
         self.chaos = self.faults = Faults(self, state)
@@ -146,7 +149,8 @@ class Scripted(Simulation):
                 f"{waiting}\n{self._describe()}"
             )
             for gid, majority in waiting:
-                for name in majority:
+                # One node usually suffices, and saves the others' writes.
+                for name in majority[: 1 if self.world.now == started_ms else None]:
                     probes[gid, name].poll()
             self._sleep(POLL_MS)
         return self.world.now - started_ms

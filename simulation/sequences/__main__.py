@@ -6,6 +6,7 @@ A failing sequence is shrunk and printed as a command that replays it, and the e
 from __future__ import annotations
 
 import argparse
+import gc
 import logging
 import multiprocessing
 import sys
@@ -42,16 +43,26 @@ def arguments() -> argparse.Namespace:
     return options
 
 
+def prepare(service: str) -> None:
+    """Silence the nodes' logs, and spare the garbage collector the imported modules."""
+    logging.disable()
+    load(service)
+    gc.freeze()
+    gc.set_threshold(50_000)
+
+
 def outcomes(options: argparse.Namespace) -> Iterator[Outcome]:
     seeds = range(options.first, options.first + options.seeds)
     run = partial(run_seed, options.service, shrink_runs=options.shrink_runs)
     if options.replay is not None:
         yield replay(options.service, options.first, options.replay)
     elif options.jobs == 1:
-        logging.disable()
+        prepare(options.service)
         yield from map(run, seeds)
     else:
-        with multiprocessing.get_context("spawn").Pool(options.jobs, logging.disable) as pool:
+        with multiprocessing.get_context("spawn").Pool(
+            options.jobs, prepare, [options.service]
+        ) as pool:
             yield from pool.imap_unordered(run, seeds)
 
 
