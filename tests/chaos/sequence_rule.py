@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from simulation.sequences import oracle
@@ -21,9 +22,36 @@ class Required(NamedTuple):
 def required_in(state: State, replicas: list[list[str]]) -> Required:
     return Required(
         oracle.group_must_work(state, state.nodes("lock")),
-        [number for number, nodes in enumerate(replicas) if oracle.group_must_work(state, nodes)],
-        state.nodes("cache") if oracle.cache_must_work(state) else [],
+        [number for number, nodes in enumerate(replicas) if _partition_must_work(state, nodes)],
+        _required_homes(state),
     )
+
+
+def _partition_must_work(state: State, replicas: list[str]) -> bool:
+    """Apply the rule, except where a node of 0.2.0 keeps a Raft group below feature level 6.
+
+    There, a running replica with a full disk blocks sends, and a queue node has no saved metadata,
+    so it needs a lock node after each start.
+    """
+    if state.old.intersection(replicas) and (state.full & state.running).intersection(replicas):
+        return False
+    locks = state.nodes("lock")
+    sources = state.running.intersection(locks) - state.full
+    is_cut_off = any(not any(state.connected(n, lock) for lock in sources) for n in replicas)
+    if is_cut_off and state.old.intersection(locks + replicas):
+        return False
+    return oracle.group_must_work(state, replicas)
+
+
+def _required_homes(state: State) -> list[str]:
+    """Apply the rule, unless only nodes of 0.2.0 are left to take over from a failed home.
+
+    Those take over only from a node that they have seen fail, so only their own keys must work.
+    """
+    homes = state.nodes("cache")
+    alone = {home: replace(state, down=state.down | set(homes) - {home}) for home in homes}
+    able = [home for home in homes if oracle.cache_must_work(alone[home])]
+    return able if state.old.issuperset(able) else homes
 
 
 def status_omissions(state: State, code: int, report: dict[str, Any]) -> Iterator[str]:
