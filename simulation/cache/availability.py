@@ -191,8 +191,10 @@ class Run:
         recovery_ms = cluster.now_ms - began_ms - excused_ms
         if self._rng.random() < DWELL_CHANCE:
             cluster.advance(limit_ms - recovery_ms)
-            # A node of 0.2.0 can let one attempt time out before the client moves on.
-            slack_ms = RECOVERY_MS_MAX if cluster.state.old else 2_000
+            # At a node of 0.2.0, or one that lacks the store and a peer, an attempt may time out.
+            state = cluster.state
+            is_blind = len(state.cuts) > 2 and any(STORE in cut for cut in state.cuts)
+            slack_ms = RECOVERY_MS_MAX if state.old or is_blind else 2_000
             self._await_writes(event, cluster.now_ms + slack_ms)
             for name in sorted(cluster.state.running.intersection(cluster.processes)):
                 process = cluster.processes[name]

@@ -433,13 +433,15 @@ class Agent:
         """
         if not self.routes.on_failover(home, home_boot, node):
             return False
-        if self._detector.take_declared_failed(home):
-            for pending in [p for p in self._pending.values() if p.node == home]:
-                if type(pending.message) is GetExclusive:
-                    self._fail(pending, f"{node} has taken over from {home}", now_ms)
-                else:
-                    self._close_request(self._lines[pending.key])
-                    self._resume(self._lines[pending.key], pending.batch, now_ms)
+        has_failed = self._detector.take_declared_failed(home)
+        for pending in [p for p in self._pending.values() if p.node != node]:
+            # A home that hands over still responds, unlike a failed one or a replaced successor.
+            is_stuck = has_failed if pending.node == home else self._home_of(pending.key) == home
+            if is_stuck and type(pending.message) is GetExclusive:
+                self._fail(pending, f"{node} has taken over from {pending.node}", now_ms)
+            elif is_stuck:
+                self._close_request(self._lines[pending.key])
+                self._resume(self._lines[pending.key], pending.batch, now_ms)
         self._retry_parked(home, now_ms)
         return True
 

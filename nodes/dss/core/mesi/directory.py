@@ -781,6 +781,13 @@ class Directory:
         if event.lost:
             self._finish(entry, now_ms)
             return
+        # The queued requests would time out with an unknown outcome, so let them retry elsewhere.
+        queued, entry.queue = entry.queue or (), None
+        for _, waiter, boot, message in queued:
+            if self.windows[waiter].boot == boot:
+                self._refuse(
+                    waiter, boot, message, 0, 503, event.code, event.reason, RETRY_AFTER_MS
+                )
         txn.retry_ms = now_ms + RESOLVE_RETRY_MS
         self._watch(entry, txn)
 

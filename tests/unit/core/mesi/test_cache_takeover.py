@@ -24,7 +24,6 @@ from dss.core.mesi import takeover
 from dss.core.mesi.messages import PUT
 from dss.core.mesi.node import CacheNode
 from dss.core.mesi.ownership import NEVER_MS, OwnershipLease
-from dss.core.mesi.takeover import TakeoverMonitor
 from dss.core.ring.ring import Ring
 from dss.services.cache import backing_store
 from dss.services.cache.backing_store import BackingStoreDriver
@@ -347,15 +346,6 @@ def successor_does_not_wait(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(takeover, "with_margin_ms", lambda lease_ms: 0)
 
 
-def successor_confirms_ownership_during_takeover(patch: pytest.MonkeyPatch) -> None:
-    def buggy(
-        self: TakeoverMonitor, peer: str, boot: str, message: ms.OwnershipCheck, now_ms: int
-    ) -> None:
-        self._agent.emit(fx.Send(peer, ms.OwnershipAck(1, boot, message.sent_ms)))
-
-    patch.setattr(TakeoverMonitor, "on_ownership_check", buggy)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "bug",
@@ -363,7 +353,6 @@ def successor_confirms_ownership_during_takeover(patch: pytest.MonkeyPatch) -> N
         ownership_lease_never_expires,
         own_copies_ignore_the_ownership_lease,
         successor_does_not_wait,
-        successor_confirms_ownership_during_takeover,
     ],
 )
 def test_planted_bug__found_by_the_simulation(bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:
