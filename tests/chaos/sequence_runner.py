@@ -19,10 +19,12 @@ from sequence_cluster import SequenceCluster
 from sequence_rule import Required, required_in, status_omissions, waiting_homes
 
 from simulation.sequences.events import Event, Events, Kind
-from simulation.sequences.oracle import RECOVERY_MS_MAX
+from simulation.sequences.oracle import RECOVERY_MS_MAX, failed_nodes
 from simulation.sequences.state import State
 
 STATUS_INTERVAL_S = 0.7
+STARTUP_S = 3
+"""How long the second round of probes waits for running nodes to become ready."""
 RECHECK_S = 2
 """The least time for the second round of probes, if the first round or `dss status` ends late."""
 
@@ -38,16 +40,15 @@ class Outcome(NamedTuple):
 
 
 def run_sequence(events: Events, released: Path, logs: Path, *, has_pair: bool) -> Outcome:
-    """Run a sequence. If it fails, replace the folder `logs` with the logs of all processes."""
+    """Run a sequence, and replace the folder `logs` with the logs of all processes."""
     with tempfile.TemporaryDirectory(prefix="dss-sequence-") as folder, _event_loop() as loop:
         cluster = SequenceCluster(Path(folder), released, has_pair=has_pair)
         outcome = _Runner(cluster, loop).execute(events)
-        if outcome.violations:
-            shutil.rmtree(logs, ignore_errors=True)
-            logs.mkdir(parents=True)
-            (logs / "timeline.txt").write_text("\n".join(cluster.timeline + outcome.violations))
-            for log in cluster.data_dir.glob("*.log"):
-                shutil.copy(log, logs)
+        shutil.rmtree(logs, ignore_errors=True)
+        logs.mkdir(parents=True)
+        (logs / "timeline.txt").write_text("\n".join(cluster.timeline + outcome.violations))
+        for log in cluster.data_dir.glob("*.log"):
+            shutil.copy(log, logs)
         return outcome
 
 
@@ -140,7 +141,8 @@ class _Runner:
                 required = required._replace(homes=sorted(set(required.homes) - waiting))
                 probes.cancel()
                 probes = self._submit(first_round(required))
-            if omissions:
+            unready = set(report.get("failed_nodes", ())).difference(failed_nodes(state))
+            if omissions or (unready and time.monotonic() < began_s + STARTUP_S):
                 time.sleep(min(STATUS_INTERVAL_S, left_s))
             elif wait([probes], STATUS_INTERVAL_S).done:
                 break

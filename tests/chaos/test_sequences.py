@@ -1,5 +1,6 @@
 """The availability rule on real processes. docs/reference/failure-matrix.md lists the variables."""
 
+import itertools
 import os
 import time
 
@@ -29,10 +30,10 @@ def selected_seeds():
 
 
 def check(name, seed, events, released):
-    logs, failures = RESULTS.parent / f"sequence-{name}", []
+    logs, failures, runs = RESULTS.parent / f"sequence-{name}", [], itertools.count(1)
 
     def fails(candidate):
-        folder, began_s = logs / "shrunk" if failures else logs, time.monotonic()
+        folder, began_s = logs / f"shrink-{next(runs)}" if failures else logs, time.monotonic()
         outcome = run_sequence(candidate, released, folder, has_pair=seed % PAIR_EVERY == 0)
         print(
             f"\nsequence {name}: {len(outcome.events)} events, {time.monotonic() - began_s:.0f} s,"
