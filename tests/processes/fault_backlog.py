@@ -89,12 +89,13 @@ class Backlog:
 
     def fill_until_refused(self) -> DssError:
         """Send messages until the cluster refuses one for lack of space, and return the error."""
+        running = self.cluster.running()
         while True:
             failed = self.send_batch(range(self.sent, self.sent + BATCH))
             self.sent = min(failed, default=self.sent + BATCH)
             if failed and failed[self.sent].code == "queue_full":
                 return failed[self.sent]
-            assert self.cluster.running() == self.cluster.all_names(), self.cluster.report()
+            assert self.cluster.running() == running, self.cluster.report()
             self._retried.update(range(self.sent, self.sent + BATCH) if failed else ())
 
     def consume(self, count: int) -> None:

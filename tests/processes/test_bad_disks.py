@@ -160,6 +160,7 @@ def test_full_lock_node__gives_way_unless_the_quorum_needs_it(start):
     for bad, good in itertools.pairwise(["lock-1", "lock-2", "lock-3", "lock-1"]):
         nodes.set_disks()
         nodes.wait_ready()
+        logged = len(nodes.logs[bad])
         nodes.host(bad).set(disk_full=True)
         nodes.check_gives_way(bad, "disk_full")
         assert nodes.write(bad) == 503
@@ -168,6 +169,9 @@ def test_full_lock_node__gives_way_unless_the_quorum_needs_it(start):
         url = f"{nodes.url('queue-1')}/v1/queues/{bad}"
         assert request("PUT", url, {}).status == 201
         assert request("POST", f"{url}/messages", {"body": 1}).status == 201
+        assert not any(
+            "link to lock" in line and "is down" in line for line in nodes.logs[bad][logged:]
+        )
     nodes.restart(bad)
     nodes.until(lambda: "full" in str(nodes.get(bad, "/readyz").body), "it starts while full")
     nodes.host(bad).set()

@@ -59,7 +59,7 @@ class DiskMonitor(Monitor):
         self.checked_s = time.monotonic()
         self._heartbeats = heartbeats
         self._stalled = Hysteresis(STALLED_CHECKS)
-        self._is_suspended = False
+        self._is_suspended = self._refuses_peers = False
         self._stale: set[int] = set()
         host.engine.space.update(*meter.space)
 
@@ -138,6 +138,12 @@ class DiskMonitor(Monitor):
             for gid, group in host.engine.groups.items():
                 if gid in self._stale and not host.is_leader(gid):
                     host.engine.applier.fail_in_flight(group)  # It will not see their outcomes.
+        # Refusing peers closes their links, after which a merely full node would seem needed again.
+        is_unusable = self._stalled.is_set or host.engine.space.is_exhausted
+        refusal = self.refusal() if is_unusable else None
+        if self._refuses_peers != (refusal is not None):
+            self._refuses_peers = refusal is not None
+            host.links.refuse_calls(refusal)
         if self.verdict != before:
             self._on_new_verdict()
 
@@ -181,9 +187,7 @@ class DiskMonitor(Monitor):
             self._heartbeats.send(disks)
 
     def _on_new_verdict(self) -> None:
-        refusal = self.refusal()
-        self._host.links.refuse_calls(refusal)
-        if refusal is not None:
+        if self.refusal() is not None:
             self.on_refusing(
                 f"this node has a {'stalled' if self._stalled.is_set else 'full'} disk"
             )

@@ -208,3 +208,5 @@ class Heartbeats:
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
         self._senders.pop(node_id, None)
+        if up and self._timer is not None:
+            self.send([node_id])  # The peer notices silence only after a first heartbeat.

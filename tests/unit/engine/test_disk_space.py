@@ -1,0 +1,56 @@
+"""A node that its group needs: what it does when its disk runs out."""
+
+import errno
+
+import pytest
+from snapshotter_loop import Loop
+
+from dss.base.limits import MIB
+from dss.core.locks.commands import SessionCreate
+from dss.engine.disk_space import RETRY_MS
+
+TOTAL = 100 * MIB
+LARGE = SessionCreate(session="s", name="x" * 100_000, ttl_ms=60_000)
+
+
+def test_wal_cannot_grow__commands_are_refused_until_there_is_space():
+    loop = Loop()
+    loop.files.capacity_bytes = loop.files.used_bytes()
+    for _ in range(12):
+        loop.engine.space.update(TOTAL, 0)
+        loop.do(LARGE)
+    assert [status == 503 for status in loop.responses.statuses] == [False] * 10 + [True] * 2
+    loop.now += 100_000
+    loop.run()
+    assert loop.engine.next_tick_ms() > loop.now, "a due timer must not spin"
+    loop.files.capacity_bytes = None
+    loop.engine.space.update(TOTAL, TOTAL)
+    loop.do(LARGE)
+    assert loop.responses.statuses[-1] != 503
+
+
+def test_snapshots_do_not_fit__the_log_stays_bounded_until_a_retry_succeeds():
+    loop = Loop(log_budget_bytes=200_000)
+
+    def step():
+        loop.engine.space.update(TOTAL, TOTAL)
+        loop.do(LARGE)
+        while loop.offloaded:
+            loop.run_offloaded()
+        return loop.responses.statuses[-1]
+
+    loop.store.files.capacity_bytes = 0
+    assert [step() for _ in range(8)][-1] == 503
+    assert loop.engine.log_budget.usage() < 450_000
+    loop.store.files.capacity_bytes = None
+    loop.now += RETRY_MS
+    assert [step() for _ in range(4)][-1] != 503
+
+
+def test_other_write_error__is_fatal():
+    loop = Loop()
+    loop.engine.space.update(TOTAL, TOTAL)
+    loop.store.files.fail["pwrite"] = [errno.EIO]
+    loop.engine.snapshotter.take(loop.group)
+    with pytest.raises(OSError, match="Input/output"):
+        loop.run_offloaded()
