@@ -2,8 +2,8 @@
 
 import pytest
 
-from dss.core.raft.base import RaftBase
 from dss.core.raft.elections import Elections
+from dss.core.raft.leadership import Leadership
 from simulation.sequences.events import parse, to_text
 from simulation.sequences.runner import replay, run_seed
 
@@ -18,9 +18,24 @@ def test_sequences_pass_and_are_reproducible(service):
         assert first.recoveries_ms == second.recoveries_ms != []
 
 
-def quiescent_followers_never_wake(monkeypatch):
-    monkeypatch.setattr("dss.core.raft.raft.Raft._on_unquiesce", lambda self, event: None)
-    monkeypatch.setattr("dss.core.raft.raft.Raft._on_link_changed", lambda self, event: None)
+def test_a_leader_without_log_space_gives_way_to_a_majority_that_it_reaches_only_in_part():
+    only_the_first_reaches_all = "cut queue-2 queue-3; cut queue-2 queue-4; cut queue-2 queue-5"
+    events = parse(
+        f"{only_the_first_reaches_all} +6000ms; cut queue-1 queue-5 +4000ms; "
+        "fill queue-2 +1000ms; fill queue-1 +40000ms; restart queue-5"
+    )
+    outcome = replay("queues", 11, events)
+    assert not outcome.failure, outcome.failure
+
+
+def commits_wait_for_every_voter(monkeypatch):
+    commit = Leadership._advance_commit
+
+    def commit_if_all_have_stored(self):
+        if all(peer.match > self._raft.commit_index for peer in self.peers.values()):
+            commit(self)
+
+    monkeypatch.setattr(Leadership, "_advance_commit", commit_if_all_have_stored)
 
 
 def elections_wait_for_every_voter(monkeypatch):
@@ -33,36 +48,33 @@ def elections_wait_for_every_voter(monkeypatch):
     monkeypatch.setattr(Elections, "_become_leader", win_if_all_have_voted)
 
 
-def a_leader_without_a_quorum_stays(monkeypatch):
-    step_down = RaftBase._become_follower
+def followers_never_give_up_their_leader(monkeypatch):
+    campaign = Elections._campaign
 
-    def stay(self, term, leader, reason):
-        if reason == "lost contact with a quorum":
-            self._leading.unquiesce()
+    def campaign_unless_led(self, **how):
+        if self.leader is None or how.get("transfer"):
+            campaign(self, **how)
         else:
-            step_down(self, term, leader, reason)
+            self._restart_timer()
 
-    monkeypatch.setattr(RaftBase, "_become_follower", stay)
-    monkeypatch.setattr(
-        "dss.transport.heartbeats.Heartbeats._close_silent_links", lambda self: None
-    )
+    monkeypatch.setattr(Elections, "_campaign", campaign_unless_led)
 
 
 @pytest.mark.parametrize(
     ("service", "plant"),
     [
-        ("queues", quiescent_followers_never_wake),
+        ("queues", commits_wait_for_every_voter),
         ("locks", elections_wait_for_every_voter),
-        ("locks", a_leader_without_a_quorum_stays),
+        ("queues", followers_never_give_up_their_leader),
     ],
 )
 def test_a_planted_liveness_bug_is_found_and_shrunk(service, plant, monkeypatch):
     plant(monkeypatch)
-    outcomes = (run_seed(service, seed) for seed in range(1, 300))
+    outcomes = (run_seed(service, seed) for seed in range(1, 30))
     found = next(each for each in outcomes if each.failure)
     text = to_text(found.events)
     print(f"seed {found.seed}: {text}")
     assert "unavailable after" in found.failure, found.failure
-    assert len(found.events) <= 6, text
+    assert len(found.events) <= 4, text
     monkeypatch.undo()
     assert not replay(service, found.seed, parse(text)).failure

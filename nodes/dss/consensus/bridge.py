@@ -68,7 +68,7 @@ class BridgeMonitor(Monitor):
     ) -> None:
         """Transfer each group's leadership to the voter that can reach the most voters.
 
-        This node stays the leader if no other voter can reach more voters than this node can.
+        This node stays the leader if it can write, and no other voter can reach more voters.
         """
         host = self._host
         requests = [
@@ -90,6 +90,9 @@ class BridgeMonitor(Monitor):
             }
             best = max(reach, key=reach.__getitem__, default="")
             own = 1 + sum(voter in reachable for voter in voters)
+            if host.engine.space.is_exhausted:
+                # This leader cannot write, yet its heartbeats keep the others from electing one.
+                own = min(own, len(voters) // 2)
             if best and reach[best] > own and host.is_leader(group):
                 log.info(
                     "transferring leadership to %s, which can reach more voters of group %d",
