@@ -19,6 +19,7 @@ PAIR_EVERY = 4
 """The seeds that are multiples of this number use a Redis pair."""
 SHRINK_RUNS = int(os.environ.get("SEQUENCE_SHRINK_RUNS", "6"))
 INCIDENTS = {
+    "new_lock_node_fails": "add lock-4 +500ms; kill lock-4",
     "queues_without_lock_nodes": "restart queue-3; cold-start queue-1,queue-2; start lock-1",
     "lost_machine_then_restarts": "lose cache-2,lock-2,queue-2; restart cache-1; restart cache-3",
 }

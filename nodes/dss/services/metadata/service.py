@@ -312,7 +312,11 @@ class MetadataService:
             self._announce(command)
             self._make_table()  # The wait for the feature level can end without a log entry.
             await self._forget_departed()
-            await asyncio.sleep(ANNOUNCE_INTERVAL_S)
+            # A new voter announces itself at once. If it failed first, no node would list it.
+            self._role_change.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ANNOUNCE_INTERVAL_S):
+                    await self._role_change.wait()
 
     async def _forget_departed(self) -> None:
         """Remove long-unreachable nodes from the cluster metadata, so that peers stop dialing them.
