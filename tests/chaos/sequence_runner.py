@@ -25,6 +25,8 @@ from simulation.sequences.state import State
 STATUS_INTERVAL_S = 0.7
 STARTUP_S = 3
 """How long the second round of probes waits for running nodes to become ready."""
+LEASE_LOOKUP_S = 5
+"""An earlier wait for a lease exempts no key, because the node may yet learn that it is shorter."""
 RECHECK_S = 2
 """The least time for the second round of probes, if the first round or `dss status` ends late."""
 
@@ -136,7 +138,8 @@ class _Runner:
             omissions = list(status_omissions(state, code, report))
             if (left_s := deadline_s - time.monotonic()) <= 0:
                 break
-            if waiting := waiting_homes(state, report, left_s) & set(required.homes):
+            waiting = waiting_homes(state, report, left_s) & set(required.homes)
+            if waiting and time.monotonic() > began_s + LEASE_LOOKUP_S:
                 self._lease_waits += 1
                 required = required._replace(homes=sorted(set(required.homes) - waiting))
                 probes.cancel()
