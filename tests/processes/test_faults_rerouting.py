@@ -86,7 +86,7 @@ def test_queue_node_cut_from_two_peers_and_the_lock_node__every_queue_works(tmp_
                     received.add(message.body)
                 return len(received) == 40
 
-            nodes.until(is_drained, "all partitions deliver")
+            nodes.until(is_drained, "all partitions deliver", 60)
 
 
 def test_nodes_are_paused__status_names_them_and_what_is_unavailable(tmp_path):

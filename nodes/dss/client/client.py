@@ -339,6 +339,7 @@ class Connection(AsyncOnly):
             router = QueueRouter(queues.stream, nodes, lambda url: direct([url]))
             queues.interceptor = router
             queues.spares = NodeStreams("queue", nodes, lambda url: direct([url], hints=False))
+            queues.spares.on_served = router.prefer
             caches = channel_to(
                 Channel, "cache", _CACHE_STREAM, message_requests=REQUESTS_PER_MESSAGE
             )

@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final
 
+from dss.base.ids import LOCK_GROUP
 from dss.base.node_problems import DISK_FULL, DISK_STALLED
 from dss.cli.cluster.cache_homes import lease_waits, without_store
 from dss.cli.cluster.node_probes import Probe, cut_off_from, failed_links
@@ -37,7 +38,8 @@ def assess(
         for node in cluster["nodes"]
         if {DISK_FULL, DISK_STALLED} & set(probes.get(node["id"], node).get("problems", ()))
     }
-    failed = broken | {view["id"] for view in views if view["problem"]}
+    unlisted = _lost_voters(probes) - {view["id"] for view in views} - probes.keys()
+    failed = broken | unlisted | {view["id"] for view in views if view["problem"]}
     links, waits = failed_links(probes, linked), lease_waits(probes)
     stuck = sorted(row["partition"] for row in partitions if not _works(row, linked, broken, links))
     queue_nodes = {view["id"] for view in views if view["role"] == "queue"}
@@ -58,6 +60,10 @@ def assess(
         f"{math.ceil(wait['wait_ms'] / 1_000)} s, when an absent node's lease has expired"
         for wait in waits
     ]
+    lines += [
+        f"{name}: it is a member of the locks, but has no known address. Start it, or remove it"
+        for name in sorted(unlisted)
+    ]
     if stuck:
         shown = ", ".join(map(str, stuck[:_PARTITIONS_SHOWN_MAX]))
         more = ", …" if len(stuck) > _PARTITIONS_SHOWN_MAX else ""
@@ -66,6 +72,18 @@ def assess(
             f"leader with a majority of working replicas: {shown}{more}"
         )
     return fields, lines
+
+
+def _lost_voters(probes: dict[str, Probe]) -> set[str]:
+    """Return the voters to which the leader of the locks is not connected."""
+    return {
+        voter
+        for probe in probes.values()
+        for group in probe["groups"]
+        if group["group_id"] == LOCK_GROUP and group["role"] == "leader"
+        for voter in group.get("voters", ())
+        if voter not in probe["connected"]
+    }
 
 
 def _works(row: dict[str, Any], linked: set[str], broken: set[str], links: list[list[str]]) -> bool:

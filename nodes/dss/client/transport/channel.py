@@ -226,6 +226,8 @@ class Channel:
                     response = await transport.request(op, args, on_late_response)
                     if retries is not None:
                         response = retries.adjusted(response)
+                        if self.spares and response[0] < 400:
+                            self.spares.note_success(transport, args)
                     if response[0] < 400 or response[0] in accept:
                         return response
                     raise error_of(*response)

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from dss.base.errors import DssError
 from dss.base.tasks import TaskSet
@@ -40,9 +40,13 @@ class NodeStreams:
 
     Args:
         open_stream: returns a new stream to a base URL.
+
+    Attributes:
+        on_served: called with a request's arguments and the id of the node that served its retry.
     """
 
     def __init__(self, role: str, nodes: Nodes, open_stream: Callable[[str], Stream]) -> None:
+        self.on_served: Callable[[dict[str, Any], str], None] = lambda args, node_id: None
         self._role = role
         self._nodes = nodes
         self._open_stream = open_stream
@@ -77,6 +81,12 @@ class NodeStreams:
             if (stream := await self.get(node_id, HEDGE_S)) is not None:
                 return stream
         return default
+
+    def note_success(self, transport: object, args: dict[str, Any]) -> None:
+        """Call `on_served` if `transport` is one of these streams."""
+        for node_id, target in self._targets.items():
+            if target.stream is transport:
+                self.on_served(args, node_id)
 
     async def close(self) -> None:
         """Disconnect from all nodes."""

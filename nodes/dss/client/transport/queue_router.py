@@ -73,6 +73,10 @@ class QueueRouter:
         """Return the stream of the request's queue. See `Interceptor.stream_for`."""
         return self._routes.get(args["queue"], self._default).stream
 
+    def prefer(self, args: dict[str, Any], node: str) -> None:
+        """Route a request's queue to `node`, which has served it after other nodes could not."""
+        self._on_hint(200, {"queue": args.get("queue"), "leader": node})
+
     async def close(self) -> None:
         """Disconnect from the leaders. The caller must have closed the default stream."""
         for batcher in self._direct.values():

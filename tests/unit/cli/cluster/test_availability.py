@@ -18,6 +18,7 @@ STUCK = {"unavailable": ["queues"], "unavailable_partitions": [0]}
     ("reports", "expected"),
     [
         ({}, {}),
+        ({"voters": ["lock-1", "lock-4"]}, {"failed_nodes": ["lock-4"]}),
         ({"queue-1": {"links_down": ["queue-2"]}, "queue-2": {"uptime_ms": 10}}, {}),
         ({"cache-2": {"links_silent": ["cache-1"]}}, {"failed_links": [["cache-1", "cache-2"]]}),
         ({"queue-2": FULL}, {"failed_nodes": ["queue-2"]}),
@@ -38,7 +39,7 @@ STUCK = {"unavailable": ["queues"], "unavailable_partitions": [0]}
 )
 def test_reports__give_these_faults_and_exit_code(serve, capsys, reports, expected):
     listed = []
-    groups = [{"group_id": 1, "role": "leader", "term": 1}]
+    groups = [{"group_id": 1, "role": "leader", "term": 1, "voters": reports.get("voters", [])}]
     partition = {"partition": 0, "leader": "queue-1", "voters": QUEUES, "missing": []}
     for name in ("lock-1", *QUEUES, "cache-1", "cache-2"):
         role = name.partition("-")[0]
