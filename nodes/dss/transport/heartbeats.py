@@ -68,8 +68,6 @@ class _Sender(msgspec.Struct):
     received_s: float
     ahead_ms: int
     """How far the peer's clock is ahead of this node's."""
-    traffic: tuple[int, int] = (0, 0)
-    silent_checks: int = 0
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -103,6 +101,8 @@ class Heartbeats:
         self.own_vitals: Callable[[], Vitals | None] = lambda: None
         self._unix_ms = unix_ms
         self._senders: dict[str, _Sender] = {}
+        self._silence: dict[str, tuple[tuple[int, int], int]] = {}
+        """Each link's traffic so far, and the number of checks since that has changed."""
         self._skewed_checks = 0
         self._were_late: deque[bool] = deque(maxlen=LATE_HEARTBEATS[1])
         self._due_s = math.inf
@@ -179,19 +179,22 @@ class Heartbeats:
     def _close_silent_links(self) -> None:
         # Counting checks instead of time keeps a pause of this process from blaming its peers.
         checks_max = math.ceil(self._silence_ms / NODE_HEARTBEAT_MS)
-        for node_id, sender in list(self._senders.items()):
-            link = self._links.up.get(node_id)
-            if not link or not link.peer:
+        for node_id, link in list(self._links.up.items()):
+            if not link.peer:
                 continue
             # Cache nodes fail over by their own leases, and must reset their state after a break.
             # A frozen one with another peer list would keep this node from starting, however.
             own, peer = self._links.identity, link.peer
             if peer.role == own.role == "cache" and peer.cache_list.nodes == own.cache_list.nodes:
                 continue
+            has_heartbeats = min(own.feature_level, peer.feature_level) >= TIMERS_LEVEL
+            if not has_heartbeats and node_id not in self._senders:
+                continue
             traffic = link.frames, len(link.buffer)  # A large frame arrives in many reads.
-            sender.silent_checks = sender.silent_checks + 1 if traffic == sender.traffic else 0
-            sender.traffic = traffic
-            if sender.silent_checks >= checks_max:
+            previous, checks = self._silence.get(node_id, (None, 0))
+            checks = checks + 1 if traffic == previous else 0
+            self._silence[node_id] = traffic, checks
+            if checks >= checks_max:
                 link.close(f"silent for {self._silence_ms} ms: it may be frozen or cut off")
 
     def _check_clock(self) -> None:
@@ -208,5 +211,6 @@ class Heartbeats:
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
         self._senders.pop(node_id, None)
+        self._silence.pop(node_id, None)
         if up and self._timer is not None:
-            self.send([node_id])  # The peer notices silence only after a first heartbeat.
+            self.send([node_id])  # A peer of 0.2.0 notices silence only after a first heartbeat.

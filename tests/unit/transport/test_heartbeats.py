@@ -66,6 +66,16 @@ def test_silent_peer__its_calls_fail_and_its_report_is_dropped():
     run(scenario())
 
 
+def test_peer_falls_silent_before_its_first_heartbeat__its_link_is_closed():
+    async def scenario():
+        async with connected("ab") as (a, _):
+            link = a.links.up["b"]
+            await a.tick(3)
+            assert "silent for 1000 ms" in link.reason
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("options", [{"level": 4}, {"role": "cache"}])
 def test_silent_older_release_or_cache_pair__keeps_its_link(options):
     async def scenario():
