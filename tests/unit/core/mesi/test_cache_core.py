@@ -287,7 +287,9 @@ def test_write_of_unknown_outcome__504_and_no_read_until_resolved() -> None:
     assert isinstance(result, fx.CacheResult)
     assert (result.ref, result.status, result.code) == (1, 504, "indeterminate")
     assert node.directory.view("k", 5_001)[3] is Phase.RESOLVING
-    assert node.step([fx.StoreFailed("k", write.txn, False, "away")], 5_100) == []
+    (refusal,) = node.step([fx.StoreFailed("k", write.txn, False, "away")], 5_100)
+    assert (refusal.ref, refusal.status) == (2, 503)
+    assert node.step([fx.Read(2, "k")], 5_101) == []
     assert node.next_deadline_ms() <= 5_200
     assert node.step([fx.Tick()], 5_200) == [fence]
     (read,) = node.step([fx.StoreRead("k", write.txn, ms.Record(b"old", 40))], 5_300)
