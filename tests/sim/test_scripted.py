@@ -28,6 +28,11 @@ def test_a_leader_without_log_space_gives_way_to_a_majority_that_it_reaches_only
     assert not outcome.failure, outcome.failure
 
 
+def test_a_leader_that_leaves_its_partition_does_not_hand_over_to_a_full_disk():
+    outcome = replay("queues", 1746, parse("add queue-5; add queue-6; fill queue-4"))
+    assert not outcome.failure, outcome.failure
+
+
 def commits_wait_for_every_voter(monkeypatch):
     commit = Leadership._advance_commit
 

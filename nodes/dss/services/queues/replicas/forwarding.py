@@ -55,6 +55,8 @@ class Forwarder:
         self._me = node_id
         self._served = served
         self._codec = queue_codec()
+        self._first_replica: dict[int, int] = {}
+        """For each partition, the index of the replica to try first."""
 
     def start(self) -> None:
         self._transport.on_call(COMMAND.name, self._on_command)
@@ -62,7 +64,8 @@ class Forwarder:
     def reachable_peers(self, partition: int) -> list[str]:
         """Return the other reachable queue nodes, with the partition's assigned replicas first."""
         assigned = [replica.node_id for replica in self._view.table[partition].replicas]
-        nodes = dict.fromkeys([*assigned, *self._view.queue_nodes])
+        first = self._first_replica.get(partition, 0)
+        nodes = dict.fromkeys([*assigned[first:], *assigned, *self._view.queue_nodes])
         return [n for n in nodes if n != self._me and self._transport.peer(n) is not None]
 
     async def forward(self, partition: int, command: msgspec.Struct) -> Result:
@@ -71,16 +74,21 @@ class Forwarder:
         The nodes that the metadata assigns to the partition are tried first. The other nodes are
         tried next, because a partition that is being moved may still be on its previous nodes.
         """
-        assigned = self._view.table[partition].replicas
+        assigned = self._view.table[partition].nodes
         request = partition, self._codec.encode_item(1, command)
         refusal: DssError | None = None
-        for node in self.reachable_peers(partition) or [assigned[0].node_id]:
+        for node in self.reachable_peers(partition) or [assigned[0]]:
             try:
-                return await COMMAND.call(self._transport, node, request)
+                result = await COMMAND.call(self._transport, node, request)
             except DssError as error:
                 refusal = refusal or error
                 if error.code != NO_REPLICA and error.extra.get("cause") != DISK_STALLED:
                     return error.status, error.body()
+                continue
+            # The replica may be cut off from its leader, so the client's retry goes to the next.
+            if result[0] == 503 and node in assigned:
+                self._first_replica[partition] = assigned.index(node) + 1
+            return result
         assert refusal is not None
         return refusal.status, refusal.body()
 

@@ -35,7 +35,7 @@ from dss.services.metadata.view import MetadataView
 from dss.services.queues.replicas.leadership import REACH_TIMEOUT_MS
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
-from dss.transport.reachability import probe_reachable
+from dss.transport.reachability import REACH
 from dss.transport.rpc import Method
 
 log = logging.getLogger("dss.queues")
@@ -210,19 +210,22 @@ class Moves:
             raise Conflict(code, f"the Raft group refused the change ({code})")
 
     async def _successor(self, partition: int) -> str | None:
-        """Choose the next leader: the first reachable voter among the partition's assigned nodes.
+        """Choose the next leader: the first assigned voter that is reachable and able to lead.
 
-        Reachability matters because a leadership transfer to an unresponsive node blocks the
-        partition until the transfer times out. Return None if none of the assigned nodes is a
-        voter. Raise Unavailable if some are voters but none of those is reachable.
+        A transfer to any other node, such as one with a full disk, blocks the partition until it
+        times out. Return None if no assigned node is a voter, and raise Unavailable if none fits.
         """
         voters = self._partitions.members(partition).voters
         candidates = [member.node_id for member in self.desired(partition) if member in voters]
         for node in candidates:
-            if await probe_reachable(self._transport, [node], REACH_TIMEOUT_MS):
-                return node
+            try:
+                if await REACH.call(self._transport, node, [self._me], REACH_TIMEOUT_MS):
+                    return node
+            except DssError as error:
+                if not isinstance(error, Indeterminate | Unavailable):
+                    return node  # An older release refuses the probe, which shows that it is alive.
         if candidates:
-            raise Unavailable(f"{', '.join(candidates)} cannot be reached")
+            raise Unavailable(f"{', '.join(candidates)} cannot be reached, or cannot lead")
         return None
 
     # --- the joining node ---------------------------------------------------------------
