@@ -21,7 +21,7 @@ from simulation.linearize import Operation, is_linearizable
 from simulation.sequences.events import STORE, Event, Events, Kind
 from simulation.sequences.generator import generate
 from simulation.sequences.oracle import RECOVERY_MS_MAX, cache_must_work
-from simulation.sequences.state import State, role_of
+from simulation.sequences.state import State
 
 KEYS: Final = tuple(map(str, range(releases.SLOTS)))
 DWELL_CHANCE: Final = 0.15
@@ -177,10 +177,12 @@ class Run:
     # --- the rule ---------------------------------------------------------------------------
 
     def _must_work(self) -> bool:
-        """Apply the rule, but expect no node of 0.2.0 to take over any keys."""
+        """Apply the rule, but expect no node of 0.2.0 to take over keys or to finish a scaling."""
         state = self._cluster.state
-        old = {name for name in state.old if role_of(name) == "cache"}
-        return cache_must_work(replace(state, down=state.down | old))
+        old = {name: each for name, each in self._cluster.processes.items() if each.is_old}
+        lists = (sorted(each.service.peers) for each in old.values() if each.is_running)
+        is_scaling = any(nodes != state.nodes("cache") for nodes in lists)
+        return not is_scaling and cache_must_work(replace(state, down=state.down.union(old)))
 
     def _check(self, event: Event) -> float:
         """Check the rule, and return the recovery time. Both are scaled for a longer lease."""
@@ -206,7 +208,8 @@ class Run:
     def _await_writes(self, event: Event, deadline_ms: int) -> int:
         """Write every key. Return for how long a node showed a wait for an unknown lease."""
         cluster, excused_ms = self._cluster, 0
-        names = sorted(cluster.state.running.intersection(cluster.processes))
+        # A node of 0.2.0 lets writes to a silent peer time out, so it gets only its own keys.
+        names = sorted(cluster.state.running.intersection(cluster.processes) - cluster.state.old)
         failures: dict[str, Any] = dict.fromkeys(KEYS, "no response")
 
         def attempt(key: str, entry: str, name: str) -> None:
@@ -217,10 +220,10 @@ class Run:
                 del failures[key]
                 return
             failures[key] = (name, result and result.message)
-            # A current node with a store must serve the key, or name a node that does.
+            # A node with a store must serve the key, or name a node that does.
             process = cluster.processes[entry]
             is_informed = process.is_running and process.service.readiness() is None
-            if process.is_old or not (is_informed and cluster.state.connected(entry, STORE)):
+            if not (is_informed and cluster.state.connected(entry, STORE)):
                 entry = names[(names.index(entry) + 1) % len(names)]
             home = getattr(result, "home", "")
             cluster.after(1 if home else 250, partial(attempt, key, entry, home or entry))

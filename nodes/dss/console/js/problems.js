@@ -84,7 +84,7 @@ function* ofNode({ id, role, data, error, isDown, isOlderRelease }, down) {
     );
   }
   if (role === "lock" && data.disk && data.disk.free_bytes < 2 ** 28) {
-    const next = "A lock node stops when its disk is full. Free some space, or enlarge the volume.";
+    const next = "A full lock node refuses requests. Free some space, or enlarge the volume.";
     yield problem("warn", `${id} has only ${bytes(data.disk.free_bytes)} of disk space left`, next);
   }
   for (const [peer, lag] of Object.entries(data.peer_lag)) {
