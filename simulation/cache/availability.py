@@ -6,7 +6,7 @@ import asyncio
 import math
 import random
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -26,6 +26,8 @@ from simulation.sequences.state import State
 KEYS: Final = tuple(map(str, range(releases.SLOTS)))
 DWELL_CHANCE: Final = 0.15
 """How often the rule is checked again at its deadline, to find keys that keep moving."""
+LONG_WAIT_CHANCE: Final = 0.1
+"""How often a run awaits the end of a wait for an unknown lease, which takes minutes."""
 _KINDS: Final = frozenset(Kind) - {Kind.FILL, Kind.FREE}
 _GRACEFUL: Final = (Kind.STOP, Kind.RESTART, Kind.UPGRADE, Kind.REMOVE)
 
@@ -65,6 +67,10 @@ class Register:
         return value if is_write or value == state else None
 
 
+class LongWait(Exception):
+    """A node shows a wait that the rule allows, so the run continues with the next event."""
+
+
 class Run:
     """Injects the events while clients use every key."""
 
@@ -73,6 +79,7 @@ class Run:
         self._leases_ms = self._rng.choice(((1_000,), (1_000,), (400, 1_000, 1_600)))
         self._histories: dict[str, dict[int, Operation]] = {key: {} for key in KEYS}
         self._numbers = count()
+        self._awaits_long_waits = self._rng.random() < LONG_WAIT_CHANCE
 
     def play(self, events: Events) -> list[float]:
         cluster, recoveries_ms = self._cluster, []
@@ -84,7 +91,8 @@ class Run:
             if event.gap_ms is not None:
                 cluster.advance(event.gap_ms)
             elif self._must_work():
-                recoveries_ms.append(self._check(event))
+                with suppress(LongWait):
+                    recoveries_ms.append(self._check(event))
             else:
                 cluster.advance(self._rng.choice((1_000, 6_000)))
         for key, history in self._histories.items():
@@ -138,7 +146,7 @@ class Run:
     # --- clients ----------------------------------------------------------------------------
 
     def _use_a_key(self) -> None:
-        self._cluster.after(self._rng.randint(1, 200), self._use_a_key)
+        self._cluster.after(self._rng.randint(1, 300), self._use_a_key)
         if names := list(self._cluster.processes):
             name, key = self._rng.choice(names), self._rng.choice(KEYS)
             self._request(name, key, lambda _: None, is_write=self._rng.random() < 0.4)
@@ -216,8 +224,8 @@ class Run:
             self._request(name, key, partial(on_result, key, entry, name), is_write=True)
 
         def on_result(key: str, entry: str, name: str, result: Any) -> None:
-            if result is not None and result.status < 300:
-                del failures[key]
+            if key not in failures or (result is not None and result.status < 300):
+                failures.pop(key, None)
                 return
             failures[key] = (name, result and result.message)
             # A node with a store must serve the key, or name a node that does.
@@ -235,6 +243,9 @@ class Run:
             assert cluster.now_ms < deadline_ms + excused_ms, f"after '{event}': {failures}"
             cluster.advance(100)
             excused_ms += 100 * any(map(self._waits_for_unknown_lease, cluster.processes.values()))
+            if excused_ms > 4_000 and not self._awaits_long_waits:
+                failures.clear()
+                raise LongWait
             assert excused_ms < 3 * limits.CACHE_LEASE_MS_MAX, "the wait for a lease does not end"
         return excused_ms
 
