@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import count
+from itertools import count, product
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -206,12 +206,19 @@ class Run:
             is_blind = len(state.cuts) > 2 and any(STORE in cut for cut in state.cuts)
             slack_ms = RECOVERY_MS_MAX if state.old or is_blind else 2_000
             self._await_writes(event, cluster.now_ms + slack_ms)
-            for name in sorted(cluster.state.running.intersection(cluster.processes)):
-                process = cluster.processes[name]
-                if not process.is_old and not process.service.unreached_homes():
-                    is_ready = process.service.readiness() is None
-                    assert is_ready == cluster.state.connected(name, STORE), (name, is_ready)
+            self._check_readiness()
         return recovery_ms / scale
+
+    def _check_readiness(self) -> None:
+        """A node that reaches a peer with the store is ready exactly if it has the store too."""
+        state, processes = self._cluster.state, self._cluster.processes
+        names = sorted(state.running.intersection(processes) - state.old)
+        for name, peer in product(names, repeat=2):
+            service = processes[name].service
+            has_peer = state.connected(name, peer) and state.connected(peer, STORE)
+            if has_peer and not service.unreached_homes():
+                reason = service.readiness()
+                assert (reason is None) == state.connected(name, STORE), (name, reason)
 
     def _await_writes(self, event: Event, deadline_ms: int) -> int:
         """Write every key. Return for how long a node showed a wait for an unknown lease."""
@@ -252,6 +259,11 @@ class Run:
     def _waits_for_unknown_lease(self, process: Process) -> bool:
         if process.is_old or not process.is_running:
             return False
-        recorded = self._cluster.metadata.cache_leases if process.peer(LOCK) else {}
-        homes = process.service.unreached_homes()
-        return any(one.wait_ms and home not in recorded for home, one in homes.items())
+        cluster = self._cluster
+        recorded_ms = cluster.recorded_ms if process.peer(LOCK) else {}
+        takeovers = process.service.core.takeovers
+        return any(
+            recorded_ms.get(home, math.inf) > takeovers._homes[home].takeover.acquired_ms
+            for home, unreached in process.service.unreached_homes().items()
+            if unreached.wait_ms
+        )

@@ -39,6 +39,8 @@ class Cluster:
         self.now_ms = 1_000
         self.processes: dict[str, Process] = {}
         self.metadata = MetaMachine()
+        self.recorded_ms: dict[str, int] = {}
+        """When each node first recorded its lease length."""
         self.database = sqlite3.connect(":memory:", isolation_level=None)
         tables.prepare(self.database, "sim")
         self.is_silent = rng.random() < 0.6
@@ -268,6 +270,7 @@ class Process:
         assert (name, method) == (LOCK, CACHE_LEASES.name), (name, method)
         command = RecordCacheLease(self.name, CACHE_LEASES.request.decode(body))
         response = Response(*self.cluster.metadata.apply(0, 0, [command])[0])
+        self.cluster.recorded_ms.setdefault(self.name, self.cluster.now_ms)
         future = self.loop.create_future()
         self.loop.call_later(0.02, future.set_result, CACHE_LEASES.response.encode(response))
         return future
