@@ -4,7 +4,7 @@ import pytest
 
 from dss.core.mesi import takeover
 from dss.core.mesi.peers import Peers
-from simulation.cache.availability import Run, simulate
+from simulation.cache.availability import Run, sequence, simulate
 from simulation.sequences.events import parse
 
 THREE_NODES = 1
@@ -21,6 +21,11 @@ OUTAGES_OF_0_2_0 = [
 def test_sequence__every_key_works_after_each_event(text):
     events = parse(text)
     assert len(simulate(THREE_NODES, events)) == len(events)
+
+
+@pytest.mark.slow
+def test_added_node_is_lost_and_a_link_is_cut__the_others_end_with_one_peer_list():
+    assert simulate(463, sequence(463))
 
 
 @pytest.mark.slow

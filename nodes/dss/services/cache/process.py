@@ -215,6 +215,7 @@ class CacheProcess:
         """
         while True:
             await asyncio.sleep(SLOT_REFRESH_INTERVAL_S)
+            self._apply_configured_nodes()
             serving = self.core.handover.stage is Stage.SERVING and not self._failure
             now_ms, ownership_lease = self._clock_ms(), self.core.ownership
             has_lease = ownership_lease is not None and now_ms < ownership_lease.until_ms
@@ -339,12 +340,15 @@ class CacheProcess:
         """Switch to the configured list of cache nodes.
 
         If this node is already serving, postpone the switch until every added node is connected.
-        Otherwise the keys that move to the added nodes would be unavailable.
+        Otherwise the keys that move to the added nodes would be unavailable. Do not postpone it
+        while a live peer is unreachable, because that peer may have switched already.
         """
         nodes = self._configured_nodes
         new = nodes - self._target_nodes - {self.node_id}
         must_wait = self._agreement.started and not all(map(self._transport.peer, new))
-        if self._target_nodes == nodes or must_wait or self._stopped:
+        routes, now_ms = self._agent.routes, self._clock_ms()
+        is_split = any(routes.unreachable_owner(home, now_ms) for home in routes.elsewhere)
+        if self._target_nodes == nodes or (must_wait and not is_split) or self._stopped:
             return
         self._target_nodes = nodes
         if self._restart_task is not None:

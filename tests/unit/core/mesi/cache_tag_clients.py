@@ -77,7 +77,7 @@ class SimService(CacheService):
 
     def __init__(self, node: SimNode, loop: SimLoop) -> None:
         assert node.core is not None
-        self._sim_node, self._sim_core = node, node.core
+        self._sim_node, self.core = node, node.core
         self._agent, self._clock_ms, self._loop = node.core.agent, node.clock, loop
 
     @property
@@ -88,13 +88,13 @@ class SimService(CacheService):
         node, future = self._sim_node, self._loop.create_future()
         node.world.request_count += 1
         ref = -node.world.request_count
-        if node.core is self._sim_core:
+        if node.core is self.core:
             node.callbacks[ref] = lambda outcome: future.done() or future.set_result(outcome)
         return ref, future
 
     def _enqueue(self, event: Any) -> None:
         node = self._sim_node
-        self._loop.call_soon(lambda: node.core is self._sim_core and node.feed(event))
+        self._loop.call_soon(lambda: node.core is self.core and node.feed(event))
 
 
 class TagWorld(World):
