@@ -24,8 +24,10 @@ def test_sequence__every_key_works_after_each_event(text):
 
 
 @pytest.mark.slow
-def test_added_node_is_lost_and_a_link_is_cut__the_others_end_with_one_peer_list():
-    assert simulate(463, sequence(463))
+@pytest.mark.usefixtures("released")
+@pytest.mark.parametrize("seed", [463, 1228], ids=["two peer lists", "0.2.0 renews one way"])
+def test_rare_sequence__keeps_the_rule(seed):
+    assert simulate(seed, sequence(seed))
 
 
 @pytest.mark.slow

@@ -374,7 +374,7 @@ class Agent:
 
     def on_silent(self, node: str, now_ms: int) -> None:
         """Send no more requests to a node whose link is up, but has stopped carrying messages."""
-        self.routes.silent[node], self.routes.keys_moved = None, True
+        self.routes.silent[node], self.routes.keys_moved = now_ms, True
         self._expect_replacement(node, now_ms)
 
     def on_responsive(self, node: str, now_ms: int) -> None:

@@ -249,6 +249,10 @@ class Directory:
     def entry_count(self) -> int:
         return len(self._entries)
 
+    def awaits(self, peer: str) -> bool:
+        """Return True if a transaction waits for a reply from `peer`, or for its lease to end."""
+        return any(entry.txn and peer in entry.txn.waiting for entry in self._timed.values())
+
     def tracked_keys(self) -> Iterable[str]:
         """Return the keys that some node may have cached, or is loading."""
         return self._entries

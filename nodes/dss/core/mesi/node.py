@@ -64,6 +64,7 @@ from dss.core.mesi.messages import (
     OwnershipAck,
     OwnershipCheck,
     Refuse,
+    Renew,
     Serving,
     TakeoverMessage,
 )
@@ -245,6 +246,8 @@ class CacheNode:
             elif message in _TAKEOVER:
                 self._handover_idle = False
                 self._dispatch_takeover(event, now_ms)
+            elif event.peer in self.agent.routes.silent and self._prolongs_wait(event, now_ms):
+                pass
             elif self._handover_idle or message not in _REQUESTS:
                 self.directory.on_message(event, now_ms)
             else:
@@ -279,6 +282,15 @@ class CacheNode:
         else:
             self._handover_idle = False
             self._dispatch_control(event, now_ms)
+
+    def _prolongs_wait(self, event: Receive, now_ms: int) -> bool:
+        """Return True if a request would extend the lease of a peer that receives nothing.
+
+        A peer of 0.2.0 keeps sending through a one-way cut, so writes would wait for it forever.
+        """
+        extends_lease = type(event.message) in (Renew, GetShared, GetExclusive, GetLoadLease)
+        is_recent = now_ms < self.agent.routes.silent[event.peer] + self.agent.lease_ms
+        return extends_lease and not is_recent and self.directory.awaits(event.peer)
 
     def _dispatch_takeover(self, event: Receive, now_ms: int) -> None:
         """Handle a peer's message about failure detection or the takeover of a node's keys."""

@@ -21,8 +21,8 @@ class Routes:
     def __init__(self, me: str, boot: str, discovery_until_ms: int) -> None:
         self.boots: dict[str, str] = {me: boot}
         self.reachable: dict[str, bool] = {me: True}
-        self.silent: dict[str, None] = {}
-        """The nodes whose link is up, but carries no messages in at least one direction."""
+        self.silent: dict[str, int] = {}
+        """The nodes whose link is up but drops at least one direction, and since when."""
         self.elsewhere: dict[str, tuple[str, int]] = {}
         """Maps a home to the unreachable node that serves its keys, and when that news expires."""
         self.has_yielded = False
