@@ -102,6 +102,8 @@ def with_node(
         try:
             await asyncio.to_thread(blocking, node.url)
         finally:
+            for _ in range(5):  # asyncio leaks a connection that it accepts during the shutdown.
+                await asyncio.sleep(0)
             await runner.cleanup()
 
     run(main(), 120)
