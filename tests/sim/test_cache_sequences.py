@@ -25,7 +25,11 @@ def test_sequence__every_key_works_after_each_event(text):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("released")
-@pytest.mark.parametrize("seed", [463, 1228], ids=["two peer lists", "0.2.0 renews one way"])
+@pytest.mark.parametrize(
+    "seed",
+    [463, 1738, 1228],
+    ids=["two peer lists", "an old list without a store", "0.2.0 renews one way"],
+)
 def test_rare_sequence__keeps_the_rule(seed):
     assert simulate(seed, sequence(seed))
 

@@ -341,14 +341,18 @@ class CacheProcess:
 
         If this node is already serving, postpone the switch until every added node is connected.
         Otherwise the keys that move to the added nodes would be unavailable. Do not postpone it
-        while a live peer is unreachable, because that peer may have switched already.
+        while a live peer is unreachable, because that peer may have switched already, or while this
+        node lacks the store and keeps a peer that has switched from serving.
         """
         nodes = self._configured_nodes
         new = nodes - self._target_nodes - {self.node_id}
         must_wait = self._agreement.started and not all(map(self._transport.peer, new))
         routes, now_ms = self._agent.routes, self._clock_ms()
         is_split = any(routes.unreachable_owner(home, now_ms) for home in routes.elsewhere)
-        if self._target_nodes == nodes or (must_wait and not is_split) or self._stopped:
+        has_switched = any(map(self._agreement.conflicting_list, self.peers))
+        if is_split or (has_switched and not self.core.peers.has_store):
+            must_wait = False
+        if self._target_nodes == nodes or must_wait or self._stopped:
             return
         self._target_nodes = nodes
         if self._restart_task is not None:
