@@ -224,7 +224,8 @@ class Run:
         """Write every key. Return for how long a node showed a wait for an unknown lease."""
         cluster, excused_ms = self._cluster, 0
         # A node of 0.2.0 lets writes to a silent peer time out, so it gets only its own keys.
-        names = sorted(cluster.state.running.intersection(cluster.processes) - cluster.state.old)
+        running = cluster.state.running.intersection(cluster.processes)
+        names = sorted(running - cluster.state.old or running)
         failures: dict[str, Any] = dict.fromkeys(KEYS, "no response")
 
         def attempt(key: str, entry: str, name: str) -> None:
