@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import subprocess
+import warnings
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
@@ -130,6 +131,15 @@ def no_system_cas(request: pytest.FixtureRequest) -> Iterator[None]:
         if NEEDS_NETWORK.isdisjoint(mark.name for mark in request.node.iter_markers()):
             patch.setenv("SSL_CERT_FILE", os.devnull)
         yield
+
+
+@pytest.fixture
+def killed_tasks() -> Iterator[None]:
+    """Collect the tasks of killed simulated processes, before they can warn in another test."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        yield
+        gc.collect()
 
 
 @pytest.fixture

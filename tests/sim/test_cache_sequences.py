@@ -1,7 +1,5 @@
 """The cache's availability rule under sequences of faults, and faults that the check must find."""
 
-import gc
-
 import pytest
 
 from dss.core.mesi import takeover
@@ -9,7 +7,7 @@ from dss.core.mesi.peers import Peers
 from simulation.cache.availability import Run, sequence, simulate
 from simulation.sequences.events import parse
 
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+pytestmark = pytest.mark.usefixtures("killed_tasks")
 THREE_NODES = 1
 OUTAGES_OF_0_2_0 = [
     "lose cache-2; restart cache-1; restart cache-3",
@@ -18,12 +16,6 @@ OUTAGES_OF_0_2_0 = [
     "cold-start cache-3",
     "cut cache-1 store",
 ]
-
-
-@pytest.fixture(autouse=True, scope="module")
-def collect_the_tasks_of_killed_processes():
-    yield
-    gc.collect()
 
 
 @pytest.mark.parametrize("text", [*OUTAGES_OF_0_2_0, "cut cache-1>cache-2"])

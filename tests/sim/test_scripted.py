@@ -7,7 +7,7 @@ from dss.core.raft.leadership import Leadership
 from simulation.sequences.events import parse, to_text
 from simulation.sequences.runner import replay, run_seed
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("killed_tasks")]
 
 
 @pytest.mark.parametrize("service", ["locks", "queues"])
