@@ -6,8 +6,6 @@ A failing sequence is shrunk and printed as a command that replays it, and the e
 from __future__ import annotations
 
 import argparse
-import gc
-import logging
 import multiprocessing
 import sys
 import time
@@ -15,7 +13,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from simulation.sequences.events import parse, to_text
-from simulation.sequences.runner import SERVICES, Outcome, load, replay, run_seed
+from simulation.sequences.runner import SERVICES, Outcome, load, prepare, replay, run_seed
 
 PROGRAM = "python -m simulation.sequences"
 PROGRESS_EVERY_S = 30.0
@@ -41,14 +39,6 @@ def arguments() -> argparse.Namespace:
         except ValueError as error:
             parser.error(str(error))
     return options
-
-
-def prepare(service: str) -> None:
-    """Silence the nodes' logs, and spare the garbage collector the imported modules."""
-    logging.disable()
-    load(service)
-    gc.freeze()
-    gc.set_threshold(50_000)
 
 
 def outcomes(options: argparse.Namespace) -> Iterator[Outcome]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
+import logging
 import time
 import traceback
 from typing import Final, NamedTuple, Protocol, cast
@@ -39,6 +41,14 @@ class Outcome(NamedTuple):
     cpu_s: float
     failure: str = ""
     """A traceback, or "" if the sequence passed."""
+
+
+def prepare(service: str) -> None:
+    """Silence the nodes' logs, and spare the garbage collector the imported modules."""
+    logging.disable()
+    load(service)
+    gc.freeze()
+    gc.set_threshold(50_000)
 
 
 def load(name: str) -> Service:
