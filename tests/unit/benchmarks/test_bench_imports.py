@@ -21,7 +21,7 @@ OPTIONAL_PACKAGES = {
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux")
 
 
-MODULES = {module.name for module in pkgutil.iter_modules(benchmarks.__path__, "benchmarks.")}
+MODULES = {module.name for module in pkgutil.walk_packages(benchmarks.__path__, "benchmarks.")}
 
 
 # Importing Locust would make gevent patch this process.

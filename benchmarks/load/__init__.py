@@ -1,0 +1,1 @@
+"""Benchmarks at the limits: overload, added nodes, large transfers and slow links."""
