@@ -28,6 +28,8 @@ MISSED_ROUNDS_MAX: Final = 2
 
 A single miss may be only a short pause.
 """
+RECONNECT_S: Final = 0.6
+"""The longest delay between two dials, and thus between the links of a restarted node."""
 
 
 class BridgeMonitor(Monitor):
@@ -81,6 +83,8 @@ class BridgeMonitor(Monitor):
             if isinstance(response, bytes)
         }
         # Ping again, because the fault may have ended before the other nodes ran their checks.
+        if any(peers.keys() - {host.node_id, *reachable} for peers in reach_by_node.values()):
+            await asyncio.sleep(RECONNECT_S)
         reachable = await probe_reachable(host.links, others, self._ping_timeout_ms)
         for group, voters in led.items():
             reach = {

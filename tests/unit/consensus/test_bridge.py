@@ -64,26 +64,28 @@ def test_a_follower_is_gone__the_leader_stays():
     run_with_hosts(scenario)
 
 
-def test_partition_heals_before_the_others_check__the_leader_stays(monkeypatch):
-    """The leader misses a follower, but the link recovers before the third node reports on it."""
+def test_follower_returns_to_the_third_node_first__the_leader_stays(monkeypatch):
+    """The leader's link recovers only after the third node has reported on the follower."""
 
     async def scenario(world):
         leader, (lost, _) = world.leader, world.followers
         sends = {member: member.links.buffer for member in world.members.values()}
-        ask = bridge.probe_via
+        decode = bridge.decode_reachable
 
-        def heal_then_ask(*args):
-            requests.append(args)
+        def heal():
             for member, send in sends.items():
                 member.links.buffer = send
-            return ask(*args)
+
+        def decode_then_heal(response):
+            requests.append(asyncio.get_running_loop().call_later(0.1, heal))
+            return decode(response)
 
         requests = []
-        monkeypatch.setattr(bridge, "probe_via", heal_then_ask)
+        monkeypatch.setattr(bridge, "decode_reachable", decode_then_heal)
         async with bridged(world):
             cut(world, leader.name, lost.name)
             await until(lambda: requests, 20)
-            await asyncio.sleep(2 * PING_INTERVAL_S)
+            await asyncio.sleep(3 * PING_INTERVAL_S)
             assert leader.host.is_leader(GROUP)
 
     run_with_hosts(scenario)
