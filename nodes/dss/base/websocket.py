@@ -3,6 +3,9 @@
 aiohttp performs the opening handshake and owns the transport. After that it passes the bytes it
 reads to `feed_data`, which delivers each complete message to a callback before it returns. A
 message therefore costs no queue, future, task or event loop iteration.
+
+On a slow link, a ping waits behind a large message. The receiver of such a message therefore sends
+unsolicited pongs (RFC 6455 §5.5.3) while bytes arrive, which also pass through proxies.
 """
 
 from __future__ import annotations
@@ -14,6 +17,8 @@ import struct
 from collections.abc import Callable
 from functools import cache
 from typing import Final
+
+from dss.base.sockets import SendProgress
 
 try:  # aiohttp's C implementation, which is not a public API
     from aiohttp._websocket.helpers import websocket_mask
@@ -53,6 +58,11 @@ _GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 CONTROL_BYTES_MAX: Final = 125
 """The largest payload of a control frame (RFC 6455 §5.5), including a close frame's 2-byte code."""
 
+PROGRESS: Final = b"progress"
+"""The payload of a pong which reports that the peer's message is still being received."""
+PROGRESS_S: Final = 0.2
+"""The interval between those pongs."""
+
 _CONSUMED: Final = (False, b"")
 """The result that aiohttp expects from `feed_data`: no EOF, and no unconsumed bytes."""
 
@@ -78,6 +88,7 @@ class FrameParser:
         "_needed",
         "_partial_frame",
         "_peer_masks",
+        "_progress_due_s",
         "_received",
         "on_pong",
     )
@@ -97,6 +108,7 @@ class FrameParser:
         self._partial_frame = bytearray()
         """The bytes of an incomplete frame. Parsing resumes when there are `_needed` of them."""
         self._needed = 0
+        self._progress_due_s = 0.0
         self._fragments: bytearray | None = None
         """The fragments received so far of a fragmented message."""
         self._closing = False
@@ -108,6 +120,15 @@ class FrameParser:
     def is_in_message(self) -> bool:
         """True if only a part of a message has arrived."""
         return bool(self._needed) or self._fragments is not None
+
+    def report_progress(self, now_s: float) -> None:
+        """Send a pong every PROGRESS_S while a message is incomplete. Call this after `parse`."""
+        if not self.is_in_message:
+            self._progress_due_s = 0.0
+        elif now_s >= self._progress_due_s:
+            if self._progress_due_s and not self._closing:
+                self._write(PONG, PROGRESS)
+            self._progress_due_s = now_s + PROGRESS_S
 
     def deliver_to(self, received: Callable[[bytes], None]) -> None:
         """Pass further messages to another callback."""
@@ -247,7 +268,8 @@ class WebSocketConnection(FrameParser):
         message_bytes_max: a longer incoming message closes the connection with code 1009.
         unread_bytes_max: the connection is aborted when its write buffer exceeds this size.
         heartbeat_s: a ping is sent after the peer has been silent for this many seconds. The
-            connection is aborted after 1.5 times this many seconds of silence. 0 disables both.
+            connection is aborted after 1.5 times this many seconds of silence, unless the peer is
+            still taking earlier output. 0 disables both.
         close_s: how long to wait for the peer to complete the closing handshake.
 
     Attributes:
@@ -260,6 +282,7 @@ class WebSocketConnection(FrameParser):
         "_close_s",
         "_heartbeat_s",
         "_last_ping_s",
+        "_progress",
         "_timer",
         "_transport",
         "_unread_bytes_max",
@@ -281,6 +304,7 @@ class WebSocketConnection(FrameParser):
     ) -> None:
         super().__init__(received, masks, message_bytes_max)
         self._transport = transport
+        self._progress = SendProgress(transport.get_extra_info("socket"))
         self._unread_bytes_max = unread_bytes_max
         self._heartbeat_s = heartbeat_s
         self._close_s = close_s
@@ -301,6 +325,10 @@ class WebSocketConnection(FrameParser):
         """The number of bytes waiting in the transport's write buffer."""
         return self._transport.get_write_buffer_size()
 
+    def is_sending(self) -> bool:
+        """Return True if the peer has taken output that was waiting at the previous call."""
+        return self.is_open and self._progress.has_advanced(self.unsent_bytes)
+
     # --- receiving ----------------------------------------------------------------------------
 
     def feed_data(self, data: bytes) -> tuple[bool, bytes]:
@@ -308,6 +336,8 @@ class WebSocketConnection(FrameParser):
         self.last_read_s = self.loop.time()
         # The Windows event loop passes another buffer type.
         self.parse(data if type(data) is bytes else bytes(data))
+        if self._needed or self._progress_due_s:
+            self.report_progress(self.last_read_s)
         return _CONSUMED
 
     def feed_eof(self) -> None:
@@ -349,7 +379,9 @@ class WebSocketConnection(FrameParser):
         transport = self._transport
         if transport.is_closing():  # uvloop raises once it is closed
             return
-        transport.write(frame(opcode, payload, self._masks() if self._masks else None))
+        data = frame(opcode, payload, self._masks() if self._masks else None)
+        self._progress.written += len(data)
+        transport.write(data)
         if transport.get_write_buffer_size() > self._unread_bytes_max:
             self.abort()
 
@@ -382,7 +414,7 @@ class WebSocketConnection(FrameParser):
         if silent_s < self._heartbeat_s * 0.99:  # timers are not exact
             self._set_timer(self._heartbeat_s - silent_s, self._check_heartbeat)
         # always ping before aborting: our loop may have stalled
-        elif self._last_ping_s <= self.last_read_s:
+        elif self.is_sending() or self._last_ping_s <= self.last_read_s:
             self._last_ping_s = now_s
             self._write(PING, b"")
             if not self._ignore_input:

@@ -43,6 +43,9 @@ class Transport:
     def get_write_buffer_size(self) -> int:
         return self.unsent
 
+    def get_extra_info(self, name: str) -> None:
+        return None
+
     def is_closing(self) -> bool:
         return self.closed or self.aborted
 
@@ -231,6 +234,17 @@ async def test_silent_peer__pinged_and_then_cut_off() -> None:
     assert await peer.end.closed == ABNORMAL_CLOSURE
     assert peer.transport.taken() == frame(PING, b"", MASK)
     assert peer.transport.aborted
+
+
+@scenario
+async def test_silent_peer_that_takes_a_download__is_cut_off_only_when_it_stops() -> None:
+    peer = Peer(heartbeat_s=0.04)
+    peer.end.send(bytes(50_000))
+    for unsent in range(50_000, 10_000, -1_000):
+        peer.transport.unsent = unsent
+        await asyncio.sleep(0.005)
+    assert peer.end.is_open
+    assert await peer.end.closed == ABNORMAL_CLOSURE
 
 
 @scenario

@@ -19,7 +19,16 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.limits import KIB, STREAM_OUTBOX_BYTES_MAX
-from dss.base.websocket import ABNORMAL_CLOSURE, BINARY, PING, FrameParser, accept_key, frame
+from dss.base.sockets import SendProgress
+from dss.base.websocket import (
+    ABNORMAL_CLOSURE,
+    BINARY,
+    PING,
+    PROGRESS,
+    FrameParser,
+    accept_key,
+    frame,
+)
 from dss.client.clock import clock_s
 from dss.client.sync.concurrency import socket_waiter
 from dss.client.transport import health
@@ -87,6 +96,7 @@ class BlockingConnection(FrameParser):
         self._next_mask = masks().__next__
         self._request_mask = self._next_mask()
         super().__init__(self._messages.append, self._next_mask, STREAM_OUTBOX_BYTES_MAX)
+        self._progress = SendProgress(self._socket)
         self._target = target
         self._role = role
         self._on_push = on_push
@@ -201,13 +211,20 @@ class BlockingConnection(FrameParser):
         for _ in range(1 + ticks_passed):
             watchdog.tick(requests)
         comparison: list[bool] | None = None
+        pongs: set[bytes] = set()
+        self.on_pong = pongs.add
+        self._progress.has_advanced()
         while not self._close_code:
             if self._wait(self._wait_readable, health.TICK_S):
                 self.parse(self._receive())
                 if (response := self._take_response(watchdog)) is not None:
                     return response
-                watchdog.on_activity(is_transferring=self.is_in_message)
+                self.report_progress(self.used_s)
+                watchdog.on_activity(is_transferring=self.is_in_message or PROGRESS in pongs)
+                pongs.clear()
                 continue
+            if self._progress.has_advanced():
+                watchdog.on_activity(is_transferring=True)
             watchdog.tick(requests)
             may_leave = watchdog.is_suspect and comparison == [True]
             if watchdog.is_dead or (may_leave and watchdog.should_abandon(request)):
@@ -262,9 +279,12 @@ class BlockingConnection(FrameParser):
             try:
                 sent = self._socket.send(data)
             except BlockingIOError:
-                if not self._wait(self._wait_writable, health.DEAD_S):
+                has_advanced = self._progress.has_advanced
+                has_advanced()
+                if not self._wait(self._wait_writable, health.DEAD_S) and not has_advanced():
                     raise BrokenError("the node does not read") from None
                 continue
+            self._progress.written += sent
             if sent == len(data):
                 return
             data = memoryview(data)[sent:]

@@ -28,7 +28,7 @@ from dss.client.transport.http_watch import HttpWatch
 from dss.client.transport.operations import OPERATIONS
 
 RESPONSE_TIMEOUT_S: Final = 10.0
-"""The response timeout, in addition to the request's own `wait_ms`."""
+"""How long a response may stall, or take to begin after the upload and the request's `wait_ms`."""
 CONNECT_S: Final = 2.0
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _system_context: Final = functools.cache(system_context)
@@ -203,18 +203,27 @@ class HttpTransport:
     ) -> Reply:
         """Send the request to one URL. Raise TimeoutError if its node is unresponsive."""
         target = URL(url + path, encoded=True)
-        total_s = health.wait_s(self._role, *request) + RESPONSE_TIMEOUT_S
-        limits = aiohttp.ClientTimeout(total=total_s, sock_connect=CONNECT_S, connect=None)
+        size, clock = len(parts.data or b""), asyncio.get_running_loop().time
+        begin_s = health.upload_s(size) + health.wait_s(self._role, *request) + RESPONSE_TIMEOUT_S
+        limits = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
 
         async def send(on_headers: Callable[[], object]) -> Reply:
-            async with self._http.request(
-                method, target, data=parts.data, headers=parts.headers, timeout=limits
-            ) as response:
+            async with (
+                asyncio.timeout(begin_s) as limit,
+                self._http.request(
+                    method, target, data=parts.data, headers=parts.headers, timeout=limits
+                ) as response,
+            ):
                 on_headers()
-                return Reply(response.status, response.headers, await response.read())
+                chunks = []
+                while not response.content.is_eof():
+                    limit.reschedule(clock() + RESPONSE_TIMEOUT_S)
+                    chunks.append(await response.content.readany())
+                chunks.append(await response.read())
+                return Reply(response.status, response.headers, b"".join(chunks))
 
         try:
-            return await self._watch.run(url, request, len(parts.data or b""), send)
+            return await self._watch.run(url, request, size, send)
         except (aiohttp.ClientResponseError, aiohttp.InvalidURL) as error:
             reason = describe_error(error)
         # These errors hold the request's URL and headers, so they must not become the context.

@@ -14,6 +14,7 @@ import msgspec
 
 from dss.base.errors import Indeterminate, Invalid, TooLarge
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
+from dss.base.websocket import PROGRESS
 from dss.client.clock import clock_s
 from dss.client.transport import health
 from dss.client.transport.health import InFlight, Request, Watchdog
@@ -73,7 +74,6 @@ class Link:
         self._timer: asyncio.TimerHandle | None = None
         self._ticked_s = clock_s()
         self._read_s = end.last_read_s
-        self._unsent_bytes = 0
         self._awaited_pong = b""
         """After a freeze, the payload of the pong that proves the connection alive. Other input
         proves nothing, because it may have arrived long ago.
@@ -144,11 +144,10 @@ class Link:
 
     def _note_activity(self) -> None:
         end = self.end
-        unsent_bytes = end.unsent_bytes if end.is_open else 0
-        is_uploading = unsent_bytes < self._unsent_bytes
+        is_uploading = end.is_sending()
         if is_uploading or end.last_read_s != self._read_s:
             self.watchdog.on_activity(is_transferring=is_uploading or end.is_in_message)
-        self._read_s, self._unsent_bytes = end.last_read_s, unsent_bytes
+        self._read_s = end.last_read_s
 
     def _check(self) -> None:
         is_in_doubt = self._awaited_pong or self.watchdog.silent_s
@@ -159,7 +158,9 @@ class Link:
         self.end.ping(self._awaited_pong)
 
     def _on_pong(self, payload: bytes) -> None:
-        if not self.usable_until_s and payload == self._awaited_pong:
+        if payload == PROGRESS:
+            self.watchdog.on_activity(is_transferring=True)
+        elif not self.usable_until_s and payload == self._awaited_pong:
             self._awaited_pong, self._ticked_s = b"", clock_s()
             self._note_activity()
             self._check()

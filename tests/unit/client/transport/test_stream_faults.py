@@ -212,6 +212,9 @@ async def read_requests_fast(reader: asyncio.StreamReader) -> list[Any]:
     got: list[bytes] = []
 
     class Sink:
+        def get_extra_info(self, name: str) -> None:
+            return None
+
         def is_closing(self) -> bool:
             return False
 

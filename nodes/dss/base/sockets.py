@@ -1,0 +1,54 @@
+"""Measures the progress of a socket's output, which the kernel's send buffer would hide."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final
+
+_PROGRESS_BYTES_MIN: Final = 512
+"""The kernel of a paused peer still acknowledges pings, so a few bytes do not count as progress."""
+
+
+def unacknowledged_bytes(sock: Any) -> int:
+    """Return the size of a socket's send queue. It is 0 for None, and on systems besides Linux."""
+    size = bytearray(4)
+    if sys.platform == "linux" and sock is not None:
+        import fcntl
+        import termios
+
+        try:
+            fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, size)
+        except ValueError:  # the socket is closed
+            pass
+        except OSError as error:
+            if error.errno is None:  # raised by a signal handler
+                raise
+    return int.from_bytes(size, sys.byteorder)
+
+
+class SendProgress:
+    """Detects whether a peer is taking a backlog of output.
+
+    Attributes:
+        written: the total size of the output. The owner adds to it.
+    """
+
+    __slots__ = ("_backlog", "_delivered", "_socket", "written")
+
+    def __init__(self, sock: Any) -> None:
+        self._socket = sock
+        self.written = self._delivered = self._backlog = 0
+
+    def has_advanced(self, buffered: int = 0) -> bool:
+        """Return True if bytes that were waiting at the previous call have been delivered.
+
+        Args:
+            buffered: how many of the written bytes the kernel has not taken yet.
+        """
+        if self.written == self._delivered:
+            return False
+        waited, before = self._backlog, self._delivered
+        self._backlog = buffered + unacknowledged_bytes(self._socket)
+        self._delivered = self.written - self._backlog
+        # A TLS transport has a hidden buffer. The count falls when the kernel takes bytes from it.
+        return min(waited, abs(self._delivered - before)) >= _PROGRESS_BYTES_MIN
