@@ -39,7 +39,8 @@ KEYS: Final = "keys"
 OWNER: Final = "owner"
 USAGE: Final = "usage"
 SWEEP: Final = "sweep"
-UNSTAMPED: Final = (ACQUIRE, KEYS, OWNER, USAGE, SWEEP)
+AUDIT: Final = "audit"
+UNSTAMPED: Final = frozenset((ACQUIRE, KEYS, OWNER, USAGE, SWEEP, AUDIT))
 """The kinds of operation that any process may run, whether or not it owns the hash slot. They carry
 no data for an ownership check (no `ledger.Stamp`).
 """
@@ -67,6 +68,8 @@ DATA_LOST: Final = 3
 """The status of an operation that found its hash slot's ownership record missing or rolled back,
 and must be retried with the slot's journal. A read cannot write, so it is retried as a FENCE.
 """
+DEFERRED: Final = 4
+"""The status of a read whose value does not fit into its batch."""
 
 
 def retention_ms(ttl_ms: int) -> int:
@@ -165,7 +168,10 @@ class Operation:
 
 
 class OperationQueue:
-    """A FIFO queue of backing store operations. The base class of the Redis and SQLite stores.
+    """A queue of backing store operations. The base class of the Redis and SQLite stores.
+
+    Each hash slot's operations stay in order. A slot with a heartbeat or a probe goes first, so
+    that a backlog does not look like a failure.
 
     Args:
         wake: is called on the event loop after an operation has been queued.
@@ -180,6 +186,7 @@ class OperationQueue:
         """The number of operations of the last batch that are back in the queue."""
         self._wake = wake
         self._waiting: deque[Operation] = deque()
+        self._urgent_slots: set[int] = set()
         self._ledger = Ledger()
         self._last_loss_at = -LOSS_LOG_QUIET_S
 
@@ -194,8 +201,16 @@ class OperationQueue:
         """
         batch: list[Operation] = []
         self._retries, ledger = 0, self._ledger
-        while self._waiting and len(batch) < limits.MEMORY_BATCH_OPS_MAX:
-            operation = self._waiting.popleft()
+        if urgent := self._urgent_slots:
+            if all(operation.kind != ACQUIRE for operation in self._waiting):
+                self._waiting = deque(sorted(self._waiting, key=lambda op: op.slot not in urgent))
+            urgent.clear()
+        waiting, space = self._waiting, limits.MEMORY_BATCH_BYTES_MAX
+        for _ in range(min(len(waiting), limits.MEMORY_BATCH_OPS_MAX)):
+            stored = waiting[0].stored
+            if stored is not None and (space := space - len(stored.value)) < 0 and batch:
+                break
+            operation = waiting.popleft()
             batch.append(operation)
             if operation.stamp is not None:
                 operation.stamp = ledger.stamp_retry(operation.stamp)
@@ -228,6 +243,9 @@ class OperationQueue:
         elif status == DATA_LOST:
             if operation.kind == READ:
                 operation.kind = FENCE
+            self.requeue(operation)
+        elif status == DEFERRED:
+            operation.stamp = None
             self.requeue(operation)
         elif status == STALE:
             reason = f"a newer write overtook this one ({operation.key!r})"
@@ -269,6 +287,8 @@ class OperationQueue:
             operation.fail(StoreUnavailable("the backing store is too slow: its queue is full"))
         else:
             self._waiting.append(operation)
+            if not operation.key:
+                self._urgent_slots.add(operation.slot)
             self._wake()
         return operation.future
 
@@ -302,6 +322,9 @@ class OperationQueue:
 
     def slot_owner(self, slot: int) -> asyncio.Future[Owner]:
         return self._put(Operation(OWNER, slot))
+
+    async def suspect_slots(self, slots: Sequence[int]) -> Sequence[int]:
+        return slots
 
     def usage(self) -> asyncio.Future[Usage]:
         return self._put(Operation(USAGE))

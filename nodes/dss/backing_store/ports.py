@@ -217,6 +217,13 @@ class BackingStore(Protocol):
         """Return the owner of any hash slot, even another node's. Raises StoreUnavailable."""
         ...
 
+    async def suspect_slots(self, slots: Sequence[int]) -> Sequence[int]:
+        """Return those of this process's `slots` in which a read may find a loss or a new owner.
+
+        `slots` must not be empty. Raises StoreUnavailable.
+        """
+        ...
+
     def usage(self) -> Future[Usage]:
         """Return how full the store is. Raises StoreUnavailable."""
         ...

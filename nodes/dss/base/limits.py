@@ -691,10 +691,6 @@ in-process (near) caches for a while.
 """
 CACHE_NEAR_KEYS_MAX: Final = 1_000
 """The number of keys in one message between a client's in-process (near) cache and its node."""
-SQLITE_READ_BYTES_MAX: Final = 2 * MIB
-"""A batch of the SQLite backing store defers its further reads once it has read this much, because
-all of its values are in memory at once.
-"""
 SQLITE_RESERVE_FACTOR: Final = 2
 """A SQLite backing store refuses values while the free disk space is less than this multiple of a
 queue node's reserve. Deletes then still work, and so do the queues on the same disk.
@@ -702,6 +698,10 @@ queue node's reserve. Deletes then still work, and so do the queues on the same 
 MEMORY_BATCH_OPS_MAX: Final = 512
 """Operations in one transaction or pipeline of the backing store. A larger batch would delay its
 first operation too long.
+"""
+MEMORY_BATCH_BYTES_MAX: Final = MIB
+"""About how many bytes of values a batch of the backing store writes, and how many it reads. They
+are in memory at once, and heartbeats wait for their transfer.
 """
 MEMORY_MIB_MIN: Final = 4
 """The smallest size of the cache's backing store. It fits the largest value, plus the records of

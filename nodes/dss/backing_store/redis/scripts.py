@@ -1,4 +1,4 @@
-"""The Lua scripts of redis.py. Each checks who owns the key's hash slot, and acts atomically.
+"""The Lua scripts of store.py. Each checks who owns the key's hash slot, and acts atomically.
 
 KEYS are two Redis hashes. The first is the hash slot's ownership record, with the fields `owner`,
 `epoch` (the version of the hash ring), `sequence` (the newest value version used in the slot) and
@@ -9,11 +9,15 @@ fields `v` (value), `n` (version), `t` (content type) and `x` (expiry in Unix ms
   minimum sequence. A takeover adds the home's first slot to KEYS. It adds to ARGV the owner which
   that slot must have (empty for none), and the sequence below which the slot has lost writes. The
   script returns the new sequence, -1 if the slot has a newer epoch, or -2 for another owner.
-* The read, write, delete and fence scripts take the sender's data for the ownership check (the
-  fields owner, epoch, acquired, acknowledged and sent of `ledger.Stamp`), the value's version and
-  the current Unix time in ms. They return {status, whether the slot's record was lost and restored,
-  result}. ARGV[8] to ARGV[11] describe a written value. A retry adds the slot's journal: ARGV[12]
-  is its horizon, and each further argument is the version of one key from KEYS[3] on.
+* The read, write, delete and fence scripts execute a group of operations, with two KEYS each. ARGV
+  starts with the sender's name and epoch, the Unix time in ms, the number of operations, and how
+  many bytes of values the group may read (negative if its first read may exceed that). The
+  parameters of each operation follow (`_FOR_EACH`). Its reply is an error, or {status, whether the
+  slot's record was lost and restored, result}. A normal change replies with only its result.
+* A retry is a group of one, and adds the slot's journal: the next argument is its horizon, and each
+  further argument is the version of one key from KEYS[3] on.
+* The audit script takes the prefix of the slot keys, an owner, and a packed (slot, version) for
+  each slot. It returns the slots whose record has another owner or an older sequence.
 * Control state gets no Redis TTL, because the `volatile` policies evict keys that have one. Its
   scripts take one more key, a sorted set of expiry times. The sweep script takes that set, the time
   and a limit. It deletes the values that are due, and returns their number.
@@ -60,63 +64,74 @@ end
 redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'epoch', ARGV[2], 'sequence', number)
 return tonumber(number)
 """
+_FOR_EACH: Final = """
+local KEYS, ARGV, call, tonumber = KEYS, ARGV, redis.call, tonumber
+local sender, now, count, budget = ARGV[1], ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
+local horizon = 6 + WIDTH * count
+local function execute(slot, line, acquired, acknowledged, sent, version, value, kind, expiry, ttl)
+BODY
+end
+local replies = {}
+for i = 1, count do
+  local first, last = 6 + WIDTH * (i - 1), 5 + WIDTH * i
+  local ok, reply = pcall(execute, KEYS[2 * i - 1], KEYS[2 * i], unpack(ARGV, first, last))
+  if not ok then reply = {err = 'ERR user_script: -' .. (reply.err or reply)} end
+  replies[i] = reply
+end
+return replies
+"""
 _RENEW: Final = """
-  if owner == ARGV[1] and not ARGV[12] then return {3} end
-  if owner == ARGV[1] and sequence >= tonumber(ARGV[12]) then
-    for i = 13, #ARGV do
-      if tonumber(ARGV[i]) > sequence then redis.call('DEL', KEYS[i - 10]) end
+  if owner == sender and not ARGV[horizon] then return {3} end
+  if owner == sender and sequence >= tonumber(ARGV[horizon]) then
+    for i = 1, #ARGV - horizon do
+      if tonumber(ARGV[horizon + i]) > sequence then call('DEL', KEYS[2 + i]) end
     end
   else
-    redis.call('HSET', KEYS[1], 'floor', ARGV[5])
-    floor = tonumber(ARGV[5])
+    call('HSET', slot, 'floor', sent)
+    floor = tonumber(sent)
   end
-  redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'epoch', ARGV[2], 'sequence', ARGV[5])
-  renewed, sequence = 1, tonumber(ARGV[5])
+  call('HSET', slot, 'owner', sender, 'epoch', ARGV[2], 'sequence', sent)
+  renewed, sequence = 1, tonumber(sent)
 """
 _CHECK: Final = """
-local owner, epoch, sequence, floor =
-  unpack(redis.call('HMGET', KEYS[1], 'owner', 'epoch', 'sequence', 'floor'))
-sequence, floor = tonumber(sequence or 0), tonumber(floor or 0)
-local renewed = 0
-if owner ~= ARGV[1] or sequence < tonumber(ARGV[4]) then
-  if tonumber(ARGV[3]) < 0 then return {2} end
-  if owner and owner ~= ARGV[1]
-    and (tonumber(epoch) > tonumber(ARGV[2]) or sequence >= tonumber(ARGV[3]))
+local record, renewed = call('HMGET', slot, 'owner', 'sequence', 'floor'), 0
+local owner, sequence, floor = record[1], tonumber(record[2] or 0), tonumber(record[3] or 0)
+if owner ~= sender or sequence < tonumber(acknowledged) then
+  if tonumber(acquired) < 0 then return {2} end
+  if owner and owner ~= sender and (sequence >= tonumber(acquired)
+    or tonumber(call('HMGET', slot, 'epoch')[1]) > tonumber(ARGV[2]))
   then return {2} end
 """
 _CHECK_AND_RENEW: Final = _CHECK + _RENEW + "end\n"
 _REFUSE_STALE: Final = """
-local version = tonumber(ARGV[6])
-if version <= sequence then return {1, renewed} end
-local n, x = unpack(redis.call('HMGET', KEYS[2], 'n', 'x'))
-local existed, is_indexed = 0, false
-if n and tonumber(n) > floor and (x == '0' or tonumber(x) > tonumber(ARGV[7])) then existed = 1 end
+if tonumber(version) <= sequence then return {1, renewed} end
+local old, existed, is_indexed = call('HMGET', line, 'n', 'x'), 0, false
+local n, x = old[1], old[2]
+if n and tonumber(n) > floor and (x == '0' or tonumber(x) > tonumber(now)) then existed = 1 end
 """
 _WRITE: Final = """
-redis.call('HSET', KEYS[2], 'v', ARGV[8], 'n', ARGV[6], 't', ARGV[9], 'x', ARGV[10])
-if ARGV[10] == '0' or is_indexed then redis.call('PERSIST', KEYS[2])
-else redis.call('PEXPIRE', KEYS[2], ARGV[11]) end
-redis.call('HSET', KEYS[1], 'sequence', ARGV[6])
-return {0, renewed, existed}
+if x and x ~= '0' and (expiry == '0' or is_indexed) then call('PERSIST', line) end
+call('HSET', line, 'v', value, 'n', version, 't', kind, 'x', expiry)
+if expiry ~= '0' and not is_indexed then call('PEXPIRE', line, ttl) end
 """
-_DELETE: Final = """
-redis.call('DEL', KEYS[2])
-redis.call('HSET', KEYS[1], 'sequence', ARGV[6])
-return {0, renewed, existed}
+_DELETE: Final = "call('DEL', line)\n"
+_ADVANCE: Final = """
+call('HSET', slot, 'sequence', version)
+return renewed == 0 and existed or {0, renewed, existed}
 """
 # A Redis user that may not use sorted sets falls back to a Redis TTL.
 _INDEX: Final = """
-if ARGV[10] ~= '0' then
-  local due = string.format('%.0f', ARGV[7] + ARGV[11])
-  is_indexed = type(redis.pcall('ZADD', KEYS[#KEYS], due, KEYS[2])) == 'number'
+if expiry ~= '0' then
+  local due = string.format('%.0f', now + ttl)
+  is_indexed = type(redis.pcall('ZADD', KEYS[#KEYS], due, line)) == 'number'
 end
 """
-_UNINDEX: Final = "redis.pcall('ZREM', KEYS[#KEYS], KEYS[2])\n"
+_UNINDEX: Final = "redis.pcall('ZREM', KEYS[#KEYS], line)\n"
 _MEMORY: Final = """
 local info = redis.pcall('INFO', 'memory')
 local function field(name) return tonumber(string.match(info, '%c' .. name .. ':(%d+)') or 0) end
 local function needed()
-  return field('used_memory') - field('mem_not_counted_for_evict') + #ARGV[8]
+  return field('used_memory') - field('mem_not_counted_for_evict') + #value
 end
 """
 _CHECK_RESERVE: Final = f"""{_MEMORY}
@@ -142,13 +157,31 @@ if (redis.call('HMGET', KEYS[1], 'id')[1] or '') ~= ARGV[1] then return 0 end
 redis.call('DEL', KEYS[1])
 return ARGV[2] == '' or redis.call('HSET', KEYS[1], 'id', ARGV[2])
 """
-_FENCE: Final = """
-if tonumber(ARGV[6]) > sequence then redis.call('HSET', KEYS[1], 'sequence', ARGV[6]) end
-"""
 _LINE: Final = """
-local line = redis.call('HMGET', KEYS[2], 'v', 'n', 't', 'x')
-if not line[2] or tonumber(line[2]) <= floor then line = false end
-return {0, renewed, line}
+local found = call('HMGET', line, 'v', 'n', 't', 'x')
+if not found[2] or tonumber(found[2]) <= floor then return {0, renewed, false} end
+"""
+_FENCE: Final = f"""{_CHECK_AND_RENEW}
+if tonumber(version) > sequence then call('HSET', slot, 'sequence', version) end{_LINE}
+return {{0, renewed, found}}
+"""
+_READ: Final = f"""
+if budget == 0 then return {{4}} end{_CHECK}
+  return {{3}}
+end{_LINE}
+local size = #(found[1] or '')
+local fits = budget < 0 or size <= budget
+budget = math.max(math.abs(budget) - size, 0)
+return fits and {{0, 0, found}} or {{4}}
+"""
+_AUDIT: Final = """
+local suspects = {}
+for offset = 1, #ARGV[3], 10 do
+  local slot, version = struct.unpack('<Hd', ARGV[3], offset)
+  local owner, sequence = unpack(redis.call('HMGET', ARGV[1] .. slot, 'owner', 'sequence'))
+  if owner ~= ARGV[2] or tonumber(sequence) < version then suspects[#suspects + 1] = slot end
+end
+return suspects
 """
 _KEYS: Final = """
 local cursor, count, left, lines = ARGV[2], tonumber(ARGV[4]), tonumber(ARGV[5]), {}
@@ -168,19 +201,29 @@ end
 return {cursor, lines, slots}
 """
 
+
+def _for_each(body: str) -> str:
+    return _FOR_EACH.replace("WIDTH", "8" if _WRITE in body else "4").replace("BODY", body)
+
+
+def _change(steps: str, guard: str = "") -> str:
+    return _for_each(guard + _CHECK_AND_RENEW + _REFUSE_STALE + steps + _ADVANCE)
+
+
 SCRIPTS: Final = {
     batching.ACQUIRE: _ALLOW_OOM + _ACQUIRE,
-    batching.READ: _NO_WRITES + _CHECK + "  return {3}\nend\n" + _LINE,
-    batching.WRITE: _DENY_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _WRITE,
-    batching.DELETE: _ALLOW_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _DELETE,
-    batching.FENCE: _ALLOW_OOM + _CHECK_AND_RENEW + _FENCE + _LINE,
+    batching.READ: _NO_WRITES + _for_each(_READ),
+    batching.WRITE: _DENY_OOM + _change(_WRITE),
+    batching.DELETE: _ALLOW_OOM + _change(_DELETE),
+    batching.FENCE: _ALLOW_OOM + _for_each(_FENCE),
     batching.KEYS: _NO_WRITES + _KEYS,
     batching.SWEEP: _ALLOW_OOM + _SWEEP,
-    CONTROL + batching.WRITE: _DENY_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _INDEX + _WRITE,
-    CONTROL + batching.DELETE: _ALLOW_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _UNINDEX + _DELETE,
+    batching.AUDIT: _NO_WRITES + _AUDIT,
+    CONTROL + batching.WRITE: _DENY_OOM + _change(_INDEX + _WRITE),
+    CONTROL + batching.DELETE: _ALLOW_OOM + _change(_UNINDEX + _DELETE),
     SWAP_MARK: _ALLOW_OOM + _SWAP_MARK,
-    MESSAGE_CHUNK: _DENY_OOM + _CHECK_HEADROOM + _CHECK_AND_RENEW + _REFUSE_STALE + _WRITE,
-    RESERVE: _ALLOW_OOM + _CHECK_RESERVE + _CHECK_AND_RENEW + _REFUSE_STALE + _INDEX + _WRITE,
+    MESSAGE_CHUNK: _DENY_OOM + _change(_WRITE, _CHECK_HEADROOM),
+    RESERVE: _ALLOW_OOM + _change(_INDEX + _WRITE, _CHECK_RESERVE),
 }
 
 

@@ -15,6 +15,7 @@ CHECKED_SETTINGS: Final = (
     "maxmemory",
     "maxmemory-policy",
 )
+USAGE_FIELDS: Final = "used_memory mem_not_counted_for_evict maxmemory maxmemory_policy"
 
 
 def parse_info(reply: bytes) -> dict[str, str]:

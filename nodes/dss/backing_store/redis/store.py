@@ -1,7 +1,7 @@
 """A backing store in one Redis server.
 
 There is one connection, with one pipeline in flight at a time: pending operations are sent together
-and in order. Each operation on a key is a Lua script, which also checks atomically that this
+and in order. Operations on keys run in Lua scripts, which also check atomically that this
 process owns the key's hash slot. A write is acknowledged when Redis replies. With `appendfsync
 always`, that is after its fsync.
 
@@ -15,7 +15,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+import struct
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -30,14 +32,15 @@ from redis.exceptions import (
 )
 
 from dss.backing_store import batching, listing
-from dss.backing_store.batching import Operation, OperationQueue, retention_ms, unix_ms
+from dss.backing_store.batching import Operation, OperationQueue, unix_ms
 from dss.backing_store.listing import SCANNED_KEYS_MAX, ScannedLine
 from dss.backing_store.ports import KeyPage, Owner, Stored, StoreFull, StoreUnavailable
+from dss.backing_store.redis.groups import Group, group_operations
+from dss.backing_store.redis.info import brief_info
 from dss.backing_store.redis.marks import Marks
 from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, OnReplies, Pipeline
 from dss.backing_store.redis.scripts import (
     CONTROL,
-    MESSAGE_CHUNK,
     RESERVE,
     SCRIPTS,
     SWAP_MARK,
@@ -45,10 +48,16 @@ from dss.backing_store.redis.scripts import (
 )
 from dss.backing_store.redis.sentinel import SentinelServer
 from dss.backing_store.redis.server import RedisServer
-from dss.backing_store.redis.settings import CHECKED_SETTINGS, parse_info, usage_of, warnings_of
+from dss.backing_store.redis.settings import (
+    CHECKED_SETTINGS,
+    USAGE_FIELDS,
+    parse_info,
+    usage_of,
+    warnings_of,
+)
 from dss.base import limits
 from dss.base.clock import boottime_ms
-from dss.base.control_keys import is_control_key, is_message_chunk
+from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Invalid
 from dss.base.slots import SLOTS
 from dss.base.tasks import TaskSet
@@ -74,6 +83,8 @@ _MOVED: Final = re.compile(r"(?:MOVED )?\d+ (\S*):(\d+)")
 _CLOSED: Final = "the connection has been closed"
 _GLOB: Final = re.compile(r"[*?\[\]\\]")
 """Matches the characters that must be escaped in a SCAN pattern."""
+Counts = list[tuple[Group | Operation, int]]
+"""The parts of a batch, each with the number of its commands."""
 
 
 class RedisStore(OperationQueue):
@@ -108,6 +119,8 @@ class RedisStore(OperationQueue):
         self._timeout_s = timeout_ms / 1000
         self._pipeline: Pipeline | None = None
         self._shas: dict[str, str] = {}
+        self._info: list[Command] = []
+        """The commands that read USAGE_FIELDS."""
         self._warnings: list[str] = []
         self._used_at = 0.0
         self._clock_read_at = 0.0
@@ -144,6 +157,10 @@ class RedisStore(OperationQueue):
     def unix_ms(self) -> int:
         return self._boot_unix_ms + boottime_ms()
 
+    async def suspect_slots(self, slots: Sequence[int]) -> Sequence[int]:
+        suspects: Sequence[int] = await self._put(Operation(batching.AUDIT, slots=tuple(slots)))
+        return suspects
+
     def _signal(self) -> None:
         if not self._is_busy and self._loop is not None:
             self._is_busy = True
@@ -179,10 +196,20 @@ class RedisStore(OperationQueue):
             self._sweep_at = self._used_at + SWEEP_EVERY_S
             batch.append(Operation(batching.SWEEP))
             batch[-1].future.cancel()  # No caller waits for the result.
+        now_ms = self.unix_ms()
+        parts = group_operations(batch, self._prefix, now_ms, can_sweep=self._can_sweep)
         commands: list[Command] = []
-        for operation in batch:
-            commands += self._commands(operation)
-        self._transmit(pipeline, commands, partial(self._on_replies, batch))
+        reads = [part for part in parts if isinstance(part, Group) and part.script == batching.READ]
+        share = limits.MEMORY_BATCH_BYTES_MAX // (len(reads) or 1)
+        counts = []
+        for part in parts:
+            if isinstance(part, Group):
+                added = [self._group_command(part, now_ms, -share if part in reads[:1] else share)]
+            else:
+                added = self._commands(part)
+            commands += added
+            counts.append((part, len(added)))
+        self._transmit(pipeline, commands, partial(self._on_replies, counts))
 
     def _transmit(self, pipeline: Pipeline, commands: list[Command], on_replies: OnReplies) -> None:
         pipeline.send(commands, on_replies)
@@ -192,17 +219,18 @@ class RedisStore(OperationQueue):
         if self._pipeline is not None:
             self._pipeline.fail("the primary has changed")
 
-    def _on_replies(self, batch: list[Operation], replies: list[Any], problem: str) -> None:
+    def _on_replies(self, counts: Counts, replies: list[Any], problem: str) -> None:
         """Complete a batch's operations, and continue with the next batch."""
-        is_demoted, end = False, 0
-        for operation in batch:
-            count = 2 if operation.kind == batching.USAGE else len(operation.slots) or 1
-            start, end = end, end + count
-            if end > len(replies):
+        is_demoted = False
+        for operation, reply in _match(counts, replies):
+            if type(reply) is int:
+                self.finish(operation, batching.OK, False, reply == 1)
+                continue
+            if reply is None:
                 operation.abandon(self._describe(problem), begun=True)
                 continue
             try:
-                refusal = self._complete(operation, replies[start:end])
+                refusal = self._complete(operation, reply)
             except (ValueError, TypeError) as error:  # another program has written DSS's keys
                 operation.abandon(self._describe(f"malformed data: {error}"), begun=True)
             else:
@@ -279,6 +307,8 @@ class RedisStore(OperationQueue):
             except ResponseError:
                 plain = without_flags(script)
                 self._shas[kind] = await pipeline.call("SCRIPT", "LOAD", plain)
+        brief = await brief_info(pipeline, USAGE_FIELDS)
+        self._info = [brief] if brief else [("INFO", "memory"), ("INFO", "keyspace")]
 
     async def _check_settings(self, pipeline: Pipeline) -> None:
         settings = {}
@@ -338,10 +368,13 @@ class RedisStore(OperationQueue):
         if kind == batching.OWNER:
             return [("HMGET", f"{self._prefix}slot:{operation.slot}", "owner", "sequence")]
         if kind == batching.USAGE:
-            return [("INFO",), ("DEL", f"{self._prefix}probe")]  # no such key, so no disk write
-        if kind == batching.SWEEP:
-            return [("EVALSHA", sha, 1, self._expiries, self.unix_ms(), SWEEP_KEYS_MAX)]
-        return [self._key_command(operation)]
+            return [*self._info, ("DEL", f"{self._prefix}probe")]  # no such key, so no disk write
+        if kind == batching.AUDIT:
+            stamps, slots = list(map(self._ledger.stamp, operation.slots)), f"{self._prefix}slot:"
+            packed = b"".join(struct.pack("<Hd", each.slot, each.acknowledged) for each in stamps)
+            return [("EVALSHA", sha, 1, f"{slots}0", slots, stamps[0].owner, packed)]
+        assert kind == batching.SWEEP, kind
+        return [("EVALSHA", sha, 1, self._expiries, self.unix_ms(), SWEEP_KEYS_MAX)]
 
     def _acquire_commands(self, operation: Operation, sha: str) -> list[Command]:
         at_least = time.time_ns() // 1_000  # ledger.py explains why versions never repeat
@@ -356,30 +389,12 @@ class RedisStore(OperationQueue):
             expected = operation.owner[0]  # The winner of the first slot takes the rest.
         return commands
 
-    def _key_command(self, operation: Operation) -> Command:
-        script, stamp, stored = operation.kind, operation.stamp, operation.stored
-        assert stamp is not None
-        now_ms = self.unix_ms()
-        keys = [f"{self._prefix}slot:{stamp.slot}", f"{self._prefix}line:{operation.key}"]
-        arguments: Command = (
-            stamp.owner, stamp.epoch, stamp.acquired, stamp.acknowledged, stamp.sent,
-            operation.version, now_ms,
-        )  # fmt: skip
-        if stored is not None:
-            expiry = stored.expires_unix_ms
-            kept = retention_ms(expiry - now_ms) if expiry else 0
-            arguments += (stored.value, stored.content_type, expiry, kept)
-        if (journal := stamp.journal) is not None:
-            keys += (f"{self._prefix}line:{key}" for key in journal.versions)
-            no_value = ("",) * (4 if stored is None else 0)
-            arguments += (*no_value, journal.horizon, *journal.versions.values())
-        is_change = stored is not None or script == batching.DELETE
-        if is_change and self._can_sweep and is_control_key(operation.key):
-            script = RESERVE if operation.uses_reserve else CONTROL + script
+    def _group_command(self, group: Group, now_ms: int, budget: int) -> Command:
+        keys, stamp = group.keys, group.stamp
+        if group.script.startswith((CONTROL, RESERVE)):
             keys.append(self._expiries)
-        elif stored is not None and is_message_chunk(operation.key):
-            script = MESSAGE_CHUNK
-        return ("EVALSHA", self._shas[script], len(keys), *keys, *arguments)
+        common = (stamp.owner, stamp.epoch, now_ms, len(group.operations), budget)
+        return ("EVALSHA", self._shas[group.script], len(keys), *keys, *common, *group.parameters)
 
     def _complete(self, operation: Operation, replies: list[Any]) -> ResponseError | None:
         """Complete an operation with its replies. Return the error from Redis, if any.
@@ -390,10 +405,16 @@ class RedisStore(OperationQueue):
         for each in replies:
             if isinstance(each, ResponseError):
                 refusal = refusal or each
-        if operation.kind == batching.USAGE:  # The user may lack the command INFO.
-            info, deleted = replies
+        if isinstance(refusal, NoScriptError):  # after SCRIPT FLUSH
+            self._shas.clear()
+            self.requeue(operation)
+        elif operation.kind == batching.USAGE:  # The user may lack the command INFO.
+            *sections, deleted = replies
+            info = b"".join(each for each in sections if isinstance(each, bytes))
             write_error = "" if isinstance(deleted, int) else str(deleted)
-            operation.succeed(usage_of({} if info is refusal else parse_info(info), write_error))
+            operation.succeed(usage_of(parse_info(info), write_error))
+        elif operation.kind == batching.AUDIT:
+            operation.succeed(replies[0] if refusal is None else operation.slots)
         elif refusal is not None:
             self._refuse(operation, refusal)
         elif operation.kind == batching.SWEEP:
@@ -432,10 +453,7 @@ class RedisStore(OperationQueue):
         reason = self._describe(error)
         # Redis 6 reports OOM from inside the script, but only before the script's first write.
         is_full = isinstance(error, OutOfMemoryError) or "-OOM " in str(error)
-        if isinstance(error, NoScriptError):  # after SCRIPT FLUSH
-            self._shas.clear()
-            self.requeue(operation)
-        elif moved := _moved_to(error):
+        if moved := _moved_to(error):
             self._server.redirect(moved[1], int(moved[2]))
             operation.fail(StoreUnavailable(self._describe(f"moved to {moved[1]}:{moved[2]}")))
         elif is_full and operation.stored and _may_use_reserve(operation):
@@ -456,6 +474,22 @@ class RedisStore(OperationQueue):
             )
         else:
             operation.fail(StoreUnavailable(reason))
+
+
+def _match(counts: Counts, replies: list[Any]) -> Iterator[tuple[Operation, Any]]:
+    """Yield each operation with its replies, with the result of a normal change, or with None."""
+    end = 0
+    for part, count in counts:
+        start, end = end, end + count
+        own = replies[start:end] if end <= len(replies) else None
+        if isinstance(part, Operation):
+            yield part, own
+        elif own is not None and isinstance(own[0], list):
+            for operation, reply in zip(part.operations, own[0], strict=True):
+                yield operation, reply if type(reply) is int else [reply]
+        else:
+            for operation in part.operations:
+                yield operation, own
 
 
 def _moved_to(error: ResponseError) -> re.Match[str] | None:

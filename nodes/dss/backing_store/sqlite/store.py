@@ -36,8 +36,6 @@ _VACUUM_PAGES: Final = 4_096
 """How many free pages one sweep returns to a full disk, which is 16 MiB."""
 _NO_SPACE: Final = object()
 """The outcome of a write that was refused because the disk is nearly full."""
-_DEFERRED: Final = object()
-"""The outcome of a read that must wait for the next batch."""
 _FILE_GONE: Final = (
     "the file was deleted, moved or replaced. Put it back, or restart the cache nodes without it"
 )
@@ -147,9 +145,7 @@ class SqliteStore(OperationQueue):
                 operation.abandon(error, begun=begun)
         else:
             for operation, outcome in zip(batch, outcomes, strict=True):
-                if outcome is _DEFERRED:
-                    self.requeue(operation)
-                elif outcome is _NO_SPACE:
+                if outcome is _NO_SPACE:
                     self.writes_refused += 1
                     operation.fail(
                         StoreFull(
@@ -302,8 +298,8 @@ def _apply(database: sqlite3.Connection, batch: list[Operation], space: int) -> 
         is_read, size = operation.kind == batching.READ, _growth(operation)
         if size and (space := space - size) < 0:
             yield _NO_SPACE
-        elif is_read and read_bytes > limits.SQLITE_READ_BYTES_MAX:
-            yield _DEFERRED
+        elif is_read and read_bytes > limits.MEMORY_BATCH_BYTES_MAX:
+            yield batching.DEFERRED, False, None
         else:
             outcome: Any = tables.apply(database, operation)
             read_bytes += len(outcome[2].value) if is_read and outcome[2] else 0

@@ -23,7 +23,7 @@ from dss.backing_store.ports import (
     StoreUnknown,
 )
 from dss.base import limits
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Unavailable
 from dss.base.slots import SLOTS
 from dss.base.tasks import TaskSet
 from dss.core.mesi.effects import (
@@ -59,6 +59,8 @@ a node's slots takes about 8 s.
 """
 CLOCK_SEQUENCE_MIN: Final = 10**12
 """Only a release below feature level 3 starts a slot's sequence at 0, and not from the clock."""
+WITHOUT_LEASE: Final = "/unleased"
+"""Ends the name of an owner of a later release whose FEATURE_LEVEL_MAX is below 3."""
 
 
 class BackingStoreDriver:
@@ -70,6 +72,7 @@ class BackingStoreDriver:
         boot_id: this process's id.
         emit: called with each result, as an event for the core.
         clock_ms: CLOCK_BOOTTIME in ms.
+        has_lease: False if the feature level is too low for an ownership lease.
     """
 
     def __init__(
@@ -83,6 +86,8 @@ class BackingStoreDriver:
         clock_ms: Callable[[], int],
         is_connected: Callable[[str], object] = lambda node: True,
         lease_ms: int = limits.CACHE_LEASE_MS_DEFAULT,
+        *,
+        has_lease: bool = True,
     ) -> None:
         self.problem = ""
         """The error of the last attempt to acquire this node's hash slots, or "" after a
@@ -95,7 +100,7 @@ class BackingStoreDriver:
         for slot in range(SLOTS):
             self._slots.setdefault(ring.owner(slot), []).append(slot)
         self._node_id = node_id
-        self._owner = str(SlotOwner(node_id, boot_id))
+        self._owner = str(SlotOwner(node_id, boot_id)) + ("" if has_lease else WITHOUT_LEASE)
         self._epoch = epoch
         self._emit = emit
         self._clock_ms = clock_ms
@@ -158,7 +163,7 @@ class BackingStoreDriver:
         slots, must_wait = self._slots_of(self._node_id), False
         while True:
             try:
-                must_wait = must_wait or await self._has_absent_owner(slots)
+                must_wait |= await self._has_absent_owner(slots)
                 sequences = await self._memory.acquire_slots(self._owner, self._epoch, slots)
             except DssError as error:
                 if self.problem != error.message:
@@ -175,11 +180,23 @@ class BackingStoreDriver:
             return
 
     async def _has_absent_owner(self, slots: list[int]) -> bool:
-        """Return True if an unreachable peer may cache these slots, under an earlier peer list."""
+        """Return True if an unreachable peer may cache these slots, under an earlier peer list.
+
+        Such a peer notices the loss of the slots in the store, or loses its ownership lease.
+
+        Raises:
+            Unavailable: the earlier owners may all lack the store and confirm each other's leases.
+        """
         absent = {n for n in self._slots if n != self._node_id and not self._is_connected(n)}
         records = await asyncio.gather(*map(self._memory.slot_owner, slots if absent else ()))
-        owners = map(SlotOwner.parse, {record.name for record in records})
-        return any(owner.node in absent and not owner.attempt for owner in owners)
+        owners = map(SlotOwner.parse, {record.name for record in records if record.name})
+        homes = {owner.node for owner in owners if not owner.attempt}
+        if len(homes) > 1 and homes <= absent:
+            raise Unavailable(
+                f"{', '.join(sorted(homes))} may still serve this node's keys under an earlier "
+                "CACHE_PEERS. Start or reconnect one of them, or remove the lost ones from the list"
+            )
+        return not homes.isdisjoint(absent)
 
     async def renew_slots(self) -> None:
         """Restore any lost records that name this node as the owner of its hash slots.
@@ -202,6 +219,10 @@ class BackingStoreDriver:
             homes = (self._node_id, *replaced_homes)
             self._unrefreshed = (slot for home in homes for slot in self._slots_of(home))
             slots = list(islice(self._unrefreshed, SLOTS_PER_REFRESH))
+        try:
+            slots = slots and list(await self._memory.suspect_slots(slots))
+        except StoreUnavailable:
+            return
         reads = [self._memory.read(slot, "") for slot in slots]
         results = zip(slots, await asyncio.gather(*reads, return_exceptions=True), strict=True)
         lost = {slot for slot, result in results if isinstance(result, OwnershipLost)}
@@ -264,8 +285,9 @@ class BackingStoreDriver:
             return
         record = records[self._slots_of(effect.home)[0]]
         owner = SlotOwner.parse(record.name)
-        if owner.node == effect.home and record.sequence < CLOCK_SEQUENCE_MIN:
-            return  # That release has no ownership lease, so no wait makes a takeover safe.
+        lacks_lease = record.sequence < CLOCK_SEQUENCE_MIN or record.name.endswith(WITHOUT_LEASE)
+        if owner.node == effect.home and lacks_lease:
+            return  # Without an ownership lease, no wait makes a takeover safe.
         process = str(SlotOwner(owner.node, owner.boot))
         heartbeat = next((each.sequence for each in records if each.name == process), 0)
         self._emit(ProbeResult(effect.home, record.name, heartbeat, effect.sent_ms, unix_ms()))

@@ -187,6 +187,7 @@ class CacheProcess:
             self._clock_ms,
             self._transport.peer,
             self._lease_ms,
+            has_lease=self.core.ownership is not None,
         )
 
     # --- lifecycle --------------------------------------------------------------------------

@@ -108,6 +108,8 @@ class Server:
         if self.refused.intersection(command):
             return ResponseError("not allowed")
         match command:
+            case ("SCRIPT", *_):
+                return ResponseError("script flags are not supported")
             case ("CONFIG", "GET", name):
                 return [name.encode(), self.settings.get(name, "").encode() or None]
             case ("INFO",):

@@ -15,6 +15,8 @@ from pair_servers import PAIRED, SINGLE, pair_lab, retry
 from waiting import run, until
 
 from dss.backing_store.ports import StoreUnavailable, StoreUnknown
+from dss.backing_store.redis.info import brief_info
+from dss.backing_store.redis.pair import probe
 from dss.backing_store.redis.pair.history import History
 from dss.base.errors import Conflict, Invalid
 from dss.core.metadata.commands import Origin
@@ -396,3 +398,22 @@ def test_tls_with_a_large_resynchronization__the_standby_gets_everything(tmp_pat
             assert {await lab.read(f"k{n}") for n in range(200)} == {value}
 
     run(main(), 180)
+
+
+@slow
+def test_brief_observation__equals_the_full_one(tmp_path):
+    async def main():
+        async with pair_lab(tmp_path, nodes=1) as lab:
+            await lab.write("key")
+            await lab.replicated()
+            await lab.stores[0].stop()
+            for each in lab.stores[0].pair.probes.values():
+                pipeline = await each.connect(10)
+                brief = await brief_info(pipeline, probe._FIELDS)
+                assert brief
+                short, full = [vars(await probe.observe(pipeline, way)) for way in (brief, None)]
+                assert short.pop("barriers_seen")
+                assert short.items() <= full.items()
+                await pipeline.close("", nowait=True)
+
+    run(main())

@@ -185,3 +185,41 @@ def test_new_node_connects_late__all_keys_are_served_in_the_meantime(tmp_path) -
             await made.stop(name)
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_added_node_reaches_no_earlier_owner__takes_no_keys_until_one_connects(tmp_path) -> None:
+    async def main() -> None:
+        made = Growing(tmp_path)
+        one, two = [await made.start(name) for name in ("cache-1", "cache-2")]
+        await made.ready()
+        three = made.nodes["cache-3"] = Node(made.configs["cache-3"], 3)
+        await three.service.start()
+        await until(lambda: "cache-1, cache-2 may still serve" in problem(three))
+        assert (await one.service.write(made.key_at("cache-3"), PUT, b"v")).status == 201
+        for node in (one, two):
+            node.service.set_nodes(list(made.full))
+        await three.links.start()
+        await made.ready()
+        assert (await read_with_retries(three, made.key_at("cache-3"))).value == b"v"
+        for name in list(made.nodes):
+            await made.stop(name)
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_unreachable_node_is_capped_below_ownership_leases__keeps_its_keys(tmp_path) -> None:
+    async def main() -> None:
+        made = Cluster(2, f"sqlite://{tmp_path}/memory.db")
+        capped = Node(replace(made.configs["cache-1"], feature_level_max=2), 1)
+        await capped.service.start()
+        await until(lambda: not problem(capped))
+        other, key = await made.start("cache-2"), made.key_at("cache-1")
+        await asyncio.sleep(5)  # A takeover would have begun by now.
+        assert (await other.service.write(key, PUT, b"other")).status == 503
+        assert (await capped.service.write(key, PUT, b"own")).status == 201
+        await capped.service.stop()
+        await other.stop()
+
+    asyncio.run(main())

@@ -10,6 +10,7 @@ from typing import Final
 
 from redis.exceptions import RedisError, ResponseError
 
+from dss.backing_store.redis.info import brief_info
 from dss.backing_store.redis.marks import Marks
 from dss.backing_store.redis.pair.decide import Link
 from dss.backing_store.redis.pair.history import Copy, History
@@ -40,6 +41,12 @@ _STEP_COMMANDS: Final = (
 )  # fmt: skip
 _REQUIRED: Final = {"appendonly": "yes", "appendfsync": "always", MIN_REPLICAS: "1"}
 _SETTINGS: Final = (*_REQUIRED, "masteruser", "tls-replication", "replica-announce-*")
+_FIELDS: Final = (
+    "run_id loading role maxmemory maxmemory_policy connected_slaves master_link_status "
+    "master_sync_in_progress master_host master_port sync_full cmdstat_publish aof_enabled "
+    "aof_rewrite_in_progress aof_rewrite_scheduled aof_last_bgrewrite_status"
+)
+"""The INFO fields that `Observation` reads."""
 
 
 class Observation:
@@ -90,12 +97,12 @@ class Observation:
             self.copy = await history.read(pipeline, self.run_id, is_writing=is_writing)
 
 
-async def observe(pipeline: Pipeline) -> Observation:
-    reads = [("CONFIG", "GET", name) for name in _SETTINGS]
-    info, statistics, *settings = await pipeline.call_all(
-        ("INFO",), ("INFO", "commandstats"), *reads
-    )
-    fields = parse_info(info + statistics)
+async def observe(pipeline: Pipeline, brief: Command | None = None) -> Observation:
+    """Read a server's state. `brief` is from `brief_info`, and fails while the server loads."""
+    infos = [brief] if brief else [("INFO",), ("INFO", "commandstats")]
+    names = [_SETTINGS] if brief else [(name,) for name in _SETTINGS]
+    replies = await pipeline.call_all(*infos, *(("CONFIG", "GET", *each) for each in names))
+    fields, settings = parse_info(b"".join(replies[: len(infos)])), replies[len(infos) :]
     for reply in settings:
         words = [(word or b"").decode(errors="replace") for word in reply]
         fields.update(zip(words[::2], words[1::2], strict=True))
@@ -218,11 +225,14 @@ class Probe:
 
     async def _poll(self) -> None:
         pipeline = await self.connect(SILENCE_S)
-        self._mark_due = 0.0
+        self._mark_due, brief, steady_polls = 0.0, None, 0
         try:
             while True:
                 due = time.monotonic() + INTERVAL_S
-                seen = await observe(pipeline)
+                if steady_polls == STREAK:
+                    brief = await brief_info(pipeline, _FIELDS)
+                seen = await observe(pipeline, brief if steady_polls >= STREAK else None)
+                steady_polls = steady_polls + 1 if seen.is_primary or seen.is_linked else 0
                 if not seen.run_id:
                     raise RedisError("INFO has no run_id: a pair needs Redis or Valkey")
                 if not seen.is_loading and (self.is_foreign or due >= self._mark_due):
