@@ -22,31 +22,31 @@ class Flow:
         is_home: False in all partitions but the queue's own. They deliver none of its messages.
     """
 
-    __slots__ = ("_index", "_max_in_flight", "bucket", "is_home", "meter")
+    __slots__ = ("_max_in_flight", "bucket", "index", "is_home", "meter")
 
     def __init__(self, index: MessageIndex) -> None:
         self.is_home = True
         self.meter = Meter()
         self.bucket = 0
-        self._index = index
+        self.index = index
         self._max_in_flight = UNLIMITED
 
     def configure(self, settings: QueueSettings, is_home: bool, now_ms: int) -> None:
         self.is_home = is_home
         self._max_in_flight = settings.max_in_flight or UNLIMITED
         self.meter.set_rate(settings.rate, now_ms)
-        if self._index.fair is not None:
-            self._index.fair.configure(settings, now_ms)
+        if self.index.fair is not None:
+            self.index.fair.configure(settings, now_ms)
 
     def allowance(self, now_ms: int) -> int:
         """Return how many further leases the limits of the whole queue allow."""
-        slots = self._max_in_flight - self._index.counts[LEASED] if self.is_home else 0
+        slots = self._max_in_flight - self.index.counts[LEASED] if self.is_home else 0
         return max(0, min(slots, self.meter.tokens(self.bucket, now_ms)))
 
     def deliverable(self, now_ms: int) -> int:
         """Return how many of the ready messages all limits allow."""
-        fair = self._index.fair
-        return min(self.allowance(now_ms), self._index.ready if fair is None else fair.allowed)
+        fair = self.index.fair
+        return min(self.allowance(now_ms), self.index.ready if fair is None else fair.allowed)
 
     def take(self, count: int, now_ms: int) -> None:
         if self.meter.rate is not None:
@@ -56,9 +56,9 @@ class Flow:
         """Return what holds back the ready messages of `key`, or None."""
         if not self.is_home:
             return "partition"
-        if self._index.fair is not None and (limit := self._index.fair.throttled_by(key)):
+        if self.index.fair is not None and (limit := self.index.fair.throttled_by(key)):
             return limit
-        if self._index.counts[LEASED] >= self._max_in_flight:
+        if self.index.counts[LEASED] >= self._max_in_flight:
             return "max_in_flight"
         return None if self.allowance(now_ms) else "rate"
 
@@ -67,7 +67,7 @@ class Flow:
 
         The latter timer makes the leader log checkpoints, so that a failover loses little refill.
         """
-        meter, fair = self.meter, self._index.fair
+        meter, fair = self.meter, self.index.fair
         due_ms = NEVER_MS if fair is None else fair.due_ms(now_ms)
         tokens = meter.tokens(self.bucket, now_ms)
         if not tokens:

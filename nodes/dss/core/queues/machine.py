@@ -223,7 +223,9 @@ class QueueMachine(Restores, Receives, Settlements):
         payloads: Payloads = {}
         for saved in state.queues:
             queue = self._add_queue(saved.name, saved.incarnation, saved.version, saved.settings)
-            queue.counters = saved.counters
+            if not isinstance(saved, snapshots.QueueState) or saved.needs_tables:
+                self._allocate(queue)
+                queue.counters = saved.counters
             if isinstance(saved, snapshots.QueueState):
                 snapshots.load_queue(queue, saved)
                 if saved.flow is not None:
@@ -300,6 +302,9 @@ class QueueMachine(Restores, Receives, Settlements):
         assert totals.bytes == sum(queue.bytes for queue in queues), context
         assert totals.bytes + totals.metadata_bytes == sum(queue.size for queue in queues), context
         assert totals.memory == sum(queue.memory for queue in queues), context
+        assert totals.overhead == sum(queue.overhead for queue in queues), context
+        for queue in queues:
+            assert queue.is_allocated or (queue.is_empty and queue.counters == _UNUSED), context
         assert totals.dedup_ids == sum(len(queue.dedup_ids) for queue in queues), context
 
     # --- reads: may be stale, except on the leader after a ReadIndex round ---
@@ -354,6 +359,11 @@ class QueueMachine(Restores, Receives, Settlements):
     def memory_bytes(self) -> int:
         """The estimated memory of the index, the dedup ids and the buffered payloads."""
         return self._totals.memory + self.payloads.memory
+
+    @property
+    def overhead_bytes(self) -> int:
+        """The estimated memory of the queues themselves, which `memory_bytes` omits."""
+        return self._totals.overhead
 
     @property
     def copy_bytes(self) -> int:
@@ -529,8 +539,10 @@ class QueueMachine(Restores, Receives, Settlements):
         # `ordered` and `fair` cannot change: the per-key indexes depend on them, both here and on
         # replicas restored from a snapshot.
         new = msgspec.structs.replace(command.settings, ordered=old.ordered, fair=old.fair)
-        queue.version, queue.settings = command.version, new
-        if old.dedup_window_ms != new.dedup_window_ms:
+        self._totals.overhead -= queue.overhead
+        queue.define(queue.name, queue.incarnation, command.version, new)
+        self._totals.overhead += queue.overhead
+        if old.dedup_window_ms != new.dedup_window_ms and queue.counters != _UNUSED:
             # Expired dedup ids must not become valid again when the window grows.
             ids = queue.dedup_ids
             ids.expired_ms = max(ids.expired_ms, self._log_ms - old.dedup_window_ms)
@@ -540,7 +552,10 @@ class QueueMachine(Restores, Receives, Settlements):
             self._became_ready[queue.name] = None
 
     def _configure_flow(self, queue: Queue, command: Configure) -> None:
-        queue.configure_flow(command.home in (None, self.partition), self._log_ms)
+        is_home = command.home in (None, self.partition)
+        if is_home and queue.settings.fair:  # The index holds the meter of `key_rate`.
+            self._allocate(queue)
+        queue.configure_flow(is_home, self._log_ms)
         self._schedule_refill(queue.name)
 
     def _drop(self, command: Drop) -> Result:
@@ -554,6 +569,7 @@ class QueueMachine(Restores, Receives, Settlements):
             for block in index.blocks_after(self.payloads.spilled):
                 self.payloads.drop(block.columns[SEQUENCE])
         queue.clear()
+        self._totals.overhead -= queue.overhead
         del self._queues[queue.name]
         self._schedule_refill(queue.name)
         self._in_use.pop(queue.name, None)

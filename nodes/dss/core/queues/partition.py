@@ -17,7 +17,7 @@ from dss.core.queues.commands import Delivered, QueueSettings, Settled
 from dss.core.queues.index import Span
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
-from dss.core.queues.sizes import Totals
+from dss.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
 from dss.core.queues.timers import NEVER_MS, Timers
 
 DONE: Final[Result] = (200, Settled())
@@ -92,9 +92,16 @@ class Partition:
     def _add_queue(
         self, name: str, incarnation: int, version: int, settings: QueueSettings
     ) -> Queue:
-        queue = Queue(name, incarnation, version, settings, self._totals, self._timers, self.level)
-        self._queues[name] = queue
+        queue = Queue(name, incarnation, version, settings)
+        self._queues[queue.name] = queue
+        self._totals.overhead += queue.overhead
         return queue
+
+    def _allocate(self, queue: Queue) -> None:
+        """Make a queue writable. Call this before anything is added to it."""
+        if not queue.is_allocated:
+            queue.allocate(self._totals, self._timers, self.level, self._log_ms)
+            self._totals.overhead += QUEUE_TABLES_BYTES
 
     # --- token buckets -------------------------------------------------------------------
 
@@ -172,6 +179,7 @@ class Partition:
 
     def _enqueue(self, queue: Queue, record: Record) -> None:
         """Add an old message to the queue again. It may be older than others with the same key."""
+        self._allocate(queue)
         keys = queue.keys if record.key else None
         head = None
         if keys is not None and record.key in keys.heads:

@@ -1,8 +1,17 @@
-"""One queue's state within one partition."""
+"""One queue's state within one partition.
+
+Every partition knows every queue, but most queues use only one partition. Until its first message,
+a queue therefore shares one set of empty tables with all others, which nothing may write to.
+"""
 
 from __future__ import annotations
 
+from functools import lru_cache
+from typing import Final
+
 from dss.base.levels import PAYLOAD_FILES_LEVEL
+from dss.base.limits import QUEUES_MAX
+from dss.core.queues import sizes
 from dss.core.queues.blocks import KEY, SEQUENCE
 from dss.core.queues.commands import QueueSettings
 from dss.core.queues.dedup import DedupIds
@@ -16,6 +25,22 @@ from dss.core.queues.records import BEHIND, Counters
 from dss.core.queues.sizes import Totals
 from dss.core.queues.timers import Timers
 from dss.core.queues.unique import UniqueIds
+
+_NO_TOTALS: Final = Totals()
+_NO_COUNTERS: Final = Counters()
+_NO_MESSAGES: Final = MessageIndex("", _NO_TOTALS, None, track_arrival=False)
+_NO_KEYS: Final = KeyOrder(_NO_TOTALS)
+_NO_DEDUP_IDS: Final = DedupIds(_NO_TOTALS)
+_NO_UNIQUE_IDS: Final = UniqueIds(_NO_TOTALS)
+_NO_READY_CLOCK: Final = ReadyClock(_NO_MESSAGES)
+_NO_RESTORES: Final[dict[str, int]] = {}
+
+_Definition = tuple[str, int, int, QueueSettings]
+
+
+@lru_cache(maxsize=2 * QUEUES_MAX)
+def _interned(definition: _Definition) -> _Definition:
+    return definition
 
 
 class Queue:
@@ -43,34 +68,46 @@ class Queue:
         "version",
     )  # fmt: skip
 
-    def __init__(
-        self,
-        name: str,
-        incarnation: int,
-        version: int,
-        settings: QueueSettings,
-        partition: Totals,
-        timers: Timers,
-        level: int,
-    ) -> None:
-        self.name = name
-        self.incarnation = incarnation
-        self.version = version
-        self.settings = settings
-        self.counters = Counters()
-        track_arrival = level < PAYLOAD_FILES_LEVEL
+    def __init__(self, name: str, incarnation: int, version: int, settings: QueueSettings) -> None:
+        self.define(name, incarnation, version, settings)
+        self.counters, self.restores = _NO_COUNTERS, _NO_RESTORES
+        self.messages = self.dead = _NO_MESSAGES
+        self.keys = _NO_KEYS if settings.ordered else None
+        self.dedup_ids, self.unique_ids = _NO_DEDUP_IDS, _NO_UNIQUE_IDS
+        self.ready_clock = _NO_READY_CLOCK
+        self.flow: Flow | None = None
+
+    def define(self, name: str, incarnation: int, version: int, settings: QueueSettings) -> None:
+        """Set the queue's definition, whose objects all partitions share."""
+        definition = _interned((name, incarnation, version, settings))
+        self.name, self.incarnation, self.version, self.settings = definition
+
+    @property
+    def is_allocated(self) -> bool:
+        return self.messages is not _NO_MESSAGES
+
+    def allocate(self, partition: Totals, timers: Timers, level: int, now_ms: int) -> None:
+        """Give the queue tables of its own."""
+        name, track_arrival = self.name, level < PAYLOAD_FILES_LEVEL
+        self.counters, self.restores = Counters(), {}
         self.messages = (
             FairIndex(name, partition, timers)
-            if settings.fair
+            if self.settings.fair
             else MessageIndex(name, partition, timers, track_arrival=track_arrival)
         )
         self.dead = MessageIndex(name, partition, None, track_arrival=track_arrival)
-        self.keys = KeyOrder(partition) if settings.ordered else None
-        self.dedup_ids = DedupIds(partition)
+        self.keys = KeyOrder(partition) if self.settings.ordered else None
+        self.dedup_ids, self.unique_ids = DedupIds(partition), UniqueIds(partition)
         self.ready_clock = ReadyClock(self.messages)
-        self.unique_ids = UniqueIds(partition)
-        self.flow: Flow | None = None
-        self.restores: dict[str, int] = {}
+        if self.flow is not None:
+            self.flow.index = self.messages
+            self.configure_flow(self.flow.is_home, now_ms)
+
+    @property
+    def overhead(self) -> int:
+        """The estimated memory that the queue takes here even while it is empty."""
+        size = sizes.QUEUE_BYTES + self.is_allocated * sizes.QUEUE_TABLES_BYTES
+        return size + self.settings.has_flow_control * sizes.FLOW_BYTES
 
     def configure_flow(self, is_home: bool, now_ms: int) -> Flow | None:
         """Apply the limits in `settings`, and return `flow`."""
@@ -127,7 +164,7 @@ class Queue:
 
     def clear(self) -> None:
         """Remove everything, and subtract it from the partition's totals."""
-        for part in (self.messages, self.dead, *self._tables()):
+        for part in (self.messages, self.dead, *self._tables()) if self.is_allocated else ():
             part.clear()
 
     def shrink(self) -> None:

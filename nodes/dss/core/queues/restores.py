@@ -36,6 +36,7 @@ class Restores(Sends):
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation != command.incarnation:
             return self._wrong_incarnation(command)
+        self._allocate(queue)
         position, new = queue.restores.get(command.id, 0), []
         for item in command.messages:
             if item.position > position:

@@ -66,6 +66,7 @@ class Sends(Partition):
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation != command.incarnation:
             return self._wrong_incarnation(command)
+        self._allocate(queue)
         messages = (command.expand() if isinstance(command, SendBodies) else command).messages
         if not self._has_capacity(messages):
             return self._partition_full()
@@ -77,6 +78,7 @@ class Sends(Partition):
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation != command.incarnation:
             return self._wrong_incarnation(command)
+        self._allocate(queue)
         sequences: list[int] = []
         duplicates: list[int] = []
         new_ids: dict[str, int] = {}

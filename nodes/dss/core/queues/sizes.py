@@ -28,6 +28,12 @@ from dss.core.queues.commands import (
 from dss.core.queues.records import Failure
 from dss.core.queues.reports import FailureReport
 
+QUEUE_BYTES: Final = 192
+"""The memory of a queue in each partition."""
+FLOW_BYTES: Final = 224
+"""The extra memory of a fair or limited queue in each partition."""
+QUEUE_TABLES_BYTES: Final = 6_144
+"""The extra memory of a queue in each partition that has held one of its messages."""
 ROW_BYTES: Final = 52
 """The memory reserved for a message's row in the index.
 
@@ -83,6 +89,8 @@ class Totals(msgspec.Struct, gc=False):
     memory: int = 0
     """The estimated memory of everything but the payloads."""
     dedup_ids: int = 0
+    overhead: int = 0
+    """The sum of `Queue.overhead`, which is not part of `memory`."""
 
 
 def shrunk(table: _Table) -> _Table:

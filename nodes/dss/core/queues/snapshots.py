@@ -78,6 +78,13 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     flow: FlowState | None = None
     restores: dict[str, int] = {}
 
+    @property
+    def needs_tables(self) -> bool:
+        """True if the queue must be allocated before it is loaded."""
+        contents = self.messages.blocks or self.dead.blocks or self.ids or self.restores
+        has_key_meter = self.settings.fair and self.flow is not None and self.flow.is_home
+        return bool(contents) or has_key_meter or self.counters != Counters()
+
 
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """The top-level structure of a snapshot. A new field must go last and have a default."""
@@ -200,6 +207,8 @@ def load_queue(queue: Queue, saved: QueueState) -> None:
     """Fill an empty queue from a snapshot."""
     if saved.flow is not None:
         _load_buckets(queue, saved.flow)
+    if not queue.is_allocated:
+        return
     for index, state in ((queue.messages, saved.messages), (queue.dead, saved.dead)):
         reports: list[FailureReport] = []
         for one in map(_decode_failure, state.failures):

@@ -3,6 +3,7 @@
 A node divides its memory limit as follows:
 
     the idle process      NODE_BASE_BYTES, plus the shares of the other roles in `dss serve`
+    the queues            what each takes while it is empty (`Queue.overhead`)
     the Raft logs         1/8, at most LOG_BUDGET_BYTES_MAX (engine/log_budget.py)
     requests in flight    1/8
     buffered payloads     half as much as the logs, from feature level 4 (engine/payloads.py)
@@ -184,6 +185,7 @@ class Capacity:
         # A new payload is written to the log, and then to a file or a snapshot. Reserve the latter.
         can_spill = [machine.can_spill for machine in machines]
         copies = 1 if all(can_spill) else 2
+        overhead = sum([machine.overhead_bytes for machine in machines])
         machines = [machine for machine in machines if not machine.is_empty]
         copy_bytes = [machine.copy_bytes for machine in machines]
         self.largest_copy = max(copy_bytes, default=0)
@@ -193,21 +195,21 @@ class Capacity:
         disk = Usage(stored, max(0, stored + disk_free))
         return Report(
             self._me,
-            self._memory(machines, any(can_spill)),
+            self._memory(machines, any(can_spill), overhead),
             disk,
             self._largest[0],
             self._largest[1],
             self.largest_copy,
         )
 
-    def _memory(self, machines: list[QueueMachine], has_buffers: bool) -> Usage:
+    def _memory(self, machines: list[QueueMachine], has_buffers: bool, overhead: int) -> Usage:
         limit, resident = self.resources.memory_limit, self.resources.resident
         logs, requests = self._consensus.log_bytes(), request_budget(limit)
         stored = sum(machine.memory_bytes for machine in machines)
         spilling = [machine.payloads.memory for machine in machines if machine.can_spill]
         buffers = log_budget(limit) // PAYLOAD_BUFFER_DIVISOR if has_buffers else 0
         budgets = log_budget(limit) + buffers + requests
-        base = NODE_BASE_BYTES + self.resources.reserved
+        base = NODE_BASE_BYTES + self.resources.reserved + overhead
         capacity = max(CAPACITY_BYTES_MIN, limit - base - budgets)
         used = stored - min(buffers, sum(spilling)) + self.largest_copy
         used += max(0, logs - log_budget(limit))
