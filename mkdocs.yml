@@ -98,7 +98,7 @@ nav:
       - reference/runbook.md
       - reference/access-control.md
       - reference/certificates.md
-      - reference/queue-memory.md
+      - reference/memory.md
       - reference/failure-matrix.md
       - reference/operator.md
       - DSSCluster: reference/dsscluster.md

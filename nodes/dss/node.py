@@ -72,7 +72,6 @@ from dss.services.cache.agreement import make_peer_list
 from dss.services.cache_restore import CacheRestore
 from dss.services.installation import Installation, Superseded
 from dss.services.peer_lists import PeerLists
-from dss.services.queues.capacity import log_budget
 from dss.services.watched_file import WatchedFile
 from dss.storage.cache_files import CacheSeed
 from dss.storage.disk_meter import DiskMeter
@@ -208,7 +207,13 @@ class Node:
         self._peer_lists = PeerLists(config)
         self._tls = None if config.tls == "off" else Tls(config)
         self._plaintext = PlaintextClients(self._tls) if self._tls else None
-        self._memory_limit = resources.memory_limit(config.queue_memory_mib * limits.MIB)
+        configured_mib = config.queue_memory_mib if config.role == "queue" or shared else 0
+        self._memory_limit = resources.memory_limit(configured_mib * limits.MIB)
+        reserved = shared.reserved_bytes if shared else 0
+        monitor = resources.ResourceMonitor(config.data_dir, self._memory_limit, reserved)
+        self.resources = monitor.resources
+        if shared is None or config.role == "queue":  # One monitor serves the whole process.
+            self._services.append(monitor)
 
     async def run(self) -> int:
         """Run as the only node of the process until SIGTERM or SIGINT, and return the exit code."""
@@ -497,7 +502,9 @@ class Node:
             split_vote=split_vote,
             feature_level=config.feature_level_max,
             linger_on_call=config.role == "queue",
-            log_budget_bytes=log_budget(self._memory_limit) if config.role == "queue" else None,
+            log_budget_bytes=resources.log_budget(self._memory_limit)
+            if config.role == "queue"
+            else None,
         )
         self._host = host
         self._disk = DiskMonitor(host, DiskMeter(wal, config.data_dir), self._heartbeats)
@@ -558,6 +565,7 @@ class Node:
     def _build_lock_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api.cluster import queue_nodes
         from dss.api.locks import routes as locks_api
+        from dss.services.locks.memory import LockMemory
         from dss.services.locks.service import LockService, register_metrics
         from dss.services.metadata.queue_nodes import QueueNodes
         from dss.services.metadata.service import MetadataService
@@ -573,8 +581,9 @@ class Node:
         self.installation.is_new = lambda: not metadata.status().get("table_version")
         metadata.on_installation = self.installation.adopt
         self._nodes = metadata.nodes
-        lock_bytes = self._shared.lock_bytes if self._shared else 0
-        locks = LockService(host, links, entries_max=lock_bytes // limits.LOCK_ENTRY_BYTES)
+        locks = LockService(host, links)
+        memory = LockMemory(host, self.resources, self._shared.lock_bytes if self._shared else 0)
+        self._service_problems = lambda: node_status.lock_problems(memory.usage())
         register_metrics(self.registry, locks)
         self._locks = locks
         self._members = RaftMembers(self.config, host, links)
@@ -586,7 +595,7 @@ class Node:
             self._services.append(restore)
         self._routes += locks_api.routes(locks)
         self._routes += queue_nodes.routes(QueueNodes(host, links, self.config))
-        return lambda: node_status.lock_status(locks)
+        return lambda: node_status.lock_status(locks, memory.usage())
 
     def _build_queue_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api.queues import routes as queues_api
@@ -603,9 +612,7 @@ class Node:
             host.on_fatal_error(error)
 
         view.on_reverted = on_reverted
-        reserved = self._shared.reserved_bytes if self._shared else 0
-        monitor = resources.ResourceMonitor(self.config.data_dir, self._memory_limit, reserved)
-        queues = QueueService(host, links, view, self.config, monitor.resources, self._seeding)
+        queues = QueueService(host, links, view, self.config, self.resources, self._seeding)
         if self._shared is None:
             log.info("this node's memory limit is %d MiB", self._memory_limit // limits.MIB)
         serve_bootstrap_status(host, links, self._seeding)
@@ -614,7 +621,7 @@ class Node:
         queue_metrics.register(self.registry, queues)
         self._nodes = view.nodes
         host.wall_clock = WallClock(host, view.queue_node_count)
-        self._services += [host.wall_clock, monitor, view, queues, LevelUpgrader(host)]
+        self._services += [host.wall_clock, view, queues, LevelUpgrader(host)]
         self._services.append(SavedMetadata(view, self.installation, Path(data_dir.path)))
         self._routes += queues_api.routes(queues)
         self._service_problems = lambda: node_status.queue_problems(queues, host)

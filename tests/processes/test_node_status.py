@@ -35,7 +35,7 @@ def test_healthy_cluster__every_group_has_one_leader_and_nothing_is_wrong(cluste
     for name, node in nodes.items():
         assert (node.node_id, node.ready, node.auth, node.traffic) == (name, True, False, None)
         assert (node.disk is None) == (node.role == "cache")
-        assert (node.capacity is None) == (node.role == "lock")
+        assert node.capacity is not None
     [leader] = [node for node in nodes.values() if node.leads_locks]
     assert leader.peer_lag.keys() == set(cluster.names("lock")) - {leader.node_id}
     assert nodes["queue-1"].memory.limit_bytes > nodes["queue-1"].memory.used_bytes

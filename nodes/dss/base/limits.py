@@ -885,7 +885,7 @@ QUEUE_MEMORY_MIB_MIN: Final = 128
 QUEUE_MEMORY_MIB_MAX: Final = 1_048_576
 """The largest QUEUE_MEMORY_MIB. A larger setting was probably meant as bytes."""
 NODE_BASE_BYTES: Final = 56 * MIB
-"""The memory of an idle queue node: the interpreter, its modules and the empty partitions."""
+"""The memory of an idle node: the interpreter, its modules and the empty partitions."""
 SERVE_MEMORY_MIB: Final = 512
 """The memory budget of `dss serve`, unless an option or the container's limit sets another."""
 SERVE_MEMORY_MIB_MIN: Final = 256
@@ -898,8 +898,6 @@ SERVE_REQUESTS_DIVISOR: Final = 32
 """In `dss serve`, this fraction of the memory budget limits the pending cache requests."""
 SERVE_BASE_BYTES: Final = 16 * MIB
 """The memory that an idle lock node and an idle cache node add to the process of a queue node."""
-LOCK_ENTRY_BYTES: Final = 1 * KIB
-"""The memory that `dss serve` accounts for each session, lock holder and waiter."""
 LOG_BUDGET_BYTES_MAX: Final = 64 * MIB
 """The memory in which a queue node keeps the recent Raft log of all its partitions. A node with
 less than 512 MiB uses 1/8 of its memory instead, and takes snapshots more often.

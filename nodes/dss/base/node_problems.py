@@ -12,6 +12,7 @@ DISK_STALLED: Final = "disk_stalled"
 DISK_SLOW: Final = "disk_slow"
 DISK_FULL: Final = "disk_full"
 MEMORY_FULL: Final = "memory_full"
+LOCK_MEMORY_FULL: Final = "lock_memory_full"
 CATCH_UP_STUCK: Final = "catch_up_stuck"
 PROCESS_SLOW: Final = "process_slow"
 NETWORK_SLOW: Final = "network_slow"
@@ -28,6 +29,7 @@ MESSAGES: Final = {
     DISK_SLOW: "its disk is much slower than its peers' disks. Check the volume of DATA_DIR",
     DISK_FULL: "its disk is full. Free some space, or enlarge the volume",
     MEMORY_FULL: "its memory for messages is full. Drain the largest queues, or add memory",
+    LOCK_MEMORY_FULL: "its memory for locks is full. Release locks, end sessions, or add memory",
     CATCH_UP_STUCK: "a replica cannot catch up with its leader. The node's log has the reason",
     PROCESS_SLOW: "its process keeps stalling. Check its CPU limit, the load and swapping",
     NETWORK_SLOW: "it is much farther from its peers than they are from each other. Check its "

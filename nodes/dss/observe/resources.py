@@ -1,4 +1,9 @@
-"""The memory and disk that this process may use, and how much of them is left."""
+"""The memory and disk that this process may use, and how much of them is left.
+
+Every role divides its memory limit in the same way (docs/reference/memory.md). The idle process,
+the requests and the Raft logs have fixed shares. A service compares an estimate of its state with
+the rest, and `Resources.headroom` catches what no estimate covers.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +19,8 @@ from typing import Final
 
 import msgspec
 
+from dss.base.errors import Overloaded
+from dss.base.limits import LOG_BUDGET_BYTES_MAX, MIB, NODE_BASE_BYTES
 from dss.base.tasks import BackgroundService
 
 SAMPLE_EVERY_S: Final = 0.2
@@ -23,7 +30,33 @@ TRIM_EVERY_SAMPLES: Final = 5
 That is at most once per second, because `malloc_trim` walks the whole heap.
 """
 DISK_PROBE_TIMEOUT_S: Final = 0.5
+STATE_BYTES_MIN: Final = 8 * MIB
+"""The memory for the state of a node whose limit does not even cover the fixed shares."""
 _M_ARENA_MAX: Final = -8
+
+
+class Usage(msgspec.Struct, frozen=True):
+    """The usage and capacity of one resource (memory or disk) on one node, in bytes."""
+
+    used: int
+    capacity: int
+
+    @property
+    def free(self) -> int:
+        return self.capacity - self.used
+
+    def __str__(self) -> str:
+        return f"{self.used // MIB} of {self.capacity // MIB} MiB"
+
+
+def log_budget(memory_limit: int) -> int:
+    """Return the bytes of memory that a node reserves for its Raft logs."""
+    return min(memory_limit // 8, LOG_BUDGET_BYTES_MAX)
+
+
+def request_budget(memory_limit: int) -> int:
+    """Return the bytes of memory that a node reserves for requests and responses."""
+    return memory_limit // 8
 
 
 class Resources(msgspec.Struct):
@@ -39,6 +72,29 @@ class Resources(msgspec.Struct):
     """How many samples have been taken."""
     reserved: int = 0
     """The part of `memory_limit` that belongs to other nodes in this process."""
+    snapshot_bytes: int = 0
+    """The extra memory that saving or installing the largest snapshot would need."""
+
+    @property
+    def state_budget(self) -> int:
+        """The memory for the node's replicated state and its snapshots."""
+        limit = self.memory_limit
+        fixed = NODE_BASE_BYTES + self.reserved + log_budget(limit) + request_budget(limit)
+        return max(STATE_BYTES_MIN, limit - fixed)
+
+    @property
+    def headroom(self) -> int:
+        """How much the process may grow before requests or a snapshot would lack memory."""
+        limit = self.memory_limit
+        return limit - request_budget(limit) - self.snapshot_bytes - self.resident
+
+    def full(self, subject: str, advice: str) -> Overloaded:
+        """Return the error for a request that would add to `subject`, such as "locks"."""
+        remedy = (
+            "dss serve a higher --memory-limit-mib" if self.reserved else "the nodes more memory"
+        )
+        message = f"the memory for {subject} is full; nothing was done. {advice}, or give {remedy}"
+        return Overloaded(message, retry_after_ms=1_000, resource="memory")
 
 
 def memory_limit(configured: int, root: Path = Path("/")) -> int:

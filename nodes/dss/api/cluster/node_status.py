@@ -30,7 +30,7 @@ from dss.config.nodes import NodeConfig
 from dss.consensus.host import Host
 from dss.engine.group import Group
 from dss.observe.metrics import Registry
-from dss.observe.resources import DiskProbe, resident_bytes
+from dss.observe.resources import DiskProbe, Usage, resident_bytes
 from dss.observe.traffic import Traffic, TrafficSample
 from dss.transport.ports import Transport
 
@@ -65,14 +65,14 @@ class NodeDisk(msgspec.Struct):
 
 
 class NodeCapacity(msgspec.Struct, omit_defaults=True):
-    """How full the node is, from 0 to 1. Near 1, a queue node refuses sends, whereas a cache node
-    evicts values and keeps working.
+    """How full the node is, from 0 to 1. Near 1, a lock node refuses new locks and a queue node
+    refuses sends, whereas a cache node evicts values and keeps working.
     """
 
     memory: float
-    """The used share of the memory for messages or cached values."""
+    """The used share of the memory for locks, messages or cached values."""
     disk: float | None = None
-    """The used share of the disk space for messages. Absent on cache nodes."""
+    """The used share of the disk space for messages. Only queue nodes have it."""
 
 
 class NodeGroups(msgspec.Struct):
@@ -200,11 +200,18 @@ class ServiceStatus(msgspec.Struct):
     unreached_homes: dict[str, NodeUnreachedHome] = {}
 
 
-def lock_status(service: LockService) -> ServiceStatus:
+def lock_status(service: LockService, memory: Usage) -> ServiceStatus:
     """Return the counts of a lock node's own replica."""
     status = service.status()
     names = {"locks_held": "locks", "holders": "held", "waiters": "waiting", "sessions": "sessions"}
-    return ServiceStatus({name: status.get(key, 0) for name, key in names.items()})
+    counts = {name: status.get(key, 0) for name, key in names.items()}
+    return ServiceStatus(counts, NodeCapacity(_used_share(memory.used, memory.capacity)))
+
+
+def lock_problems(memory: Usage) -> list[str]:
+    """Return the causes of the problems that a lock node finds in its own service."""
+    is_full = _used_share(memory.used, memory.capacity) >= FULL_SHARE
+    return [node_problems.LOCK_MEMORY_FULL] if is_full else []
 
 
 def queue_status(service: QueueService) -> ServiceStatus:

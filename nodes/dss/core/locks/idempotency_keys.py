@@ -51,6 +51,9 @@ class IdempotencyKeys:
     def __len__(self) -> int:
         return len(self._entries)
 
+    def __contains__(self, key: str) -> bool:
+        return key in self._entries
+
     def find(self, key: str, now_ms: int) -> KeyEntry | None:
         """Remove all expired keys, then return the entry for `key`, or None."""
         entries = self._entries

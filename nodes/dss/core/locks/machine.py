@@ -125,6 +125,10 @@ class LockMachine(LockRevocations):
         self.ended_holds.compact()
         return results
 
+    @property
+    def applied_index(self) -> int:
+        return self._index
+
     def take_wakes(self) -> list[Wake]:
         """Return and clear the final results of the lock requests that have stopped waiting."""
         wakes = self._wakes

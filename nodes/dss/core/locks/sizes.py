@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from dss.base.limits import RESULT_BYTES, RESULT_ITEM_BYTES, WAITER_BYTES, WAITER_ITEM_BYTES
+from dss.core.locks.history import Hold
 from dss.core.machine import Result
 
 
@@ -60,3 +61,9 @@ def _size(value: Any) -> int:
 
 def _text_size(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode())
+
+
+def hold_text_bytes(hold: Hold) -> int:
+    """Estimate the memory of a hold's strings. One wide character widens a whole string."""
+    text = f"{hold.name}{hold.owner}{hold.session_name}"
+    return len(text) if text.isascii() else 3 * len(text) + 32

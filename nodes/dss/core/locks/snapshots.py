@@ -24,7 +24,7 @@ from dss.base.levels import BASE_LEVEL, HOLDERS_LEVEL
 from dss.base.limits import SNAPSHOT_PIECE_ROWS
 from dss.core.locks.history import Hold
 from dss.core.locks.idempotency_keys import KeyEntry, KeyRow
-from dss.core.locks.sizes import size_of, size_of_pending_result
+from dss.core.locks.sizes import hold_text_bytes, size_of, size_of_pending_result
 from dss.core.locks.state import Lock, LockState, Session
 from dss.core.locks.waiters import Reservation, Waiter
 from dss.core.machine import SnapshotData, array_header, swap_state
@@ -115,11 +115,11 @@ class _State(msgspec.Struct, array_like=True, frozen=True):
     token: int
     ticket: int
     floor_ms: int
-    sessions: list[_SessionRow]
-    locks: list[_LockRow]
-    waiters: list[_WaiterRow]
-    history: list[Hold]
-    keys: list[KeyRow]
+    sessions: Iterable[_SessionRow]
+    locks: Iterable[_LockRow]
+    waiters: Iterable[_WaiterRow]
+    history: Iterable[Hold]
+    keys: Iterable[KeyRow]
     events: int
     level: int = BASE_LEVEL
 
@@ -140,7 +140,7 @@ _ROWS: Final[dict[str, msgspec.msgpack.Decoder[Any]]] = {
 _REPLACED: Final = (
     "level", "_token", "_ticket", "_floor_ms", "_sessions", "_locks", "_waiters", "_unconfirmed",
     "_reservations", "_due", "_due_serial", "held", "results_bytes", "waits_bytes", "ended_holds",
-    "keys",
+    "keys", "_text_bytes",
 )  # fmt: skip
 """The attributes that installing a snapshot replaces. The metric counters are left alone."""
 
@@ -235,10 +235,10 @@ def decode(data: SnapshotData) -> LockState:
                 f"the lock group's snapshot has version {number}, this node reads 1 to "
                 f"{SNAPSHOT_VERSION}: run the newer release"
             )
+        state = LockState()
+        _fill(state, found)
     except (msgspec.DecodeError, msgspec.ValidationError, ValueError) as error:
         raise CorruptData(f"this is not a snapshot of the lock group: {error}") from error
-    state = LockState()
-    _fill(state, found)
     return state
 
 
@@ -261,13 +261,12 @@ def _decode_state(data: SnapshotData) -> _State:
     return _State(**values)
 
 
-def _rows(section: msgspec.Raw, decoder: msgspec.msgpack.Decoder[list[Any]]) -> list[Any]:
+def _rows(section: msgspec.Raw, decoder: msgspec.msgpack.Decoder[list[Any]]) -> Iterator[Any]:
+    """Decode rows on demand, because they take more memory than the state built from them."""
     rows = msgspec.msgpack.decode(section, type=list[msgspec.Raw])
-    found: list[Any] = []
     for start in range(0, len(rows), SNAPSHOT_PIECE_ROWS):
         chunk = rows[start : start + SNAPSHOT_PIECE_ROWS]
-        found += decoder.decode(array_header(len(chunk)) + b"".join(chunk))
-    return found
+        yield from decoder.decode(array_header(len(chunk)) + b"".join(chunk))
 
 
 def _from_version_1(old: _State1) -> _State:
@@ -357,5 +356,6 @@ def _fill_lock(state: LockState, lock: Lock, holds: list[Hold]) -> None:
         hold.mode = lock.mode if lock.mode == hold.mode else intern(hold.mode)
         lock.used += hold.permits if lock.mode == "semaphore" else 0
         session.holds[hold.token] = hold
+        state._text_bytes += hold_text_bytes(hold)
         if hold.confirm_by_ms:
             state._unconfirmed[hold.token] = hold

@@ -15,7 +15,7 @@ from dss.base.session_ids import short_id
 from dss.core.locks.history import History, Hold
 from dss.core.locks.idempotency_keys import IdempotencyKeys
 from dss.core.locks.journal import Journal
-from dss.core.locks.sizes import size_of_waiter
+from dss.core.locks.sizes import hold_text_bytes, size_of_waiter
 from dss.core.locks.waiters import Reservation, Waiter, queue_index, queue_key
 
 
@@ -91,8 +91,8 @@ class LockState:
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
         "_due", "_due_serial", "_floor_ms", "_head_changed", "_locks", "_reservations", "_sessions",
-        "_ticket", "_token", "_unconfirmed", "_waiters", "ended_holds", "held", "journal", "keys",
-        "level", "results_bytes", "waits_bytes",
+        "_text_bytes", "_ticket", "_token", "_unconfirmed", "_waiters", "ended_holds", "held",
+        "journal", "keys", "level", "results_bytes", "waits_bytes",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -111,6 +111,7 @@ class LockState:
         # The locks whose wait queue lost its head during the command being applied.
         self._head_changed: dict[str, None] = {}
         self.held = 0
+        self._text_bytes = 0  # of all holds
         self.results_bytes = 0  # total over all sessions
         self.waits_bytes = 0  # estimated size of all waiters and reservations
         self.ended_holds = History()
@@ -128,6 +129,17 @@ class LockState:
     @property
     def locks(self) -> int:
         return len(self._locks)
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of the state and of its encoded snapshot.
+
+        No command's result depends on it. It omits the history and the events, which are small.
+        tests/unit/core/locks/test_lock_memory.py compares it with what CPython allocates.
+        """
+        holds = 370 * len(self._locks) + 370 * self.held + 3 * self._text_bytes
+        results = 5 * (self.results_bytes + self.keys.bytes)
+        return 1_280 * len(self._sessions) + holds + 3 * self.waits_bytes + results
 
     def find_lock(self, name: str) -> Lock | None:
         """Return the lock, or None if it has no holder or waiter. Callers must not modify it."""
@@ -306,6 +318,8 @@ class LockState:
             queued += self._check_queue(lock)
         sessions = self._sessions.values()
         assert len(tokens) == self.held == sum(len(each.holds) for each in sessions)
+        holds = [hold for each in sessions for hold in each.holds.values()]
+        assert self._text_bytes == sum(map(hold_text_bytes, holds))
         assert queued == sum(len(each.names) for each in self._waiters.values())
         assert queued == sum(each.wait_count for each in sessions)
         assert queued == sum(

@@ -28,7 +28,7 @@ from dss.base.limits import (
 from dss.core.locks import rejections
 from dss.core.locks.history import UPGRADED, Hold
 from dss.core.locks.journal import GAVE_UP, WAITING
-from dss.core.locks.sizes import size_of
+from dss.core.locks.sizes import hold_text_bytes, size_of
 from dss.core.locks.state import Lock, LockState, Session, is_compatible
 from dss.core.locks.wait_graph import find_deadlock, is_waited_for, precheck_cost
 from dss.core.locks.waiters import Reservation, Waiter, queue_index, queue_key, rank
@@ -83,6 +83,7 @@ class LockWaitQueues(LockState):
         hold = Hold(lock.name, session_id, session.name, owner, mode, token, now_ms)
         lock.holders[session.default_holder if owner == session_id else (session_id, owner)] = hold
         session.holds[token] = hold
+        self._text_bytes += hold_text_bytes(hold)
         if mode == "semaphore":
             hold.permits = permits
             lock.used += permits
@@ -130,6 +131,7 @@ class LockWaitQueues(LockState):
         del session.holds[hold.token]
         del lock.holders[session.id, hold.owner]
         self.held -= 1
+        self._text_bytes -= hold_text_bytes(hold)
         self._record_end(hold, UPGRADED)
         self._set_mode(lock, "exclusive", 0)
         result = self._grant(lock, session, hold.owner)
@@ -146,6 +148,7 @@ class LockWaitQueues(LockState):
         del session.holds[hold.token]
         del lock.holders[session.id, hold.owner]
         self.held -= 1
+        self._text_bytes -= hold_text_bytes(hold)
         self.releases += 1
         if lock.mode == "semaphore":
             lock.used -= hold.permits

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from dss.base.errors import NoQuorum, Overloaded
 from dss.base.ids import LOCK_GROUP
-from dss.base.limits import EVENT_STREAMS_MAX, STREAM_WATCHES_MAX
+from dss.base.limits import EVENT_STREAMS_MAX, SESSIONS_MAX, STREAM_WATCHES_MAX
 from dss.base.session_ids import displayed_owner
 from dss.core.locks.commands import EVERY_NAME
 from dss.core.locks.history import Hold
@@ -47,6 +47,7 @@ class LockEvents:
         self._consensus = consensus
         self._watchers: dict[str, dict[Watcher, bool]] = {}
         self._watched: dict[Watcher, dict[str, None]] = {}
+        self._watches = 0
         self._grant_watches = 0
         self._pushed = 0
         """The number of the last lock event that was scanned for `lock_granted` notifications."""
@@ -69,12 +70,13 @@ class LockEvents:
         """Notify `watcher` when `session` ends or loses a lock.
 
         If `grants` is True, also notify it when the session is granted a lock. A connection can
-        watch STREAM_WATCHES_MAX sessions. Further sessions are ignored.
+        watch STREAM_WATCHES_MAX sessions, and all together SESSIONS_MAX. Others are ignored.
         """
         sessions = self._watched.setdefault(watcher, {})
         if session not in sessions:
-            if len(sessions) >= STREAM_WATCHES_MAX:
+            if len(sessions) >= STREAM_WATCHES_MAX or self._watches >= SESSIONS_MAX:
                 return
+            self._watches += 1
             sessions[session] = None
         watchers = self._watchers.setdefault(session, {})
         if grants and not watchers.get(watcher):
@@ -90,6 +92,7 @@ class LockEvents:
             self._drop(session, watcher)
 
     def _drop(self, session: str, watcher: Watcher) -> None:
+        self._watches -= 1
         watchers = self._watchers[session]
         if watchers.pop(watcher):
             self._grant_watches -= 1

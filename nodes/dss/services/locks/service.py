@@ -27,8 +27,6 @@ from dss.core.locks.commands import (
     KEYED_CODEC,
     LOCAL_OPS,
     READ_OPS,
-    Acquire,
-    AcquireMany,
     Break,
     Keyed,
     Read,
@@ -69,8 +67,6 @@ class LockService:
     Args:
         read_timeout_ms: how long a read tries to reach a leader before failing with 503
             `no_quorum`. It should be about one election timeout.
-        entries_max: the number of sessions, holders and waiters at which the node refuses to add
-            more, or 0 if only the cluster's limits apply.
     """
 
     def __init__(
@@ -79,9 +75,7 @@ class LockService:
         transport: Transport,
         *,
         read_timeout_ms: int = 1_000,
-        entries_max: int = 0,
     ) -> None:
-        self._entries_max = entries_max
         self._consensus = consensus
         self._read_timeout_ms = read_timeout_ms
         self._tasks = TaskSet()
@@ -173,18 +167,6 @@ class LockService:
         session = command.session or secrets.token_hex(16)
         return SessionCreate(command.ttl_ms, command.name, session, command.process or process)
 
-    def _check_memory(self, command: object) -> None:
-        """Raise Overloaded if `command` needs memory, and the locks have used up their share."""
-        machine = lock_machine(self._consensus)
-        if machine is None or not isinstance(command, SessionCreate | Acquire | AcquireMany):
-            return
-        if machine.sessions + machine.held + machine.waiting >= self._entries_max:
-            raise Overloaded(
-                f"the memory for locks is full, at {self._entries_max:,} sessions, holders and "
-                "waiters. Release some, or give dss serve a higher --memory-limit-mib",
-                retry_after_ms=1_000,
-            )
-
     # --- streams ------------------------------------------------------------------------
 
     def submit_stream(
@@ -215,8 +197,6 @@ class LockService:
         for request_id, op, args in triples if untouched else triples[:admitted]:
             try:
                 command = decode(op, args)
-                if self._entries_max:
-                    self._check_memory(command)
             except DssError as error:
                 sink.respond(request_id, error.status, error.body())
                 untouched = False
@@ -295,8 +275,6 @@ class LockService:
         """
         if not valid:
             command = _validated(command)
-        if self._entries_max:
-            self._check_memory(command)
         if isinstance(command, SessionCreate) and command.session is None:
             command = self.new_session(command)
         return self._consensus.call(LOCK_GROUP, _keyed(command, key) if key else command)

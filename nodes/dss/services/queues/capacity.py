@@ -35,15 +35,15 @@ from dss.base.limits import (
     DISK_RESERVE_BYTES,
     DISK_RESERVE_DIVISOR,
     KIB,
-    LOG_BUDGET_BYTES_MAX,
     MIB,
     NODE_BASE_BYTES,
+    NODE_OVERDRAFT_DIVISOR,
     PAYLOAD_BUFFER_DIVISOR,
 )
 from dss.base.tasks import TaskSet
 from dss.core.queues.machine import QueueMachine
 from dss.engine.ports import Consensus
-from dss.observe.resources import Resources
+from dss.observe.resources import STATE_BYTES_MIN, Resources, Usage, log_budget, request_budget
 from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
 
@@ -64,21 +64,6 @@ AMPLE_MEASUREMENT_TTL_S: Final = 0.1
 store in this time. A measurement visits every partition, and costs more than a send.
 """
 HOUSEKEEPING_EVERY_S: Final = 1.0
-CAPACITY_BYTES_MIN: Final = 8 * MIB
-"""The minimum capacity for messages, used when the node's memory limit is too small to cover the
-process itself, the Raft logs and requests in flight.
-"""
-
-
-class Usage(msgspec.Struct, frozen=True):
-    """The usage and capacity of one resource (memory or disk) on one node, in bytes."""
-
-    used: int
-    capacity: int
-
-    @property
-    def free(self) -> int:
-        return self.capacity - self.used
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -93,6 +78,8 @@ class Report(msgspec.Struct, frozen=True):
     """The queue that used the most disk at the last check."""
     largest_copy: int = 0
     """The part of the used memory that is reserved for a snapshot of the largest partition."""
+    queues_bytes: int = 0
+    """The memory of the queues themselves, by which the capacity has been reduced."""
 
     @property
     def free(self) -> int:
@@ -101,16 +88,6 @@ class Report(msgspec.Struct, frozen=True):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Report).decode
-
-
-def log_budget(memory_limit: int) -> int:
-    """Return the bytes of memory that a queue node reserves for its Raft logs."""
-    return min(memory_limit // 8, LOG_BUDGET_BYTES_MAX)
-
-
-def request_budget(memory_limit: int) -> int:
-    """Return the bytes of memory that a queue node reserves for requests and responses."""
-    return memory_limit // 8
 
 
 class Capacity:
@@ -180,15 +157,27 @@ class Capacity:
         yield self.own()
         yield from self._peers.values()
 
+    def check_new_queue(self) -> None:
+        """Raise Overloaded if another queue would leave a node without memory for messages."""
+        for report in self.reports():
+            memory = report.memory
+            overdraft = memory.capacity // NODE_OVERDRAFT_DIVISOR
+            if memory.free + overdraft < 0 or report.queues_bytes > memory.capacity:
+                raise self.resources.full(
+                    "queues",
+                    f"On {report.node_id}, queues take {report.queues_bytes // MIB} MiB, and "
+                    f"messages {memory}. Delete or drain some queues",
+                )
+
     def _measure(self) -> Report:
         machines = self._partitions.all_machines()
         # A new payload is written to the log, and then to a file or a snapshot. Reserve the latter.
         can_spill = [machine.can_spill for machine in machines]
         copies = 1 if all(can_spill) else 2
-        overhead = sum([machine.overhead_bytes for machine in machines])
+        overhead = sum([machine.overhead_bytes for machine in machines]) // MIB * MIB
         machines = [machine for machine in machines if not machine.is_empty]
         copy_bytes = [machine.copy_bytes for machine in machines]
-        self.largest_copy = max(copy_bytes, default=0)
+        self.largest_copy = self.resources.snapshot_bytes = max(copy_bytes, default=0)
         reserve = min(DISK_RESERVE_BYTES, self.resources.disk_total // DISK_RESERVE_DIVISOR)
         stored = sum(machine.payload_bytes for machine in machines)
         disk_free = (self.resources.disk_free - reserve - sum(copy_bytes)) // copies
@@ -200,6 +189,7 @@ class Capacity:
             self._largest[0],
             self._largest[1],
             self.largest_copy,
+            overhead,
         )
 
     def _memory(self, machines: list[QueueMachine], has_buffers: bool, overhead: int) -> Usage:
@@ -208,9 +198,8 @@ class Capacity:
         stored = sum(machine.memory_bytes for machine in machines)
         spilling = [machine.payloads.memory for machine in machines if machine.can_spill]
         buffers = log_budget(limit) // PAYLOAD_BUFFER_DIVISOR if has_buffers else 0
-        budgets = log_budget(limit) + buffers + requests
         base = NODE_BASE_BYTES + self.resources.reserved + overhead
-        capacity = max(CAPACITY_BYTES_MIN, limit - base - budgets)
+        capacity = max(STATE_BYTES_MIN, self.resources.state_budget - buffers) - overhead
         used = stored - min(buffers, sum(spilling)) + self.largest_copy
         used += max(0, logs - log_budget(limit))
         self._unexplained = max(0, resident - base - logs - stored)

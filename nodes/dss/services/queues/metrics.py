@@ -12,8 +12,8 @@ from typing import Final
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.views import STATES
 from dss.observe.metrics import Registry
+from dss.observe.resources import Usage
 from dss.services.queues.admin.statistics import in_steps
-from dss.services.queues.capacity import Usage
 from dss.services.queues.service import QueueService
 
 Samples = dict[tuple[str, ...], float]

@@ -11,6 +11,7 @@ lookup cannot detect an outdated definition, so a change or deletion waits for t
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -54,7 +55,9 @@ class Registry:
         partitions: Partitions,
         levels: Levels,
         node_id: str,
+        check_new_queue: Callable[[], None],
     ) -> None:
+        self._check_new_queue = check_new_queue
         self._transport = transport
         self._levels = levels
         self._view = view
@@ -120,7 +123,9 @@ class Registry:
         if target is not None:
             await self._check_dead_letter_queue(command.name, target)
         previous = self._view.queues.get(command.name)
-        if previous is not None and command.settings.has_flow_control:
+        if previous is None:
+            self._check_new_queue()
+        elif command.settings.has_flow_control:
             self._check_no_moved_messages(previous)
         status, body = await self._propose(command)
         if status == Conflict.status and body["code"] == Invalid.code:

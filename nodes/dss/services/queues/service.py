@@ -76,7 +76,9 @@ class QueueService:
         self._scheduler = Scheduler(partitions, self.polls)
         self._letters = Letters(transport, partitions)
         levels = Levels(transport, view, partitions, config)
-        self._registry = Registry(transport, view, partitions, levels, config.node_id)
+        self._registry = Registry(
+            transport, view, partitions, levels, config.node_id, self.capacity.check_new_queue
+        )
         self._maintenance = Maintenance(
             transport, partitions, view, self._registry, lambda: view.queue_nodes
         )

@@ -264,3 +264,30 @@ def test_estimate_of_a_fair_queue__covers_keys_ids_and_later_buckets(allocated, 
     machine.shrink()
     machine.shrink()
     assert allocated() <= machine.memory_bytes + 4 * EMPTY_BYTES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_used", [False, True])
+@pytest.mark.parametrize(
+    "options", [{}, {"ordered": True}, {"fair": True}, {"rate": c.Rate(5, 1_000)}], ids=str
+)
+def test_empty_queues__are_cheap_and_accounted_before_and_after_a_restart(
+    allocated, options, is_used
+):
+    machines, settings = [QueueMachine(each) for each in range(32)], c.QueueSettings(**options)
+    allocated()
+    for machine in machines:
+        machine.set_level(0, 0, 6)
+        for number in range(1_000, 1_100):
+            name = f"customer-{number}"
+            apply(machine, c.Configure(name, number, number, settings, 0))
+            changed = replace(settings, dedup_window_ms=5_000)
+            apply(machine, c.Configure(name, number, number + 1, changed, 0))
+            if is_used and not machine.partition:
+                apply(machine, c.Send(name, number, (c.Message(BODY),)))
+            apply(machine, c.Purge(name))
+    for _ in range(2):
+        estimate = sum(machine.overhead_bytes for machine in machines)
+        assert 0.8 * allocated() <= estimate <= 100 * 20_000
+        for machine in machines:
+            machine.restore(machine.snapshot())

@@ -12,8 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from dss.base.limits import KIB, RECEIVE_BYTES_MAX
-from dss.observe.resources import Resources
-from dss.services.queues.capacity import request_budget
+from dss.observe.resources import Resources, request_budget
 
 COPIES: Final = 4
 """Each byte of a response takes up to this many bytes of memory, because encoding copies it."""

@@ -33,7 +33,8 @@ from dss.core.queues import views
 from dss.core.queues.commands import Redrive, Restore, Send, SendBodies, SendWithOptions
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.sizes import send_memory
-from dss.services.queues.capacity import Capacity, Report, Usage
+from dss.observe.resources import Usage
+from dss.services.queues.capacity import Capacity, Report
 from dss.services.queues.replicas.partitions import Partitions
 
 log = logging.getLogger("dss.queues")

@@ -17,7 +17,8 @@ from typing import Final
 
 from dss.base.errors import Overloaded
 from dss.base.limits import KIB
-from dss.services.queues.capacity import Capacity, request_budget
+from dss.observe.resources import request_budget
+from dss.services.queues.capacity import Capacity
 
 WINDOW_DIVISOR: Final = 16
 WAITING_DIVISOR: Final = 2

@@ -14,10 +14,11 @@ from dss.core.queues import sizes
 from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings, RestoredMessage
 from dss.core.queues.receipts import receipt
 from dss.observe.metrics import Registry
+from dss.observe.resources import Usage
 from dss.services.queues import metrics
 from dss.services.queues.admin.peek import PeekRequest
 from dss.services.queues.admin.restore import RestoreRequest, SavedMessage
-from dss.services.queues.capacity import REPORT_EVERY_S, Usage
+from dss.services.queues.capacity import REPORT_EVERY_S
 from dss.services.queues.send.admission import OMITTED_REASON
 
 LARGE = Message(bytes(MIB))
