@@ -622,7 +622,7 @@ class Node:
         self._nodes = view.nodes
         host.wall_clock = WallClock(host, view.queue_node_count)
         self._services += [host.wall_clock, view, queues, LevelUpgrader(host)]
-        self._services.append(SavedMetadata(view, self.installation, Path(data_dir.path)))
+        self._services.append(SavedMetadata(links, view, self.installation, Path(data_dir.path)))
         self._routes += queues_api.routes(queues)
         self._service_problems = lambda: node_status.queue_problems(queues, host)
         return lambda: node_status.queue_status(queues)

@@ -97,6 +97,8 @@ class PartitionModel:
         self.sent: dict[int, bytes] = {}
         """The encoded payload of every message that was ever stored, by sequence number."""
         self.counts: Counter[str] = Counter()
+        self._dropped: list[int] = []
+        """The incarnation of each `Drop` from feature level 6 on."""
         self.queues: dict[str, QueueModel] = {}
         self.acked: dict[int, bytes] = {}
         self.discarded: dict[int, bytes] = {}
@@ -189,6 +191,7 @@ class PartitionModel:
                 assert status == self._configure(command), f"{command}: {status}"
             elif isinstance(command, Drop):
                 self._drop(command.queue, command.incarnation)
+                self._dropped += [command.incarnation] * (self.level >= INSTALLATION_LEVEL)
             elif not self._queues_exist(command):
                 assert status in (404, 503), f"{command}: {status}, and there is no queue"
             elif isinstance(command, Redrive) and self._has_limited_target(command):
@@ -352,6 +355,10 @@ class PartitionModel:
         name, settings = command.queue, command.settings
         assert self.level >= FLOW_CONTROL_LEVEL or not settings.has_flow_control, command
         queue = self.queues.get(name)
+        is_outdated = command.drops is not None and command.drops < len(self._dropped)
+        if queue is None and is_outdated and command.incarnation <= max(self._dropped):
+            self.counts["revivals_refused"] += 1
+            return 404
         if queue is None or queue.incarnation < command.incarnation:
             if queue and (queue.messages or queue.dead) and self.level >= INSTALLATION_LEVEL:
                 self.counts["replacements_refused"] += 1

@@ -55,7 +55,8 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
         for name, queue in sorted(machine._queues.items())
     ]
     head = (machine.level, machine._sequence, machine._token, machine._wall_offset_ms)
-    return msgspec.msgpack.encode((head, machine._has_wall_clock, queues))
+    drops = machine.drops, machine._dropped
+    return msgspec.msgpack.encode((head, machine._has_wall_clock, drops, queues))
 
 
 class ObservedPartition(ObservedInPieces):

@@ -30,7 +30,9 @@ def recreator(load: QueueWorkload) -> User:
     """Create a queue again and again, but delete its predecessor only some of the time."""
     for incarnation in count(1):
         yield load.rng.expovariate(1.0) * 1_000.0
-        yield Configure(RECREATED, incarnation, incarnation, QueueSettings())
+        # Every third time, the proposer's metadata still lists the predecessor.
+        listed = incarnation - (incarnation % 3 == 0)
+        yield Configure(RECREATED, listed, listed, QueueSettings(), drops=incarnation % 4)
         if load.rng.random() < 0.7:
             yield Send(RECREATED, incarnation, (Message(load.next_body()),))
         if load.rng.random() < 0.4:

@@ -16,7 +16,7 @@ LIMITS = {f"held_by_{name}" for name in ("max_in_flight", "rate", "key_max_in_fl
 EVENTS = {
     "held_by_partition", "fair_ties", "fair_ordered", "keys_postponed", "buckets_changed",
     "refill_entries", "limited_targets", "unique_merged", "unique_after_lease", "unique_after_ttl",
-    "backups_restored", "restore_retries", "replacements_refused",
+    "backups_restored", "restore_retries", "replacements_refused", "revivals_refused",
 }  # fmt: skip
 
 

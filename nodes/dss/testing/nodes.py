@@ -51,7 +51,7 @@ async def _empty_queues(service: QueueService) -> None:
         submitted = [
             service.partitions.submit(partition, command)
             for partition in range(service.partitions.count)
-            for command in (Drop(entry.name, entry.incarnation), configure(entry))
+            for command in (Drop(entry.name, entry.incarnation), configure(entry, drops=None))
         ]
         for status, body in await asyncio.gather(*submitted):
             if status >= 400:

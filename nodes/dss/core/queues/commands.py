@@ -223,6 +223,11 @@ class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
     settings: QueueSettings
     home: Counter | None = None
     """The only partition that may deliver the messages of a queue with flow control."""
+    drops: Counter | None = None
+    """How many of the partition's `Drop`s the proposer's metadata is known to reflect. From feature
+    level 6, a queue that a later `Drop` may have deleted is not created again. None skips the
+    check.
+    """
 
 
 class Drop(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -59,7 +59,7 @@ from dss.core.queues.commands import (
     queue_codec,
 )
 from dss.core.queues.invariants import check_queue
-from dss.core.queues.partition import DONE, problem
+from dss.core.queues.partition import DONE, problem, unknown_queue
 from dss.core.queues.queue import Queue
 from dss.core.queues.receives import Receives
 from dss.core.queues.records import DELAYED, LEASED, Counters, Record
@@ -75,7 +75,7 @@ _UNUSED: Final = Counters()
 _REPLACED: Final = (
     "level", "payloads", "_sequence", "_token", "_queues", "_in_use", "_totals", "_timers",
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
-    "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms",
+    "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms", "drops", "_dropped",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
@@ -86,6 +86,8 @@ class QueueMachine(Restores, Receives, Settlements):
     def __init__(self, partition: int) -> None:
         super().__init__(partition)
         self.codec: CommandCodec = queue_codec()
+        self.drops = self._dropped = 0
+        """The number of `Drop`s from feature level 6 on, and their highest incarnation."""
         self._expire_proposed_ms: int | None = None
         """When the leader last proposed an `Expire` command, so that it can retry a lost one. None
         if a log entry has been applied since.
@@ -199,7 +201,8 @@ class QueueMachine(Restores, Receives, Settlements):
         queues = [self._queues[name] for name in sorted(self._queues)]
         state = (self._sequence, queues, self.level, self._token, self.payloads, self._log_ms)
         if self.can_spill:
-            return snapshots.state_pieces(*state, (self._wall_offset_ms, self._has_wall_clock))
+            wall_clock = self._wall_offset_ms, self._has_wall_clock
+            return snapshots.state_pieces(*state, wall_clock, (self.drops, self._dropped))
         return legacy_snapshots.state_pieces(*state)
 
     def restore(self, data: SnapshotData) -> None:
@@ -240,6 +243,7 @@ class QueueMachine(Restores, Receives, Settlements):
         if isinstance(state, snapshots.PartitionState):
             spilled, payloads = state.spilled, snapshots.load_payloads(state)
             self._wall_offset_ms, self._has_wall_clock = state.wall_clock
+            self.drops, self._dropped = state.drops
         else:
             spilled, payloads = 0, {each: payloads[each] for each in sorted(payloads)}
         self.payloads = PayloadBuffer(spilled, state.sequence, payloads)
@@ -518,6 +522,9 @@ class QueueMachine(Restores, Receives, Settlements):
     def _configure(self, command: Configure) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None:
+            is_outdated = command.drops is not None and command.drops < self.drops
+            if is_outdated and command.incarnation <= self._dropped:
+                return unknown_queue(command.queue)
             if len(self._queues) >= QUEUES_MAX:
                 return problem(429, "too_many_queues", f"there are {QUEUES_MAX} queues, the limit")
         elif command.incarnation == queue.incarnation:
@@ -559,6 +566,8 @@ class QueueMachine(Restores, Receives, Settlements):
         self._schedule_refill(queue.name)
 
     def _drop(self, command: Drop) -> Result:
+        if self.level >= INSTALLATION_LEVEL:
+            self.drops, self._dropped = self.drops + 1, max(self._dropped, command.incarnation)
         queue = self._queues.get(command.queue)
         if queue is not None and queue.incarnation <= command.incarnation:
             self._delete_queue(queue)

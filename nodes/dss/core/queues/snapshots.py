@@ -100,6 +100,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """The payloads of the newer messages, as encoded (sequence number, payload) pairs."""
     wall_clock: tuple[int, bool] = (0, False)
     """Unix time minus log time, and whether new delays use it. Omitted below feature level 5."""
+    drops: tuple[int, int] = (0, 0)
+    """The number of `Drop`s, and their highest incarnation. Omitted if there were none."""
 
 
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
@@ -117,11 +119,13 @@ def state_pieces(
     payloads: PayloadBuffer,
     log_ms: int,
     wall_clock: tuple[int, bool],
+    drops: tuple[int, int],
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
     # Read the buffer's state now: a spill may end while the thread runs.
     spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
     tail = [msgspec.msgpack.encode(wall_clock)] if level >= TIMERS_LEVEL else []
+    tail += [msgspec.msgpack.encode(drops)] if any(drops) else []
 
     def pieces() -> Iterator[bytes]:
         yield begin_array((FORMAT, sequence, level, token, spilled), 2 + len(tail))

@@ -3,20 +3,28 @@
 With its saved copy, the node is like one that was cut off from the lock nodes and kept running. Its
 view is not current, so it bootstraps, moves and deletes no replica, and reports no queue as
 missing. Only the installation id ties the copy to a cluster, so this needs feature level 6.
+
+A copy may list a queue that has been deleted since. A partition that has dropped the queue refuses
+to create it again (`Configure.drops`). In case it has missed the deletion too, a node without lock
+nodes also takes the newest copy of the queue nodes that it reaches.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from dss.base.errors import ConfigProblem
 from dss.base.tasks import BackgroundService
+from dss.core.metadata.commands import Sync
 from dss.services.installation import Installation
 from dss.services.metadata.copy_file import MetadataCopy, read_copy, write_copy
 from dss.services.metadata.view import MetadataView
+from dss.transport.ports import Transport
+from dss.transport.rpc import Method
 
 log = logging.getLogger("dss.metadata")
 
@@ -26,29 +34,47 @@ SAVE_INTERVAL_S: Final = 0.1
 SAVE_BYTES_PER_S: Final = 500_000
 """These two limit the disk writes while queues change often."""
 SAVE_RETRY_S: Final = 5.0
+EXCHANGE_INTERVAL_S: Final = 1.0
+
+NEWER_COPY: Final = Method[int, MetadataCopy | None]("metadata.newer_copy", 1_000)
+"""The RPC that returns a queue node's copy of the metadata, if it is above the given version."""
 
 
 class SavedMetadata(BackgroundService):
-    def __init__(self, view: MetadataView, installation: Installation, path: Path) -> None:
+    def __init__(
+        self, transport: Transport, view: MetadataView, installation: Installation, path: Path
+    ) -> None:
         super().__init__()
         self._view, self._installation, self._path = view, installation, path
+        self._transport = transport
+        self._saved: MetadataCopy | None = None
+        """The copy that this process found at its start."""
         self._changed = asyncio.Event()
         view.on_change(self._changed.set)
 
+    async def start(self) -> None:
+        self._saved = await asyncio.to_thread(read_copy, self._path)
+        NEWER_COPY.serve(self._transport, lambda _, version: self._newer_than(version))
+        await super().start()
+
     async def _run(self) -> None:
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(REGISTRATION_WAIT_S):
                 await self._wait_for_registration()
-        except TimeoutError:
-            if (version := await self._use_copy()) > await self._wait_for_registration():
-                problem = ConfigProblem(
-                    f"this node has version {version} of the metadata, which the lock nodes never "
-                    "reached, so their data is an older copy. Put their latest data directories "
-                    "back. If those are lost, stop all nodes, and run dss recover"
-                )
-                self._view.on_reverted(problem)
-                return
-        await self._keep_saving()
+        if self._view.registered_at is None:
+            log.info("no quorum of lock nodes responds: looking for a saved copy of the metadata")
+            await self._use_newest(self._saved)
+        self._saved = None
+        self._tasks.spawn(self._follow_peers())
+        if await self._is_reverted():
+            problem = ConfigProblem(
+                f"this node has version {self._view.version} of the metadata, which the lock nodes "
+                "never reached, so their data is an older copy. Put their latest data directories "
+                "back. If those are lost, stop all nodes, and run dss recover"
+            )
+            self._view.on_reverted(problem)
+        else:
+            await self._keep_saving()
 
     async def _wait_for_registration(self) -> int:
         while self._view.registered_at is None:
@@ -56,16 +82,42 @@ class SavedMetadata(BackgroundService):
             await self._changed.wait()
         return self._view.registered_at
 
-    async def _use_copy(self) -> int:
-        """Give the saved copy to the view. Return its version, or 0 if there is no valid copy."""
-        copy, own = await asyncio.to_thread(read_copy, self._path), self._installation
+    async def _is_reverted(self) -> bool:
+        """Wait for the lock nodes, and return True if this node is ahead of them."""
+        registered_at = await self._wait_for_registration()
+        # The view may have advanced since the registration, so only a later read is evidence.
+        while (version := self._view.version) > registered_at:
+            status, body = await self._view.propose(Sync())
+            if status == 200:
+                return bool(version > body["version"])
+            await asyncio.sleep(EXCHANGE_INTERVAL_S)
+        return False
+
+    async def _follow_peers(self) -> None:
+        while True:
+            await asyncio.sleep(EXCHANGE_INTERVAL_S)
+            if self._view.is_cut_off:
+                await self._use_newest()
+
+    async def _use_newest(self, saved: MetadataCopy | None = None) -> None:
+        view = self._view
+        copies, _ = await NEWER_COPY.call_each(self._transport, view.queue_nodes, view.version)
+        for copy in (*copies.values(), saved):
+            self._use(copy)
+
+    def _use(self, copy: MetadataCopy | None) -> None:
+        """Give `copy` to the view, if it belongs to this cluster."""
+        own = self._installation
         if copy is None or copy.state.installation is None or own.is_disputed():
-            return 0
-        if (copy.state.installation.id, copy.recoveries) != (own.id, own.recoveries):
-            return 0
-        log.info("no quorum of lock nodes responds: using the saved copy of the metadata")
-        self._view.adopt(copy.state)
-        return copy.state.version
+            return
+        if (copy.state.installation.id, copy.recoveries) == (own.id, own.recoveries):
+            self._view.adopt(copy.state)
+
+    def _newer_than(self, version: int) -> MetadataCopy | None:
+        copy = MetadataCopy(self._view.state, self._installation.recoveries)
+        if self._saved is not None and self._saved.state.version > copy.state.version:
+            copy = self._saved
+        return copy if copy.state.version > version else None
 
     async def _keep_saving(self) -> None:
         while True:

@@ -138,6 +138,11 @@ class MetadataView:
         """
         return self.registered_at is not None and self.version >= self.registered_at
 
+    @property
+    def is_cut_off(self) -> bool:
+        """True if this process has not registered yet, or has no link to a lock node."""
+        return self.registered_at is None or not any(map(self._transport.peer, self._lock_nodes))
+
     async def start(self) -> None:
         self._transport.on_link(self._on_link)
         self._tasks.spawn(self._register())

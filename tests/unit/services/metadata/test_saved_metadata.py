@@ -29,7 +29,7 @@ async def restarted(path):
     def add_service(node):
         installation = Installation(replace(node.config, data_dir=str(path)), "", node.transport)
         installation.adopt(first.view.state.installation.id)
-        node.services.append(saved.SavedMetadata(node.view, installation, path))
+        node.services.append(saved.SavedMetadata(node.transport, node.view, installation, path))
         return node.services[-1]
 
     world = World(partitions=2)
@@ -81,7 +81,8 @@ def test_flawed_copy__is_ignored(tmp_path, flaw):
             else:
                 stranger = replace(world.nodes["lock-1"].peer, lineage=Lineage("other"))
                 assert service._installation.refusal(stranger)
-            assert await service._use_copy() == node.view.version == 0
+            service._use(read_copy(tmp_path))
+            assert node.view.version == 0
 
     run(scenario())
 

@@ -5,6 +5,9 @@ partition misses that update, its leader also reconciles it.
 
 A queue is dropped only if the metadata records its deletion. If the metadata has never heard of a
 queue, the lock nodes' data was reverted, and this node stops to protect the queue's messages.
+
+A partition refuses to create a queue that it may have dropped, because the leader's metadata could
+be outdated. The leader then refreshes its metadata, and retries if the queue still exists.
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ class Reconciler:
         self._partitions = partitions
         self._due = asyncio.Event()
         self._in_flight: dict[int, asyncio.Future[list[Result]]] = {}
+        self._known_drops: dict[int, int] = {}
+        """`Configure.drops` for each partition."""
         self._tasks = TaskSet()
 
     def start(self) -> None:
@@ -84,7 +89,8 @@ class Reconciler:
 
     def _reconcile(self, partition: int) -> None:
         view, machine = self._view, self._partitions.machines[partition]
-        commands = islice(reconcile_commands(view.state, view.queues, machine), COMMANDS_MAX)
+        drops = self._known_drops.get(partition, 0)
+        commands = islice(reconcile_commands(view.state, view.queues, machine, drops), COMMANDS_MAX)
         if pending := [self._partitions.submit(partition, command) for command in commands]:
             results = self._in_flight[partition] = asyncio.gather(*pending)
             results.add_done_callback(partial(self._on_done, partition))
@@ -94,7 +100,16 @@ class Reconciler:
         del self._in_flight[partition]
         if results.cancelled() or results.exception() is not None:
             return
-        if any(status < 400 for status, _ in results.result()):
+        statuses = {status for status, _ in results.result()}
+        if min(statuses) < 400:
+            self._due.set()
+        if 404 in statuses and not self._tasks.is_running("drops"):
+            self._tasks.spawn(self._learn_drops(), "drops")
+
+    async def _learn_drops(self) -> None:
+        drops = {number: machine.drops for number, machine in self._partitions.machines.items()}
+        if await self._view.refresh():
+            self._known_drops = drops
             self._due.set()
 
 
@@ -114,7 +129,7 @@ def is_unknown(state: State, queues: dict[str, QueueEntry], name: str, incarnati
 
 
 def reconcile_commands(
-    state: State, queues: dict[str, QueueEntry], machine: QueueMachine
+    state: State, queues: dict[str, QueueEntry], machine: QueueMachine, drops: int = 0
 ) -> Iterator[Configure | Drop]:
     """Yield the commands that make a partition's queues match the metadata, which may be stale."""
     here = machine.queues()
@@ -123,10 +138,10 @@ def reconcile_commands(
             yield Drop(name, incarnation)
     for name, entry in queues.items():
         if here.get(name, (0, 0)) < (entry.incarnation, entry.version):
-            yield configure(entry)
+            yield configure(entry, drops)
 
 
-def configure(entry: QueueEntry) -> Configure:
+def configure(entry: QueueEntry, drops: int | None = 0) -> Configure:
     """Return the command that creates or updates a queue in a partition, from its definition."""
     home = entry.layout[0] if entry.settings.has_flow_control else None
-    return Configure(entry.name, entry.incarnation, entry.version, entry.settings, home)
+    return Configure(entry.name, entry.incarnation, entry.version, entry.settings, home, drops)
