@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import socket
 import sys
+from contextlib import suppress
 from typing import Any, Final
 
 _PROGRESS_BYTES_MIN: Final = 512
 """The kernel of a paused peer still acknowledges pings, so a few bytes do not count as progress."""
+_BYTES_ACKED: Final = slice(120, 128)
+"""The field `tcpi_bytes_acked` of Linux's `struct tcp_info`."""
 
 
 def unacknowledged_bytes(sock: Any) -> int:
@@ -24,6 +28,22 @@ def unacknowledged_bytes(sock: Any) -> int:
             if error.errno is None:  # raised by a signal handler
                 raise
     return int.from_bytes(size, sys.byteorder)
+
+
+def acknowledged_bytes(sock: Any) -> int:
+    """Return how much a peer has received. It is 0 after a close, and on systems besides Linux."""
+    info = b""
+    if sys.platform == "linux" and sock is not None:
+        with suppress(OSError, ValueError):
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
+    return int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+
+
+def limit_send_queue(sock: Any, size: int) -> None:
+    """On Linux, make the kernel hold at most `size` unsent bytes. Those in flight do not count."""
+    if sys.platform == "linux" and sock is not None:
+        with suppress(OSError, ValueError):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
 
 
 class SendProgress:

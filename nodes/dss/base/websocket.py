@@ -423,6 +423,34 @@ class WebSocketConnection(FrameParser):
             self.abort()
 
 
+class Pongs:
+    """Learns from a connection's pongs how far its peer has read.
+
+    Attributes:
+        echoed: the number of the last ping that the peer has read.
+        progress_reports: how often the peer has reported that it is reading a long message.
+    """
+
+    __slots__ = ("_connection", "_pings", "echoed", "progress_reports")
+
+    def __init__(self, connection: WebSocketConnection) -> None:
+        self._connection = connection
+        self._pings = self.echoed = self.progress_reports = 0
+        connection.on_pong = self._on_pong
+
+    def ping(self) -> int:
+        """Send a ping behind all output so far, and return its number."""
+        self._pings += 1
+        self._connection.ping(b"%d" % self._pings)
+        return self._pings
+
+    def _on_pong(self, payload: bytes) -> None:
+        if payload == PROGRESS:
+            self.progress_reports += 1
+        elif payload.isdigit():
+            self.echoed = int(payload)
+
+
 def _ignore(payload: bytes) -> None:
     """Discard a message. Replaces the receive callback once the connection has ended."""
 

@@ -53,7 +53,7 @@ from dss.base.limits import (
     STREAM_MESSAGE_BYTES_MAX,
     STREAM_OUTBOX_BYTES_MAX,
 )
-from dss.base.websocket import GOING_AWAY, INVALID_DATA, WebSocketConnection
+from dss.base.websocket import GOING_AWAY, INVALID_DATA, Pongs, WebSocketConnection
 from dss.observe.logs import log_unexpected
 from dss.observe.metrics import Registry
 from dss.observe.traffic import ERROR_STATUS_MIN, StreamMetrics
@@ -242,6 +242,9 @@ class StreamConnection:
         if responses:
             self._responses = []
             self._send(responses)
+
+    def watch_pongs(self) -> Pongs:
+        return Pongs(self._websocket)
 
     def drain(self) -> None:
         """Stop accepting requests, and close as soon as all accepted ones have their response."""

@@ -114,7 +114,9 @@ class QueueStream(StreamDispatcher):
         super().__init__(connection)
         self._service = service
         self._sends = sends
-        self._client = Client.of(connection.transport, "stream", *connection.identity)
+        self._client = Client.of(
+            connection.transport, "stream", *connection.identity, pongs=connection.watch_pongs()
+        )
         compact, packed = connection.compact, connection.compact and connection.reads_secrets
         self._render_settled = queue_compact.render_settled if compact else render_settled
         self._render_received = queue_compact.render_received if packed else render_received

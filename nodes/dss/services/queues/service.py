@@ -28,6 +28,7 @@ from dss.services.queues.levels import Levels
 from dss.services.queues.payloads import PayloadLoader
 from dss.services.queues.polls import Polls
 from dss.services.queues.receive.consumers import NO_CLIENT, Client, Consumers
+from dss.services.queues.receive.downlinks import Downlinks
 from dss.services.queues.receive.receive_budget import ReceiveBudget
 from dss.services.queues.receive.receiver import Receiver, ReceiveRequest
 from dss.services.queues.receive.settlements import Settlements
@@ -83,6 +84,7 @@ class QueueService:
             transport, partitions, view, self._registry, lambda: view.queue_nodes
         )
         self.management = Management(partitions, self._letters, self._maintenance)
+        self._downlinks = Downlinks(partitions)
         self.settlements = Settlements(
             partitions,
             self._registry,
@@ -90,6 +92,7 @@ class QueueService:
             self.counts,
             self._maintenance.used,
             admission.limit_reason,
+            self._downlinks.confirm,
         )
         self._statistics = Statistics(transport, partitions, self._layout)
         self.history = History(consensus, transport, partitions, lambda: view.queue_nodes)
@@ -148,6 +151,7 @@ class QueueService:
         self._leaders.stop()
         self.polls.stop()
         self._receiver.stop()
+        self._downlinks.stop()
         self.payloads.stop()
         await self.moves.stop()
         await self.history.stop()
@@ -261,12 +265,14 @@ class QueueService:
             client: the connection to list as a consumer of the queue.
             provisional: see `Receive.provisional`.
         """
-        await self._maintenance.touch(queue)
+        entry = await self._registry.get(queue)
+        self._maintenance.used(entry)
         request = ReceiveRequest(
             queue,
             max_messages,
             visibility_ms,
             wait_ms > 0,
+            self._downlinks.window(client, provisional),
             with_secret=True,
             provisional=provisional,
         )
@@ -277,6 +283,8 @@ class QueueService:
         finally:
             consumer.end_receive(len(leased), visibility_ms)
         if leased:
+            lease_ms = visibility_ms or entry.settings.visibility_ms
+            self._downlinks.track(client, provisional, queue, leased, lease_ms)
             counts = self.counts[queue]
             counts.received += len(leased)
             counts.redelivered += len([one for one in leased if one.delivered.deliveries > 1])

@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from dss.base.limits import CONSUMERS_MAX, LIST_ITEMS_MAX
+from dss.base.websocket import Pongs
 from dss.services.metadata.view import MetadataView
 from dss.transport.ports import Transport
 from dss.transport.rpc import Method
@@ -46,13 +47,21 @@ class Client(msgspec.Struct, frozen=True):
     """The id that the client sent, or ""."""
     name: str
     process: str = ""
+    pongs: Pongs | None = None
 
     @classmethod
-    def of(cls, connection: asyncio.BaseTransport | None, protocol: str, *identity: str) -> Client:
+    def of(
+        cls,
+        connection: asyncio.BaseTransport | None,
+        protocol: str,
+        *identity: str,
+        pongs: Pongs | None = None,
+    ) -> Client:
         """Describe a connection, given the id, name and process that its client sent."""
         address = connection.get_extra_info("peername") if connection is not None else None
         host, port = address[:2] if address else ("", 0)
-        return cls(connection, protocol, host, port, *identity)
+        client_id, name, process = (*identity, "")[:3]
+        return cls(connection, protocol, host, port, client_id, name, process, pongs)
 
     @property
     def is_connected(self) -> bool:

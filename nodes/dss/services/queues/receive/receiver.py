@@ -80,7 +80,7 @@ class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
     visibility_ms: int | None
     interested: bool
     bytes_max: int = RECEIVE_BYTES_MAX
-    """The response size that the requesting node has memory for. Older releases ignore it."""
+    """The response size that the client's link and its node can take. Older releases ignore it."""
     above: Rank | None = None
     """If set, lease nothing unless a message has a higher rank. Older releases ignore it."""
     with_secret: bool = False
@@ -341,7 +341,7 @@ class Receiver:
         """Lease messages from one peer. Return None if the call fails."""
         requested_s = asyncio.get_running_loop().time()
         try:
-            limited = replace(request, bytes_max=self._budget.allowance())
+            limited = replace(request, bytes_max=min(request.bytes_max, self._budget.allowance()))
             call = RECEIVE.send(self._transport, node, limited)
             response = await self._await_or_release(request.queue, call, _decode_response)
         except DssError as error:

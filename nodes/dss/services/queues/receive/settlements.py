@@ -61,6 +61,7 @@ class Settlements:
         counts: each queue's operation counts, which this object updates.
         used: resets the idle timer of a queue.
         limit_reason: returns the text to store as the reason of a nack or a reject.
+        confirm: records that the responses with these receipts have reached their client.
     """
 
     def __init__(
@@ -71,7 +72,9 @@ class Settlements:
         counts: defaultdict[str, Counts],
         used: Callable[[QueueEntry], None],
         limit_reason: Callable[[str], str],
+        confirm: Callable[[Sequence[str]], None],
     ) -> None:
+        self._confirm = confirm
         self._partitions = partitions
         self._registry = registry
         self._scheduler = scheduler
@@ -187,6 +190,7 @@ class Settlements:
         final_delivery: bool = False,
     ) -> list[Outcome]:
         """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
+        self._confirm(receipts)  # An extension for the transfer must not overwrite this one.
         outcomes = await self._submit(
             queue,
             receipts,
@@ -216,6 +220,7 @@ class Settlements:
         `settle` submits the command, such as an ack or a nack. If the caller knows that all
         receipts belong to one partition, `parsed` gives the arguments for `settle`.
         """
+        self._confirm(receipts[:: max(1, len(receipts) - 1)])  # the first and the last
         self._used(await self._registry.get(queue))
         outcomes, shares = self._split_by_partition(receipts, parsed or parse_receipts(receipts))
         if piggyback:
