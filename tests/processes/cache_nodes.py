@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
+import itertools
 import threading
 import time
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from cluster_process import request
@@ -48,6 +51,29 @@ class CacheNodes(NodeProcesses):
             (line,) = (line for line in lines if line.startswith(metric))
             total += float(line.split()[-1])
         return total
+
+
+@asynccontextmanager
+async def load_balancer(nodes, names):
+    """Yield a URL whose connections go to the nodes in turn. The list `names` may change."""
+    ports = (nodes.port(names[n % len(names)]) for n in itertools.count())
+
+    async def copy(reader, writer):
+        with suppress(OSError):
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+        writer.close()
+
+    async def accept(reader, writer):
+        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", next(ports))
+        await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
+
+    tasks = []
+    async with await asyncio.start_server(
+        lambda *ends: tasks.append(asyncio.create_task(accept(*ends))), "127.0.0.1", 0
+    ) as server:
+        yield nodes.url("cache-1").rpartition(":")[0] + f":{server.sockets[0].getsockname()[1]}"
+        await asyncio.gather(*tasks)
 
 
 class CacheClient(threading.Thread):

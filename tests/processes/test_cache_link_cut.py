@@ -8,14 +8,18 @@ import itertools
 import json
 import math
 import random
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, nullcontext
 
 import pytest
+from cache_nodes import load_balancer
 from cluster_process import dss, request
 from fault_proxy import DROP, FaultProxy
 from node_processes import NodeProcesses
 from waiting import run
 
+from dss.cli.backup.cache_export import CacheFetcher
+from dss.cli.common.cache_requests import cache_request
+from dss.cli.common.http import HttpClient, Problem
 from dss.client import Conflict, connect, sync
 from dss.client.cache import large_values
 from dss.client.cache.cache import Cache
@@ -61,29 +65,6 @@ def cut(tmp_path_factory):
 
 def status_of(nodes):
     return dss("status", "--json", "--endpoints", nodes.endpoints())
-
-
-@asynccontextmanager
-async def load_balancer(nodes):
-    """Yield a URL whose connections go to the cache nodes in turn."""
-    ports = itertools.cycle(map(nodes.port, HOMES))
-
-    async def copy(reader, writer):
-        with suppress(OSError):
-            while data := await reader.read(1 << 16):
-                writer.write(data)
-        writer.close()
-
-    async def accept(reader, writer):
-        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", next(ports))
-        await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
-
-    tasks = []
-    async with await asyncio.start_server(
-        lambda *ends: tasks.append(asyncio.create_task(accept(*ends))), "127.0.0.1", 0
-    ) as server:
-        yield nodes.url("cache-1").rpartition(":")[0] + f":{server.sockets[0].getsockname()[1]}"
-        await asyncio.gather(*tasks)
 
 
 class Recorder:
@@ -196,7 +177,7 @@ def test_every_cache_method__works(cut, kind):
         async with AsyncExitStack() as stack:
             url = cut.url("cache-1")
             if kind == "balanced":
-                url = await stack.enter_async_context(load_balancer(cut))
+                url = await stack.enter_async_context(load_balancer(cut, HOMES))
             if kind == "blocking":
                 client = sync.connect(url)
                 stack.push_async_callback(asyncio.to_thread, client.close)
@@ -289,12 +270,61 @@ def test_status__names_only_the_link(cut):
     assert any("link between cache-1 and cache-2" in line for line in summary["problems"])
 
 
-def test_cache_commands__follow_the_home(cut):
+@pytest.fixture
+def command(cut):
     def command(*words):
         done = dss("cache", *words, "--endpoints", cut.url("cache-1"))
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
+    return command
+
+
+@pytest.fixture
+def tagged(cut):
+    """Return keys at each home with tags at each home. An invalidated key maps to None."""
+    found = {}
+    with sync.connect(cut.endpoints()) as client:
+        for forgotten in (None, 0, 1):
+            keys, tags = new_keys(), new_tags()
+            client.cache.set_many(dict.fromkeys(keys, b"\xff"), tags=tags)
+            if forgotten is not None:
+                client.cache.forget(tags[forgotten])
+            found |= dict.fromkeys(keys, tuple(tags) if forgotten is None else None)
+    return found
+
+
+def test_backup__exports_the_valid_values_with_their_tags(cut, tagged):
+    fetcher = CacheFetcher(HttpClient([cut.url("cache-1")]), list(tagged), wait_s=1)
+    saved = {value.key: value.tags for value in fetcher}
+    assert {key: saved.get(key) for key in tagged} == tagged
+
+
+def test_peek__returns_only_the_valid_values(cut, tagged):
+    for key, tags in tagged.items():
+        client, path = HttpClient([cut.url("cache-1")]), f"/v1/cache:value?key={key}&peek=true"
+        with nullcontext() if tags else pytest.raises(Problem, match="no such key"):
+            assert cache_request(client, "GET", path).body == b"\xff"
+
+
+def test_batch_commands__handle_tags_at_other_homes(command, tagged):
+    def read(*keys):
+        return json.loads(command("get-many", *keys, "--json"))["items"]
+
+    valid = [(key, "/w==") for key, tags in tagged.items() if tags]
+    assert [(item["key"], item["value_base64"]) for item in read(*tagged)] == valid
+    keys, tags, plain = new_keys(), [f"--tag={tag}" for tag in new_tags()], key_at("cache-1")
+    assert command("set-many", keys[0], "a", keys[1], "a", *tags, "--ttl=600") == "2 written"
+    command("set-many", plain, "a")
+    first, *retried = (item | {"key": "", "version": ""} for item in read(plain, *keys))
+    assert retried == [first] * 2
+    assert json.loads(command("get", keys[1], "--json"))["ttl_ms"]
+    command("delete-many", tags[1])
+    assert command("delete-many", *dict(valid), *new_keys()) == "2 deleted"
+    assert read(*keys, *tagged) == []
+
+
+def test_cache_commands__follow_the_home(command):
     keys, tags = new_keys(), [f"--tag={tag}" for tag in new_tags()]
     for key in keys:
         command("set", key, "1", *tags)

@@ -151,7 +151,7 @@ def routes(service: CacheService) -> list[Route]:
         ),
         Route(
             method="POST", path="/v1/cache:export", handler=handlers.export,
-            request=schemas.GetMany, response=bytes, errors=_TRANSIENT, admin=True,
+            request=schemas.ExportKeys, response=bytes, errors=_TRANSIENT, admin=True,
             summary="Export values with their TTLs and tags, for a backup",
         ),
         *_value_routes(handlers, "/v1/cache/{key}", {}),
@@ -226,10 +226,10 @@ class _Handlers:
 
     async def get(self, request: web.Request) -> web.Response:
         key = _readable_key(request)
+        states = tags.decode_states(_parse_states(request))
         if request.rel_url.raw_query_string and _parse_peek(request):
-            result = require_success(await peek(self._service, key))
+            result = require_success(await peek(self._service, key, states))
         else:
-            states = tags.decode_states(_parse_states(request))
             read = operations.start_read(self._service, key)
             result = require_success(await operations.finish_read(self._service, read, states))
         headers = {
@@ -310,8 +310,9 @@ class _Handlers:
         return result_response(200, await list_keys(self._service, args, caller))
 
     async def export(self, request: web.Request) -> web.Response:
-        keys = checked_keys(await read_json(request, schemas.GetMany))
-        body = msgspec.msgpack.encode(await backups.export(self._service, keys))
+        args = await read_json(request, schemas.ExportKeys)
+        keys, states = checked_keys(args), tags.decode_states(args.tag_states)
+        body = msgspec.msgpack.encode(await backups.export(self._service, keys, states))
         headers = {"Content-Type": DEFAULT_CONTENT_TYPE, "Server": "dss"}
         return web.Response(body=body, headers=headers)
 

@@ -140,6 +140,13 @@ class GetMany(msgspec.Struct, forbid_unknown_fields=True):
     """The keys, each as any text of up to 256 bytes in UTF-8."""
 
 
+class ExportKeys(GetMany):
+    """A batch of keys to export."""
+
+    tag_states: TagStates = []
+    """The results of `POST /v1/cache:check-tag` for this request, if a 503 has asked for any."""
+
+
 class Increment(msgspec.Struct, forbid_unknown_fields=True):
     """Add `delta` to the integer at `key`. A missing counter starts at 0."""
 

@@ -13,6 +13,7 @@ import msgspec
 from dss.base.control_keys import is_needed_by_tasks
 from dss.base.errors import Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
+from dss.cli.common.cache_requests import cache_request
 from dss.cli.common.http import CliError, HttpClient, Problem, Response, query
 from dss.storage.cache_files import SavedValue
 
@@ -102,7 +103,7 @@ class CacheFetcher:
         deadline_s = time.monotonic() + self._retry_s
         while True:
             try:
-                return self._client.request("cache", method, path, body)
+                return cache_request(self._client, method, path, body)
             except CliError as error:
                 is_final = isinstance(error, Problem) and error.status < 429
                 if is_final or time.monotonic() >= deadline_s:

@@ -10,17 +10,18 @@ from typing import Any
 from dss.base.charsets import decode_text
 from dss.base.control_keys import deletion_warning
 from dss.base.errors import EXIT_USAGE
-from dss.base.limits import BATCH_ITEMS_MAX, CACHE_TAGS_MAX
+from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.names import has_dot_segment
+from dss.cli.common.cache_requests import cache_request
 from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client
-from dss.cli.common.http import CliError, HttpClient, Problem, Response, query, segment
+from dss.cli.common.http import CliError, HttpClient, Problem, query, segment
 from dss.cli.common.output import Output, duration
 
 
 def get(args: argparse.Namespace) -> int:
     """Print a value's raw bytes, or the value and its metadata with --json. A miss exits with 1."""
-    response = _request(http_client(args), "GET", _value_path(args.key))
+    response = cache_request(http_client(args), "GET", _value_path(args.key))
     if not args.json:
         Output(False).raw(response.body)
         return 0
@@ -42,7 +43,7 @@ def set_(args: argparse.Namespace) -> int:
     elif args.if_version is not None:
         headers["If-Match"] = f'"{args.if_version}"'
     path = _value_path(args.key, ttl_ms=_ms(args.ttl), tag=args.tag or None)
-    response = _request(http_client(args), "PUT", path, raw=raw, headers=headers)
+    response = cache_request(http_client(args), "PUT", path, raw=raw, headers=headers)
     version = response.headers.get("etag", "").strip('"')
     result = {"key": args.key, "version": version}
     outcome = f"written, version {version}" if version else "expired immediately because of --ttl 0"
@@ -92,14 +93,14 @@ def incr(args: argparse.Namespace) -> int:
         body["ttl_ms"] = _ms(args.ttl)
     if args.ttl_from != "now":
         body["ttl_from"] = args.ttl_from
-    result = _request(http_client(args), "POST", "/v1/cache:incr", body).json()
+    result = cache_request(http_client(args), "POST", "/v1/cache:incr", body).json()
     Output(args.json).show({"key": args.key, **result}, str(result["value"]))
     return 0
 
 
 def touch(args: argparse.Namespace) -> int:
     body = {"key": args.key, "ttl_ms": _ms(args.ttl)}
-    result = _request(http_client(args), "POST", "/v1/cache:touch", body).json()
+    result = cache_request(http_client(args), "POST", "/v1/cache:touch", body).json()
     expiry = "no longer expires" if args.ttl is None else f"expires in {duration(args.ttl * 1000)}"
     Output(args.json).show({"key": args.key, **result}, f'"{args.key}" {expiry}')
     return 0
@@ -163,51 +164,48 @@ def _delete_prefix(client: HttpClient, prefix: str, *, keep_control_state: bool)
     return deleted
 
 
-def _request(
-    client: HttpClient, method: str, path: str, body: Any = None, **options: Any
-) -> Response:
-    """Send a request for one key, with the states of the tags that its node cannot reach."""
-    for _ in range(2 * CACHE_TAGS_MAX):
-        try:
-            return client.request("cache", method, path, body, **options)
-        except Problem as problem:
-            if not (check := problem.document.get("tag_check")):
-                raise
-        state = client.request("cache", "POST", "/v1/cache:check-tag", check).json()["state"]
-        if body is None:
-            path += ("&" if "?" in path else "?") + query(tag_state=state)[1:]
-        else:
-            body = body | {"tag_states": [*body.get("tag_states", ()), state]}
-    return client.request("cache", method, path, body, **options)
-
-
-def _batch(
-    client: HttpClient, verb: str, field: str, items: list[Any], *, reroutes: bool = True
-) -> list[dict[str, Any]]:
+def _batch(client: HttpClient, verb: str, field: str, items: list[Any]) -> list[dict[str, Any]]:
     """Call a batch route in chunks, and return the results of the successful items.
 
     Missing keys are skipped. Any other failed item raises CliError.
     """
     done = []
-    elsewhere: dict[str, list[Any]] = {}
     for start in range(0, len(items), BATCH_ITEMS_MAX):
         body = {field: items[start : start + BATCH_ITEMS_MAX]}
         results = client.request("cache", "POST", f"/v1/cache:{verb}", body).json()["results"]
         for item, result in zip(body[field], results, strict=False):
             if result.pop("ok"):
                 done.append(result)
-            elif reroutes and "home" in result:
-                elsewhere.setdefault(result["home"], []).append(item)
+            elif "home" in result:
+                done += _retry_item(client, verb, item)
             elif result["code"] != "not_found":
                 raise CliError(f'"{result["key"]}": {result["message"]}', code=result["code"])
-    for home, refused in elsewhere.items():
-        client.prefer(home)
-        done += _batch(client, verb, field, refused, reroutes=False)
     return done
 
 
+def _retry_item(client: HttpClient, verb: str, item: Any) -> list[dict[str, Any]]:
+    """Send a batch item alone, so that it can reach its homes. Return no result for a miss."""
+    if verb == "set":
+        path = _value_path(item["key"], ttl_ms=item.get("ttl_ms"), tag=item.get("tags"))
+        raw = item["value"].encode()
+        cache_request(client, "PUT", path, raw=raw, headers={"Content-Type": _content_type(raw)})
+        return [{"key": item["key"]}]
+    try:
+        response = cache_request(client, verb.upper(), _value_path(item))
+    except Problem as problem:
+        if problem.code != "not_found":
+            raise
+        return []
+    try:
+        value = {"value": response.body.decode()}
+    except UnicodeDecodeError:
+        value = {"value_base64": base64.b64encode(response.body).decode()}
+    version, kind = response.headers.get("etag", ""), response.headers.get("content-type")
+    return [{"key": item, "version": version.strip('"'), "content_type": kind, **value}]
+
+
 def delete(args: argparse.Namespace) -> int:
-    _request(http_client(args), "DELETE", _value_path(args.key))
+    cache_request(http_client(args), "DELETE", _value_path(args.key))
     Output(args.json).show({"key": args.key, "deleted": True}, f'"{args.key}" deleted')
     return 0
 

@@ -211,16 +211,6 @@ class HttpClient:
             raise refusal
         raise CliError(self._unreachable_message(role, failures), EXIT_UNREACHABLE, "unreachable")
 
-    def prefer(self, node_id: str) -> None:
-        """Send the next requests for a node's role to that node first, if it responds."""
-        for node in [node for node in self.list_nodes() if node["id"] == node_id]:
-            for url in (node["url"], *self.endpoints):
-                with contextlib.suppress(CliError):
-                    response = self.get_from(url, "/v1/cluster", _PROBE_TIMEOUT_S)
-                    if response is not None and response.json().get("node_id") == node_id:
-                        self._endpoint_by_role[node["role"]] = url
-                        return
-
     def _candidates(self, role: str, *, is_write: bool) -> Iterator[str]:
         """Yield the URLs to try for a request, with the unresponsive ones last."""
         postponed = []

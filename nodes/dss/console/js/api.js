@@ -12,8 +12,9 @@ export const events = new EventTarget();
 
 export class ApiError extends Error {
   /** `status` is 0 if the serving node did not respond. */
-  constructor(status, code, message) {
+  constructor(status, code, message, problem = {}) {
     super(message);
+    this.problem = problem;
     this.status = status;
     this.code = code;
   }
@@ -31,10 +32,12 @@ export function path(strings, ...values) {
   return String.raw(strings, ...values.map(encodeURIComponent));
 }
 
-/** Returns `?a=1&b=2` for the parameters that are not null or undefined. */
+/** Returns `?a=1&b=2` for the parameters that are not null or undefined. An array repeats. */
 export function queryString(parameters = {}) {
   const pairs = Object.entries(parameters).filter(([, value]) => value != null);
-  const text = pairs.map(([name, value]) => path`${name}=${value}`).join("&");
+  const text = pairs
+    .flatMap(([name, value]) => [value].flat().map((one) => path`${name}=${one}`))
+    .join("&");
   return text && `?${text}`;
 }
 
@@ -63,7 +66,7 @@ async function send(method, url, body) {
   const problem = await response.json().catch(() => ({}));
   if (response.status === 401) events.dispatchEvent(new Event("unauthenticated"));
   const detail = problem.detail ?? `The server responded with status ${response.status}.`;
-  throw new ApiError(response.status, problem.code, detail);
+  throw new ApiError(response.status, problem.code, detail, problem);
 }
 
 function client(target) {

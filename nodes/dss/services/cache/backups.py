@@ -23,13 +23,15 @@ from dss.transport.ports import Peer, Transport
 log = logging.getLogger("dss.cache")
 
 
-async def export(service: CacheService, keys: Sequence[str]) -> list[SavedValue | None]:
+async def export(
+    service: CacheService, keys: Sequence[str], states: tags.States
+) -> list[SavedValue | None]:
     """Return the value or None for each key, but stop once the values fill a backup file."""
     found: list[SavedValue | None] = []
     size = 0
     for start in range(0, len(keys), limits.BACKUP_CACHE_READS_MAX):
         some = keys[start : start + limits.BACKUP_CACHE_READS_MAX]
-        reads = (_export_value(service, key) for key in some)
+        reads = (_export_value(service, key, states) for key in some)
         for saved in await asyncio.gather(*reads, return_exceptions=True):
             if isinstance(saved, BaseException):
                 if found:  # The caller continues with this key, perhaps at another node.
@@ -42,9 +44,9 @@ async def export(service: CacheService, keys: Sequence[str]) -> list[SavedValue 
     return found
 
 
-async def _export_value(service: CacheService, key: str) -> SavedValue | None:
+async def _export_value(service: CacheService, key: str, states: tags.States) -> SavedValue | None:
     stored = service.read_local(key) or await service.read(key)
-    result = await operations.finish_read(service, stored)
+    result = await operations.finish_read(service, stored, states)
     if result.status == 404:
         return None
     content_type, generations = tags.split_content_type(stored.content_type)

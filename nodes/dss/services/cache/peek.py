@@ -8,16 +8,24 @@ from __future__ import annotations
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import TAG_KEY_PREFIX
 from dss.services.cache import tags
+from dss.services.cache.errors import served_elsewhere
 from dss.services.cache.service import CacheService
 
 
-async def peek(service: CacheService, key: str) -> CacheResult:
+async def peek(service: CacheService, key: str, states: tags.States) -> CacheResult:
     """Return the value of `key`. A value with an invalidated tag is reported as missing.
 
     Raises:
         DssError: the key's home or the backing store is unavailable.
     """
-    result = await service.diagnostics.peek(key)
+    result = await _peek(service, key)
     content_type, generations = tags.split_content_type(result.content_type)
-    current = {tag: await service.diagnostics.peek(TAG_KEY_PREFIX + tag) for tag in generations}
-    return tags.compare_generations(result, content_type, generations, current)
+    current = {tag: await _peek(service, TAG_KEY_PREFIX + tag) for tag in generations}
+    return tags.compare_generations(result, content_type, generations, current, states)
+
+
+async def _peek(service: CacheService, key: str) -> CacheResult:
+    unreached = service.unreached_homes().get(service.ring.home(key))
+    if unreached is not None and unreached.owner not in ("", service.node_id):
+        return served_elsewhere(unreached.owner)
+    return await service.diagnostics.peek(key)

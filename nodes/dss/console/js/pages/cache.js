@@ -1,7 +1,7 @@
 // The cache: its counters, its backing store, its keys, and one key's state on each node.
 
 import { Action } from "../actions.js";
-import { cache, firstFilledPage, fromEach, parseJson, usePoll } from "../api.js";
+import { cache, firstFilledPage, fromEach, node as nodeApi, parseJson, usePoll } from "../api.js";
 import { ClusterContext, withRole } from "../cluster.js";
 import {
   badge,
@@ -142,8 +142,26 @@ export function CachePage({ parameters: { prefix, cursor } }) {
     <${Card} title="Keys" actions=${actions}><${Loaded} poll=${poll}>${page}<//><//>`;
 }
 
+const TAG_STATES_MAX = 16;
+
+/** Peeks at a value. While a link between cache nodes is cut, this visits the homes in turn. */
+async function peek(key) {
+  const query = { key, peek: true, tag_state: [] };
+  for (let target = cache; ; ) {
+    try {
+      return await target.raw("cache:value", query);
+    } catch (error) {
+      const { home, tag_check: check } = error.problem ?? {};
+      if (query.tag_state.length === TAG_STATES_MAX) throw error;
+      if (check) query.tag_state.push((await nodeApi(home).post("cache:check-tag", check)).state);
+      else if (home && target === cache) target = nodeApi(home);
+      else throw error;
+    }
+  }
+}
+
 async function loadValue(key) {
-  const response = await cache.raw("cache:value", { key, peek: true }).catch((error) => {
+  const response = await peek(key).catch((error) => {
     if (error.code !== "not_found") throw error;
   });
   if (!response) return {};
