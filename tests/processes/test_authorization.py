@@ -186,7 +186,7 @@ STREAMS = {
         ("node", "cache.read", {}),
         ("check_tag", "cache.read", {"tag": NAME, "generation": 1}),
         ("check_tag", "cache.write", {"tag": NAME, "generation": 0}),
-        ("homes", "cache.write", {}),
+        ("homes", "cache.read", {}),
         ("set", "cache.write", KEY | {"value": "1"}),
         ("set", "cache.write", {"key": "own/tagged", "value": "1", "tags": BATCH}),
         ("set_many", "cache.write", {"items": [{"key": key, "value": "1"} for key in BATCH]}),

@@ -47,6 +47,7 @@ from dss.client.locks.manager import Locks
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest
 from dss.client.queues.queue import Queue
+from dss.client.transport.cache_balancer import CacheBalancer
 from dss.client.transport.cache_router import CacheRouter
 from dss.client.transport.channel import Channel, DirectTransport
 from dss.client.transport.detours import Detours
@@ -352,6 +353,7 @@ class Connection(AsyncOnly):
             near = NearCache(caches, self._near_bytes) if self._near_bytes else None
             kept = AsyncExitStack()
             client = self._client = Client(locks, queues, Cache(caches, self._limits, near), kept)
+            stack.push_async_callback(CacheBalancer(caches.stream, nodes).close)
             for part in (lock_router, to_locks, locks.pool, router, queues, cache_router, caches):
                 stack.push_async_callback(part.close)
             if near is not None:

@@ -17,7 +17,7 @@
 | keys | `prefix`, `after`, `limit` | 200 `{keys, next}` |
 | delete_prefix | `prefix`, `after` | 200 `{deleted, next}` |
 | check_tag | `tag`, `generation` | 200 `{state}` |
-| node | | 200 `{node_id}` |
+| node | | 200 `{node_id, serving}` |
 | homes | | 200 `{boot_id, nodes, slots}` |
 
 Values are msgpack bytes. The conditions are `if_match` and `if_none_match`: `"*"` or a list of
@@ -128,7 +128,9 @@ class CacheStream(StreamDispatcher):
         return False
 
     def _node(self, request_id: int, args: NoArguments, size: int) -> bool:
-        self.connection.respond(request_id, 200, {"node_id": self._service.node_id})
+        service = self._service
+        serving = {node.id: node.boot_id for node in service.homes().nodes if node.boot_id}
+        self.connection.respond(request_id, 200, {"node_id": service.node_id, "serving": serving})
         return False
 
     def _get(self, request_id: int, args: GetArgs, size: int) -> bool:

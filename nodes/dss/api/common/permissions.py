@@ -158,7 +158,7 @@ CACHE: Final[Mapping[str, Permission]] = {
     **dict.fromkeys(("set", "claim"), _store),
     "set_many": lambda args: _store(*args.items),
     **dict.fromkeys(("delete", "incr", "touch", "claim_back"), _on_name(CACHE_WRITE, "key")),
-    "homes": _on_any_name(CACHE_WRITE),
+    "homes": _on_any_name(CACHE_READ),
     "node": _on_any_name(CACHE_READ),
     "check_tag": lambda args: (
         Requirement(CACHE_READ if args.generation else CACHE_WRITE, args.tag),

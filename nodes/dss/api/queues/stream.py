@@ -63,6 +63,8 @@ from dss.services.queues.types import Leased, Outcome
 PATH: Final = "/v1/queues:stream"
 HINT_INTERVAL_S: Final = 1.0
 """How often a connection gets a leader hint for a queue, while it uses the wrong node for it."""
+SPREAD_CHECKS: Final = 20
+"""Until this many checks, any leader of a queue will do: a brief client is not worth moving."""
 HINT_CHECK_S: Final = 0.05
 """How often a node checks whether a connection needs a hint. A check per request costs too much."""
 UNREAD_BYTES_MAX: Final = STREAM_OUTBOX_BYTES_MAX // 4
@@ -127,6 +129,7 @@ class QueueStream(StreamDispatcher):
         """
         self._polls: dict[int, asyncio.Task[None]] = {}
         """The task of each receive request that is long polling, by request id."""
+        self._hint_checks = 0
         self._hint_due_s: dict[str, float] = {}
         self._unflushed_bytes = 0
         """The size of the responses to receives that have not been written to the socket yet."""
@@ -253,7 +256,7 @@ class QueueStream(StreamDispatcher):
                 self._start_batch(key, batch.requests)
 
     def _hint_leader(self, queue: str) -> None:
-        """Tell the client which node leads the queue, unless this node does."""
+        """Tell the client which node should serve its requests for the queue, if not this one."""
         if not self.connection.wants_hints:
             return
         now_s = self._loop.time()
@@ -261,7 +264,9 @@ class QueueStream(StreamDispatcher):
             return
         if len(self._hint_due_s) >= QUEUES_MAX:  # The entries of deleted queues pile up.
             self._hint_due_s.clear()
-        leader = self._service.better_node(queue)
+        self._hint_checks += 1
+        client_id = self._client.id if self._hint_checks > SPREAD_CHECKS else ""
+        leader = self._service.better_node(queue, client_id)
         self._hint_due_s[queue] = now_s + (HINT_CHECK_S if leader is None else HINT_INTERVAL_S)
         if leader is not None:
             self.connection.push({"queue": queue, "leader": leader})

@@ -1,10 +1,14 @@
-"""Sends a blocking client's frequent cache writes straight to each key's home node.
+"""Sends a blocking client's frequent writes, and a busy client's excess reads, to each key's home.
 
 Any node accepts any write, but forwards it to the key's home, which costs a round trip. Reads stay
 on the default node, where they hit its copies. A write to a key that this client has read also uses
 the default node, which then keeps the new value for the next read.
 
-While writes are frequent, the router polls the default node for the homes, and probes each home
+If the default node limits a client's throughput, a read *overflows* to the key's home if fewer
+requests wait there. A hot key thus cannot swamp its home. A read stays behind this client's writes
+of its key.
+
+While it needs routes, the router polls the default node for the homes, and probes each home
 that the default node considers to be serving. A route expires after VALID_S, so writes soon avoid a
 home that hangs or is unreachable. A wrong route is harmless, because that node forwards the write.
 Retries use the default stream.
@@ -13,12 +17,13 @@ Retries use the default stream.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Overloaded
 from dss.base.limits import NAME_BYTES_MAX
 from dss.base.slots import slot_of
 from dss.client.clock import clock_s
@@ -37,6 +42,15 @@ IDLE_S: Final = 10.0
 """An unused connection to a home is closed after this long, when its writes have ended."""
 READ_KEYS_MAX: Final = 4_096
 """How many recently read keys the router remembers."""
+OVERFLOW_READS: Final = 32
+"""The default node keeps this many concurrent reads, because smaller batches cost more CPU."""
+OVERFLOW_CPU: Final = 0.6
+"""A client that uses more of a core than this is its own bottleneck, so overflow does not start."""
+OVERFLOW_S: Final = 5.0
+"""How long reads may overflow after the default node was last seen to be the bottleneck."""
+READ_GRACE_S: Final = 1.0
+"""How much longer than VALID_S reads use a route. They can be retried, and busy nodes are slow."""
+_READS: Final = frozenset(("get", "get_many", "wait", "keys", "homes", "node"))
 _WRITES: Final = frozenset(("set", "delete", "incr", "touch"))
 
 
@@ -87,7 +101,7 @@ class _Route:
 
 
 class CacheRouter:
-    """The `Interceptor` that chooses the node for each direct call to the cache.
+    """The `Interceptor` that chooses the node for the first attempt of each cache request.
 
     Args:
         default: the stream for every request that has no better route.
@@ -117,12 +131,29 @@ class CacheRouter:
         self._written_s = -REFRESH_S
         self._refresh_at_s = 0.0
         self._refreshing: asyncio.Task[None] | None = None
+        self._sample = clock_s(), time.thread_time(), False
+        """At the last tick: the time, the CPU time, and whether the reads had a backlog."""
+        self._overflow_until_s = 0.0
+        self._writing: set[str | None] | None = None
+        """While reads may overflow, the keys that may have a write in flight. An element None
+        stands for all keys.
+        """
+        default.on_tick.append(self._tick)
 
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:
-        """Send a request over the default stream. See `Transport.request`."""
-        return self._default.request(op, args, on_late_response)
+        """Send a request over the default stream, unless it overflows. See `Transport.request`."""
+        stream, writing = self._default, self._writing
+        if writing is not None:
+            if op not in _READS:
+                writing.add(_key_of(args))
+            elif op == "get" and stream.backlog >= OVERFLOW_READS and None not in writing:
+                key = _key_of(args)
+                home = self._route(key, clock_s() - READ_GRACE_S) if key else None
+                if home is not None and key not in writing and home.backlog < stream.backlog:
+                    stream = home
+        return stream.request(op, args, on_late_response)
 
     def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
         """Return the stream of the best node for the request. See `Interceptor.stream_for`."""
@@ -146,6 +177,9 @@ class CacheRouter:
         if at_s >= self._refresh_at_s and at_s - previous_s <= REFRESH_S:
             self._refresh_at_s = at_s + REFRESH_S
             self._post(self._start_refresh)
+        return self._route(key, at_s)
+
+    def _route(self, key: str, at_s: float) -> Stream | None:
         if self._table is None:
             return None
         slots, routes = self._table
@@ -163,6 +197,22 @@ class CacheRouter:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
+    def _tick(self) -> None:
+        """Let reads overflow while this client mostly waits for a backlog at the default node."""
+        now_s, (before_s, cpu_before_s, had_backlog) = clock_s(), self._sample
+        if now_s - before_s < REFRESH_S:
+            return
+        cpu_s, pending = time.thread_time(), self._default.pending()
+        has_backlog = sum(op == "get" for op, _ in pending) >= OVERFLOW_READS
+        self._sample, self._writing = (now_s, cpu_s, has_backlog), None
+        if had_backlog and has_backlog and cpu_s - cpu_before_s < OVERFLOW_CPU * (now_s - before_s):
+            self._overflow_until_s = now_s + OVERFLOW_S
+        if now_s < self._overflow_until_s:
+            self._writing = {_key_of(args) for op, args in pending if op not in _READS}
+            if now_s >= self._refresh_at_s:
+                self._refresh_at_s = now_s + REFRESH_S
+                self._start_refresh()
+
     def _start_refresh(self) -> None:
         is_idle = self._refreshing is None or self._refreshing.done()
         if is_idle and self._default.opened is not None:
@@ -173,6 +223,8 @@ class CacheRouter:
         try:
             status, homes = await self._default.request("homes", {})
         except DssError:
+            return
+        if status == Overloaded.status:
             return
         if status != 200 or len(homes["nodes"]) == 1:
             self._refresh_at_s = clock_s() + BACKOFF_S
@@ -195,3 +247,8 @@ class CacheRouter:
     async def _stream_to_node(self, node_id: str) -> Stream | None:
         url = await self._url_of(node_id)
         return None if url is None or self._health.avoided_s(url) else self._open_stream(url)
+
+
+def _key_of(args: dict[str, Any]) -> str | None:
+    key = args.get("key")
+    return key if type(key) is str and len(key) <= NAME_BYTES_MAX else None

@@ -2,7 +2,7 @@
 
 Endpoints that the user gave are preferred to advertised addresses, because nodes in Compose or
 Kubernetes advertise names that do not resolve outside. An endpoint may also be an ingress that
-serves all three kinds.
+serves all three kinds. Among equally preferred cache nodes, each client has its own random order.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from dss.base.errors import DssError, Invalid, Unauthenticated, Unavailable
 from dss.base.ids import LOCK_GROUP
 from dss.base.installation import INSTALLATION_HEADER, differ
 from dss.base.redaction import redact_url, scrubbed
+from dss.base.slots import point
 from dss.client.transport.health import ATTEMPTS_MAX, REFUSALS_MAX, NodeHealth
 from dss.client.transport.hedging import race
 from dss.client.transport.installation import Installation
@@ -68,6 +69,7 @@ class Nodes:
     def __init__(self, http: aiohttp.ClientSession, endpoints: Sequence[str]) -> None:
         self.http = http
         self._given = list(endpoints)
+        self._salt = os.urandom(8)  # Forked workers may all have the same seed for `random`.
         self.installation = Installation()
         self.installation.on_reset.add(self._forget)
         self.health = {role: NodeHealth() for role in ("lock", "queue", "cache")}
@@ -109,6 +111,16 @@ class Nodes:
     def count(self, role: str) -> int:
         """Return how many nodes of `role` the cluster has, whether or not they are reachable."""
         return list(self._advertised.values()).count(role)
+
+    def rank(self, node_id: str) -> int:
+        """Return a node's sort key in this client's own order of the nodes (rendezvous hashing)."""
+        return point(self._salt + node_id.encode())
+
+    def only_given(self, role: str) -> str | None:
+        """Return a node's id if the endpoints name that node, and no other node of `role`."""
+        urls = {url for url in self._given if self._advertised.get(url) == role}
+        ids = [node_id for node_id, url in self._url_of.items() if url in urls]
+        return ids[0] if len(ids) == 1 else None
 
     def may_be_proxy(self, url: str) -> bool:
         """Return True if two connections to `url` might reach different nodes."""
@@ -216,7 +228,8 @@ class Nodes:
         self._role_of = {node_id: role for node_id, (role, _) in listed.items()}
         self._url_of = {node_id: url for node_id, (_, url) in listed.items()}
         for role in ("lock", "queue", "cache"):
-            own = [url for node_role, url in listed.values() if node_role == role]
+            ids = sorted(listed, key=self.rank) if role == "cache" else listed
+            own = [self._url_of[node_id] for node_id in ids if self._role_of[node_id] == role]
             own.sort(key=lambda url: url not in self._given)
             before = self._by_role.get(role, [])
             urls = list(dict.fromkeys([*own, *self._given]))

@@ -17,6 +17,7 @@ from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
 from dss.base.websocket import PROGRESS
 from dss.client.clock import clock_s
 from dss.client.transport import health
+from dss.client.transport.base import Response
 from dss.client.transport.health import InFlight, Request, Watchdog
 from dss.client.transport.websocket_handshake import Opened
 
@@ -68,6 +69,7 @@ class Link:
         self.sent: dict[int, InFlight] = {}
         self.watchdog = Watchdog(role, self._ping, self._send)
         self.usable_until_s = 0.0
+        self._is_paused = False
         self._early = early
         self._next_id = next_id
         self._on_check: Callable[[], None] = lambda: None
@@ -83,10 +85,22 @@ class Link:
 
     async def passes(self, probe: Request) -> bool:
         """Return True if a candidate's node executes `probe` in time."""
+        response = await self.request(probe)
+        return response is not None and response[0] < 500
+
+    async def request(self, probe: Request) -> Response | None:
+        """Return the response of a candidate's node to `probe`, or None if it is late."""
         future, request_id = self.end.loop.create_future(), self._send(probe)
         self.sent[request_id] = (request_id, future, b"", *probe)
         await asyncio.wait([future], timeout=health.SUSPECT_S)
-        return future.done() and future.result()[0] < 500
+        return future.result() if future.done() else None
+
+    def pause(self, is_paused: bool) -> None:
+        """Keep later requests queued in the stream, or write them again."""
+        if is_paused != self._is_paused:
+            self._on_check()  # The requests that are already queued go first.
+            self._is_paused = is_paused
+            self._check()
 
     def activate(self, on_message: Callable[[bytes], None], on_check: Callable[[], None]) -> None:
         """Become the current link. `on_check` is called whenever its health may have changed."""
@@ -150,8 +164,8 @@ class Link:
         self._read_s = end.last_read_s
 
     def _check(self) -> None:
-        is_in_doubt = self._awaited_pong or self.watchdog.silent_s
-        self.usable_until_s = 0.0 if is_in_doubt else self._ticked_s + health.STALE_S
+        is_held = self._awaited_pong or self.watchdog.silent_s or self._is_paused
+        self.usable_until_s = 0.0 if is_held else self._ticked_s + health.STALE_S
         self._on_check()
 
     def _ping(self) -> None:

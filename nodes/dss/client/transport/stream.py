@@ -99,6 +99,8 @@ class Stream:
         self._own_http: aiohttp.ClientSession | None = None
         self.on_push = on_push
         self.on_broken = on_broken
+        self.on_tick: list[Callable[[], None]] = []
+        """Called at least every TICK_S while the stream is connected."""
         self._message_requests = message_requests
         self._moves = 0
         self._move_to: Sequence[str] = ()
@@ -141,6 +143,15 @@ class Stream:
         """True if the stream is connected, and the kernel has all requests that were submitted."""
         end = self._end
         return end is not None and end.is_open and not self._waiting and not end.unsent_bytes
+
+    @property
+    def backlog(self) -> int:
+        """The number of requests that are queued or in flight."""
+        return len(self._waiting) + len(self._sent)
+
+    def pending(self) -> list[health.Request]:
+        """Return the requests that are queued or in flight."""
+        return [(each[3], each[4]) for each in (*self._sent.values(), *self._waiting)]
 
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
@@ -307,6 +318,8 @@ class Stream:
     def _on_check(self) -> None:
         """Send the requests that were held back, and search for a new link while one is needed."""
         self._write_queued()
+        for callback in self.on_tick:
+            callback()
         link, task = self.link, self._replacing
         if link is not None and link.watchdog.is_suspect:
             if task is None or task.done():
@@ -333,8 +346,17 @@ class Stream:
         if new.endpoint != old.endpoint:
             nodes.health[self.role].avoid(old.endpoint)
         self._replacing, self._move_to = None, ()
-        self._retired.add(old)
-        old.retire()
+        self.switch_to(new)
+
+    async def open_link(self, url: str) -> Link | None:
+        """Open another connection, which the caller must release or pass to `switch_to`."""
+        return await self._connector().connect([url])
+
+    def switch_to(self, new: Link) -> None:
+        """Replace the current connection, which ends once its requests have ended."""
+        assert self.link is not None
+        self._retired.add(self.link)
+        self.link.retire()
         self._detach()
         self._attach(new)
 

@@ -227,10 +227,10 @@ class QueueService:
         """Return whether each queue is paused, according to this node's copy of the metadata."""
         return {name: entry.settings.paused for name, entry in self._view.queues.items()}
 
-    def better_node(self, queue: str) -> str | None:
+    def better_node(self, queue: str, client_id: str) -> str | None:
         """Return the node to which a client should send the queue's requests, if not this one."""
         entry = self._view.queues.get(queue)
-        return None if entry is None else self.partitions.better_node(entry)
+        return None if entry is None else self.partitions.better_node(entry, client_id)
 
     # --- sending ------------------------------------------------------------------------
 

@@ -146,14 +146,19 @@ class Partitions:
         layout = self.layout(entry)
         return layout[point(f"{entry.name}\0{name}".encode("utf-8", "surrogatepass")) % len(layout)]
 
-    def better_node(self, entry: QueueEntry) -> str | None:
-        """Return a node that leads one of the queue's partitions, unless this node leads one.
+    def better_node(self, entry: QueueEntry, client_id: str) -> str | None:
+        """Return the node to which a client should send the queue's requests, if not this one.
 
+        The client's id selects one of the queue's partitions, so the clients spread over their
+        leaders. Without an id, or while a leader may be unreachable, any of the leaders will do.
         Without a replica, this node assumes that a partition is on its preferred leader.
         """
         if not self._view.table:
             return None
-        return self._leading_node(entry) or self._unreached_node(entry)
+        layout, unreached = entry.layout, self._unreached_node(entry)
+        if layout and client_id and not unreached:
+            layout = (self.partition_for(entry, client_id),)
+        return self._leading_node(layout) or unreached
 
     def _unreached_node(self, entry: QueueEntry) -> str | None:
         """Return a disconnected node that may lead a partition of the queue.
@@ -172,10 +177,10 @@ class Partitions:
         ]
         return choice(nodes) if nodes else None  # noqa: S311  # not used for security
 
-    def _leading_node(self, entry: QueueEntry) -> str | None:
-        if not entry.layout or any(p in self.led for p in entry.layout):
+    def _leading_node(self, layout: Sequence[int]) -> str | None:
+        if not layout or any(p in self.led for p in layout):
             return None
-        partition = choice(entry.layout)  # noqa: S311  # not used for security
+        partition = choice(layout)  # noqa: S311  # not used for security
         if partition in self.machines:
             return self.leader(partition)
         return next(iter(self.reachable_peers(partition)), None)
