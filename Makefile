@@ -18,7 +18,7 @@ PARALLEL := -n $(JOBS) --dist loadgroup
 OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or lowest or celery_suites or limits_suite or apps
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache bench-load e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -47,6 +47,7 @@ help:
 	@echo "make bench-locks   benchmark the locks against etcd and PySyncObj"
 	@echo "make bench-queues  benchmark the queues against NATS, RabbitMQ and Redis"
 	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
+	@echo "make bench-load    benchmark overload, scale-out and slow links, and compare with 0.2.0"
 	@echo "make sim-long      2,000 seeds each for the queues, the cache and the fault sequences"
 	@echo "make zoo           check that the simulator finds every deliberately injected bug"
 	@echo "make mutants       measure how many of 150 sampled bugs the tests notice; needs Linux"
@@ -201,6 +202,11 @@ bench-queues: $(VENV)/.installed-bench
 # Takes about two minutes.
 bench-cache: $(VENV)/.installed-bench
 	$(BIN)/python -m benchmarks.caches $(ARGS)
+
+# Takes about ten minutes. ARGS='--only overload-lock,idle' selects rows, and ARGS=--publish also
+# rewrites the manual's tables and plots.
+bench-load: $(VENV)/.installed-bench
+	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m benchmarks.load $(ARGS)
 
 # Uses the chromium on the PATH, or else the one from `playwright install chromium`.
 e2e-ui: $(VENV)/.installed-ui

@@ -64,7 +64,7 @@ async def run(arguments: argparse.Namespace) -> None:
     workloads: list[Workload] = []
     try:
         async with contextlib.AsyncExitStack() as stack:
-            workloads += await _redis_and_dss(folder, stack)
+            workloads += await redis_and_dss(folder, stack)
             workloads += await _memcached(folder, stack)
             workloads += [await _echo(folder, stack), *_cachebox()]
             for number in range(arguments.rounds):
@@ -87,7 +87,7 @@ def _evaluate(workloads: list[Workload]) -> list[Goal]:
     return [Goal(title, value, goal, "x") for title, value, goal in ratios if value is not None]
 
 
-async def _redis_and_dss(folder: Path, stack: contextlib.AsyncExitStack) -> list[Workload]:
+async def redis_and_dss(folder: Path, stack: contextlib.AsyncExitStack) -> list[Workload]:
     binary = shutil.which("redis-server")
     if binary is None:
         sys.exit("redis-server is not installed: apt-get install redis-server")

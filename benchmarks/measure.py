@@ -49,12 +49,12 @@ async def measured_elsewhere(worker: int, n: int) -> int:
     raise AssertionError("this workload is measured elsewhere")
 
 
-async def measure(workload: Workload, seconds: float) -> None:
+async def measure(workload: Workload, seconds: float, warm_up_s: float = WARM_UP_S) -> None:
     """Warm up, run the workload for `seconds`, and append the result to `workload.rounds`.
 
     Latency is measured per call of `workload.cycle`.
     """
-    await _run(workload, WARM_UP_S)
+    await _run(workload, warm_up_s)
     units, latencies, elapsed = await _run(workload, seconds)
     workload.rounds.append(summary(units, latencies, elapsed))
 

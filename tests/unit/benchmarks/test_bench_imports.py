@@ -13,6 +13,7 @@ from benchmarks import cli
 OPTIONAL_PACKAGES = {
     "benchmarks.console": "playwright",
     "benchmarks.etcd": "grpc",
+    "benchmarks.load.plots": "matplotlib",
     "benchmarks.queue_nats": "nats",
     "benchmarks.queue_rabbitmq": "aio_pika",
 }
