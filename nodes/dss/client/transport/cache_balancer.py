@@ -4,7 +4,7 @@ Each client ranks the nodes in its own random order (`Nodes.rank`), and polls it
 that serve. It moves only up in that order, so it cannot oscillate, and a new node attracts just its
 share of the clients.
 
-A move fails no request and reorders none. The new connection is opened and verified first. New
+A move neither loses nor reorders requests. The new connection is opened and verified first. New
 requests then wait until the old node has responded to those in flight.
 """
 
@@ -24,8 +24,8 @@ from dss.client.transport.stream import Stream
 
 POLL_S: Final = 3.0
 """The poll interval. It is below PING_IDLE_S, so the polls replace an idle connection's pings."""
-RETRY_S_MAX: Final = 600.0
-"""The longest backoff for a node that this client cannot reach."""
+RETRY_S_MAX: Final = 120.0
+"""The longest backoff after a failed move, as to a node that this client cannot reach."""
 DRAIN_S: Final = 0.1
 """How long a move may delay new requests, beyond a round trip. It is then postponed."""
 SLOW_S: Final = 0.01
@@ -48,7 +48,7 @@ class CacheBalancer:
         self._first_boots: set[str] = set()
         """The boot ids of the nodes that served at the first poll."""
         self._retries: dict[str, tuple[float, float]] = {}
-        """By the boot id of an unreachable node, the time of the next attempt and the backoff."""
+        """By the boot id of a failed move's target, the time of the next attempt and the backoff."""
         stream.on_tick.append(self._tick)
 
     async def close(self) -> None:

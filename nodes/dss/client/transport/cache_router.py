@@ -147,7 +147,7 @@ class CacheRouter:
         stream, writing = self._default, self._writing
         if writing is not None:
             if op not in _READS:
-                writing.add(_key_of(args))
+                writing.add(_key_of(args) if len(writing) < READ_KEYS_MAX else None)
             elif op == "get" and stream.backlog >= OVERFLOW_READS and None not in writing:
                 key = _key_of(args)
                 home = self._route(key, clock_s() - READ_GRACE_S) if key else None
