@@ -3,10 +3,12 @@
 import subprocess
 import sys
 from contextlib import closing
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
+from functools import partial
 
 import pytest
 from celery import beat
+from celery.schedules import crontab
 from celery.utils.nodenames import worker_direct
 from celery_lab import TIMEOUT_S, Lab
 from cluster_process import environment
@@ -149,6 +151,16 @@ def test_beat__forgets_a_removed_entry_and_all_after_a_change_of_time_zone(lab):
     lab.app.conf.timezone = "Asia/Tokyo"
     del lab.app.timezone
     assert run_beat(lab, ["kept", "removed"], 8) == 0
+
+
+def test_beat_restarts__an_entry_keeps_the_time_zone_of_its_nowfun(lab):
+    offset = timedelta(hours=-7)
+    for _ in range(2):
+        yearly = crontab(0, 6, "*", 1, 6, nowfun=partial(datetime.now, timezone(offset)))
+        lab.app.conf.beat_schedule = {"audit": {"task": "tick", "schedule": yearly}}
+        with closing(Scheduler(lab.app)) as scheduler, scheduler.connection:
+            wait_until("no task is due", lambda: scheduler.tick() > 1, TIMEOUT_S)
+            assert scheduler.schedule["audit"].last_run_at.utcoffset() == offset
 
 
 def test_beat__a_wrapper_of_apply_entry_sees_each_run(lab, monkeypatch):

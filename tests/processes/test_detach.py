@@ -17,6 +17,8 @@ from cluster_process import Cluster, alive, dss, environment, request
 from free_ports import free_base_port
 from waiting import wait_until
 
+from dss.local.datadir import DataDir
+
 
 @pytest.fixture
 def data(tmp_path: Path) -> Iterator[Path]:
@@ -96,6 +98,12 @@ def test_detach__failed_start__names_the_cause_and_the_log(data, words, env, cod
     assert message in done.stdout
     assert message in (data / "logs/up.log").read_text()
     assert down(data).stdout.startswith("no cluster is running")
+
+
+def test_down__server_uses_another_directory__says_how_to_stop_it(tmp_path: Path) -> None:
+    with DataDir(served := tmp_path / "served"):
+        done = dss("down", f"--data-dir={tmp_path}/unused", env={"DATA_DIR": str(served)})
+    assert f"down --data-dir {served}" in done.stdout
 
 
 def test_down__stale_files__leave_the_process_with_that_pid_alone(data: Path) -> None:

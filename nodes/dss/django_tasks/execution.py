@@ -6,7 +6,6 @@ import os
 import secrets
 import socket
 import time
-import traceback
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -20,6 +19,7 @@ from dss.client.json_text import json_text
 from dss.client.sync import Reject, Task, Worker
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.results import Outcome
+from dss.client.worker.tracebacks import format_traceback
 from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, send_options
 from dss.django_tasks.discovery import import_task_modules, imported_tasks
 from dss.django_tasks.framework import base, normalize_json, signals, tasks
@@ -143,7 +143,7 @@ class _Execution:
 
 
 def _describe(error: BaseException) -> tuple[str, str]:
-    """Return the path of an exception's class, and the end of its traceback."""
-    text = "".join(traceback.format_exception(error))[-TRACEBACK_CHARS_MAX:]
+    """Return the path of an exception's class, and its traceback."""
+    text = format_traceback(error, TRACEBACK_CHARS_MAX, with_text=True)
     kind = type(error)
-    return f"{kind.__module__}.{kind.__qualname__}", text.encode(errors="backslashreplace").decode()
+    return f"{kind.__module__}.{kind.__qualname__}", text

@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shlex
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -68,13 +70,20 @@ def serve(args: argparse.Namespace) -> int:
 
 def down(args: argparse.Namespace) -> int:
     """Stop the cluster of a data directory, if one is running."""
+    from dss.local.datadir import DataDir
     from dss.local.down import down as stop_cluster
+    from dss.local.options import ServeOptions
 
     path = args.data_dir.absolute()
     if stop_cluster(path, args.wait):
         print(f"stopped the cluster; its data stays in {path}")
     else:
         print(f"no cluster is running on {path}; --data-dir selects another directory")
+        served = Path(os.environ.get("DATA_DIR") or ServeOptions().data_dir)
+        with suppress(ConfigProblem):
+            if DataDir(served).owner() is not None:
+                stop = f"{program()} down --data-dir {shlex.quote(str(served))}"
+                print(f"a server is running on {served.absolute()}; to stop it: {stop}")
     return 0
 
 

@@ -45,6 +45,8 @@ class Attempt:
         """The context for an `async def` task's function. In a child process, it makes the parent
         kill the child if the task blocks the event loop or ignores its cancellation.
         """
+        self.timeout: asyncio.Timeout | None = None
+        """The timeout of an `async def` task, once its function has started."""
         self._mutex = threading.Lock()
         self._threads: dict[int, tuple[int, bool]] = {}
         """Maps the `threading.get_ident()` of each thread that is working for this task attempt to

@@ -149,7 +149,7 @@ class Hooks:
             for hook in self._task:
                 stack.enter_context(hook(call))
             stack.enter_context(attempt.time_limit)
-            async with asyncio.timeout(task.retry_policy.timeout):
+            async with asyncio.timeout(task.retry_policy.timeout) as attempt.timeout:
                 return await task.finish(task.function(*call.args, **call.kwargs))
         return None
 

@@ -506,8 +506,9 @@ class QueueRunner:
     def _reason(self, task: AnyTask, error: BaseException) -> str:
         if self._grace_over:
             return cut_off_reason(self._grace)
-        timed_out = task.is_async and isinstance(error, TimeoutError) and not str(error)
-        if timed_out and task.retry_policy.timeout:
+        attempt = current_attempt.get()
+        has_expired = attempt and attempt.timeout and attempt.timeout.expired()
+        if has_expired and isinstance(error, TimeoutError) and task.retry_policy.timeout:
             return timeout_reason(task.retry_policy.timeout)
         return reason_of(error)
 

@@ -94,6 +94,9 @@ class Scheduler:
         while True:
             now_s = time.time()
             run_s, sleep_s = cron.latest(now_s), SLEEP_S_MAX
+            if done_s > now_s + ON_TIME_S:  # The clock was set back, so only the marker counts.
+                done_s = self._sent_s = self._last_sent_s = 0.0
+                self._started_s = now_s
             if run_s > done_s:
                 try:
                     await self.handle(run_s, now_s)
@@ -120,7 +123,7 @@ class Scheduler:
         last = _Marker(0.0, False, "") if entry is None else entry.value
         if last.run_s > now_s + ON_TIME_S:
             _log.warning(
-                "schedule %r sends nothing until %s, a run that another worker has already "
+                "schedule %r sends nothing until %s, a run that a worker has already "
                 "handled: check the workers' clocks, then delete the cache key %r",
                 self._schedule.name, _text(last.run_s), self._key,
             )  # fmt: skip

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Callable, Mapping
 from itertools import count
 from typing import Any, Final, Protocol
@@ -140,6 +141,8 @@ async def send_task(
     """Send a task message and return its id. Create a missing queue with `settings`."""
     options = dict(options)
     tasks = client.queue(options.pop("queue", queue))
+    if options.get("dedup_id") is None:  # With one, the client retries after an unknown outcome.
+        options["dedup_id"] = secrets.token_urlsafe(12)
     if options.get("delay"):
         options["delay"] = max(seconds_of("delay", options["delay"]), 0)  # the past means now
     try:

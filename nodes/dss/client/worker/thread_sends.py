@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
+import weakref
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial, update_wrapper
 from typing import Any, Final, NamedTuple, NoReturn
 
 from dss.base.errors import Invalid
+from dss.client.affinity import caller
 from dss.client.worker.attempts import current_attempt
 
 ID_DEPTH_MAX: Final = 4
@@ -23,7 +26,7 @@ class WorkerLoop(NamedTuple):
 
 
 class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
-    """Wraps an async method of `Task`, so that it blocks when called from a worker's task thread.
+    """Wraps an async method of `Task`, so that it blocks when called from a thread without a loop.
 
     Elsewhere a call returns the coroutine. This is a `partial` so that frameworks which check
     `inspect.iscoroutinefunction`, such as Starlette's background tasks, still await it.
@@ -49,6 +52,8 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         loop = self._loop_for_thread()
+        if loop is None and self._returns_id and asyncio._get_running_loop() is None:
+            return _reported_if_dropped(partial(self.func, *args, **kwargs))
         if loop is None:
             return self.func(*args, **kwargs)
         call = self.func(*with_plain_ids(args), **with_plain_ids(kwargs))
@@ -59,7 +64,7 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
         """Return the worker's event loop if the method was called from a thread that cannot await.
 
         The method then runs on that loop while the thread blocks. Returns None if the thread has
-        its own event loop, or no worker is running. The method then returns a coroutine as usual.
+        its own event loop, or no other one runs. The method then returns a coroutine as usual.
         """
         if asyncio._get_running_loop() is not None:
             return None
@@ -76,6 +81,24 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
                 "the arguments to the task, and send them there"
             )
         return where.loop if attempt is not None or where.loop.is_running() else None
+
+
+def _reported_if_dropped(send: Callable[[], Coroutine[Any, Any, Any]]) -> Coroutine[Any, Any, Any]:
+    """Return a send as a coroutine. Raising would break callers that start an event loop for it."""
+
+    async def send_task() -> Any:
+        report.detach()
+        return await send()
+
+    coroutine = send_task()
+    report = weakref.finalize(
+        coroutine,
+        logging.getLogger("dss.worker").error,
+        "%s: a task was not sent, because no event loop ran its `send`. Await the call, connect "
+        "worker.client first, or use dss.client.sync.Worker",
+        caller(),
+    )
+    return coroutine
 
 
 def with_plain_ids(value: Any, depth: int = ID_DEPTH_MAX) -> Any:

@@ -58,13 +58,13 @@ class Task(SendableTask[P, R]):
     ) -> None:
         super().__init__(name, function, retry_policy, worker, options, may_await=True)
         self._worker = worker
-        vars(self)["send"] = BlockingInThreads.of(self.send, lambda: worker._loop, returns_id=True)
+        vars(self)["send"] = BlockingInThreads.of(self.send, worker._sending_loop, returns_id=True)
         vars(self)["result"] = BlockingInThreads.of(self.result, lambda: worker._loop)
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Enqueue a call of the task, and return the message's id. Arguments are encoded as JSON.
 
-        In a `def` task, it blocks instead. Type checkers accept only `send_blocking` there.
+        In a `def` task or handler, it blocks. Type checkers accept only `send_blocking` there.
 
         Raises:
             Invalid: the arguments do not match the function's signature.
@@ -292,6 +292,14 @@ class Worker(WorkerBase[Client]):
             _client_in_thread(connection()) as run,
         ):
             self._work_as_parent(run, lambda parent: asyncio.run(work_as_child(parent)))
+
+    def _sending_loop(self) -> WorkerLoop | None:
+        """Return the running event loop through which other threads send, if there is one."""
+        if self._loop is None and isinstance(self.client, Client):
+            affinity = self.client._locks.affinity
+            if affinity.open and affinity.loop.is_running():
+                return WorkerLoop(affinity.loop, affinity._pid)
+        return self._loop
 
     @asynccontextmanager
     async def _in_process(self) -> AsyncIterator[None]:

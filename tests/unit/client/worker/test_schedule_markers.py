@@ -133,3 +133,21 @@ async def test_send_fails__an_outage_is_retried_with_backoff_and_a_refusal_is_no
     await sleep(700)
     await running.end()
     assert (times_s, len(all_tasks())) == ([0, 1, 3, 300, 301, 600], 1)
+
+
+@instant
+async def test_own_clock_is_corrected__warns_and_resumes_without_the_marker(monkeypatch, caplog):
+    offset_s = RUN + 86_400 - time.monotonic()
+    monkeypatch.setattr(
+        schedules, "time", SimpleNamespace(time=lambda: time.monotonic() + offset_s)
+    )
+    site = Site(marker(BEFORE))
+    running = Schedulers(site, [site.schedule])
+    await sleep(1)
+    offset_s -= 86_400
+    await sleep(100)
+    assert "check the workers' clocks" in caplog.text
+    site.cache.value = None
+    await sleep(300)
+    await running.end()
+    assert site.sent == [RUN + 86_400, NEXT]

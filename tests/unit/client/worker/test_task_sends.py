@@ -15,7 +15,8 @@ import pytest
 from queue_stats import counts
 from worker_scenarios import dead_letter_reasons, running, with_worker
 
-from dss.client import Invalid, Queue, Worker
+from dss.client import Indeterminate, Invalid, Queue, Worker
+from dss.client.transport.queue_router import QueueRouter
 
 
 @pytest.mark.parametrize(
@@ -151,3 +152,45 @@ def test_convert_with_an_unresolvable_annotation__send_says_what_to_do() -> None
 
     with pytest.raises(Invalid, match=r"top level of the module.*Local"):
         work.body((1,), {})
+
+
+def test_send_in_a_def_handler_without_a_running_worker__sends_or_raises() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        mail = worker.task("mail")(lambda user: None)
+        assert isinstance(await asyncio.to_thread(lambda: mail.send(1)), str)
+        with pytest.raises(Invalid, match="missing a required argument"):
+            await asyncio.to_thread(lambda: mail.send())
+        await counts(queue, ready=1)
+
+    with_worker(scenario)
+
+
+def test_send_without_any_event_loop__logs_an_error_unless_it_runs_later(caplog) -> None:
+    mail = Worker().task("mail")(lambda: None)
+    with pytest.raises(Invalid, match="no client yet"):
+        asyncio.run(mail.send())
+    assert not caplog.text
+    with pytest.warns(RuntimeWarning, match="never awaited"):
+        mail.send()
+    assert "a task was not sent" in caplog.text
+
+
+def test_response_to_a_send_is_lost__the_task_is_stored_once(monkeypatch) -> None:
+    request, losses = QueueRouter.request, [Indeterminate("the connection broke")]
+
+    async def lose(response):
+        await response
+        raise losses.pop()
+
+    def lossy(router, op, *args, **options):
+        response = request(router, op, *args, **options)
+        return asyncio.ensure_future(lose(response)) if op == "send" and losses else response
+
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        await queue.create()
+        await worker.task("mail")(lambda: None).send()
+        assert not losses
+        await counts(queue, ready=1)
+
+    monkeypatch.setattr(QueueRouter, "request", lossy)
+    with_worker(scenario)

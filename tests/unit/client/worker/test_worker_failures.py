@@ -372,3 +372,18 @@ def test_executor_calls__are_tracked_only_inside_a_task(new_loop: Any) -> None:
         assert not attempt.has_threads
 
     run(scenario(), loop_factory=new_loop)
+
+
+def test_timeout_inside_a_task__is_not_blamed_on_its_time_limit() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        @worker.task("call", retries=0, timeout=600)
+        async def call() -> None:
+            async with asyncio.timeout(0):
+                await asyncio.Event().wait()
+
+        await call.send()
+        async with running(worker):
+            await counts(queue, dead=1)
+        assert await dead_letter_reasons(queue) == {"call": "TimeoutError"}
+
+    with_worker(scenario)
