@@ -124,6 +124,9 @@ class SimNode:
     def now_ms(self) -> int:
         return int(self.offset_ms + self.sim.world.now * self.drift)
 
+    def payloads_stalled_ms(self, peer: str) -> float:
+        return float("inf")
+
     def wall_offset_ms(self) -> int | None:
         if self.wall_skew_ms is None:
             return None

@@ -284,6 +284,7 @@ class Node:
             config.peers,
             self._tls,
             lambda node_id: self._peer_lists.applied_to(self._nodes(), links).role_of(node_id),
+            config.election_min_ms,
         )
         stack.push_async_callback(links.stop)
         self._heartbeats = Heartbeats(
@@ -480,6 +481,7 @@ class Node:
             election_max_ms=config.election_max_ms,
             # Queue nodes host one group per partition, and many of those are idle.
             quiesce_after=QUIESCE_AFTER if config.role == "queue" else 0,
+            relax_after=QUIESCE_AFTER,
             lazy_ms=limits.LAZY_MS,
             # The log that a leader keeps for a follower's catch-up must fit into a small node too.
             transfer_log_bytes_max=min(limits.TRANSFER_LOG_BYTES_MAX, self._memory_limit // 4),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -18,7 +18,7 @@ from dss.core.mesi.messages import PUT
 from simulation.cache import releases
 from simulation.cache.cluster import LOCK, Cluster, Process
 from simulation.linearize import Operation, is_linearizable
-from simulation.sequences.events import STORE, Event, Events, Kind
+from simulation.sequences.events import ON_LINKS, STORE, Event, Events, Kind
 from simulation.sequences.generator import generate
 from simulation.sequences.oracle import RECOVERY_MS_MAX, cache_must_work
 from simulation.sequences.state import State
@@ -28,6 +28,8 @@ DWELL_CHANCE: Final = 0.15
 """How often the rule is checked again at its deadline, to find keys that keep moving."""
 LONG_WAIT_CHANCE: Final = 0.1
 """How often a run awaits the end of a wait for an unknown lease, which takes minutes."""
+LARGE_BYTES: Final = 200_000
+"""A value of this size takes longer than a lease to cross a throttled link."""
 _KINDS: Final = frozenset(Kind) - {Kind.FILL, Kind.FREE}
 _GRACEFUL: Final = (Kind.STOP, Kind.RESTART, Kind.UPGRADE, Kind.REMOVE)
 
@@ -36,8 +38,8 @@ def initial_state(seed: int) -> State:
     return State.of(cache=(2, 3, 3, 4)[seed % 4], lock=int(seed % 3 == 0))
 
 
-def sequence(seed: int) -> Events:
-    kinds = _KINDS if seed % 7 < 3 else _KINDS - {Kind.ADD}
+def sequence(seed: int, without: Collection[Kind] = ()) -> Events:
+    kinds = _KINDS.difference(without, () if seed % 7 < 3 else [Kind.ADD])
     return generate(seed, initial_state(seed), kinds, cuts_max=1 + seed % 5 // 2)
 
 
@@ -122,7 +124,9 @@ class Run:
                 process.is_paused = True
             elif kind is Kind.RESUME:
                 process.resume()
-            elif kind not in (Kind.CUT, Kind.HEAL):
+            elif kind is Kind.OVERLOAD:
+                self._overload(name)
+            elif kind not in ON_LINKS:
                 if kind in _GRACEFUL and process.is_running:
                     handover = process.loop.create_task(process.service.hand_over())
                     while not handover.done():
@@ -151,10 +155,23 @@ class Run:
             name, key = self._rng.choice(names), self._rng.choice(KEYS)
             self._request(name, key, lambda _: None, is_write=self._rng.random() < 0.4)
 
-    def _request(self, name: str, key: str, done: Callable[[Any], None], *, is_write: bool) -> None:
+    def _overload(self, name: str) -> None:
+        """Write a large value through some node, and then use every key through node `name`."""
+
+        def use_all(_: Any) -> None:
+            for is_write, key in product((False, True, False), KEYS):
+                self._request(name, key, lambda _: None, is_write=is_write)
+
+        writer = self._rng.choice(list(self._cluster.processes))
+        self._request(writer, self._rng.choice(KEYS), use_all, is_write=True, size=LARGE_BYTES)
+
+    def _request(
+        self, name: str, key: str, done: Callable[[Any], None], *, is_write: bool, size: int = 0
+    ) -> None:
         """Send a request, and call `done` with its result, or with None if the node is down."""
         cluster, history, number = self._cluster, self._histories[key], next(self._numbers)
-        process, called_ms, value = cluster.processes.get(name), cluster.now_ms, b"%d" % number
+        process, called_ms = cluster.processes.get(name), cluster.now_ms
+        value = (b"%d" % number).ljust(size)
         if process is None or not process.is_running:
             done(None)
             return

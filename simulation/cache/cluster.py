@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import math
 import random
 import sqlite3
 from collections import deque
@@ -20,11 +21,14 @@ from dss.core.metadata.commands import RecordCacheLease
 from dss.core.metadata.machine import MetaMachine
 from dss.services.cache.failover_feed import FailoverFeed
 from dss.services.metadata.calls import CACHE_LEASES, Response
+from dss.transport.multiplexer import Multiplexer
 from dss.transport.ports import CacheList, Peer
+from dss.transport.wire import CALLS, LENGTH, Cast
 from simulation.cache import releases
 from simulation.moving.loop import SimLoop
 from simulation.sequences.events import STORE
 from simulation.sequences.state import State
+from simulation.wire import Wire
 
 LOCK: Final = "lock-1"
 """This node stands for the lock majority."""
@@ -92,19 +96,40 @@ class Outbox:
         self.target, self.peer, self.connection = target, target.identity, connection
         self._cluster, self._source = source.cluster, source.name
         self.heard_ms = source.cluster.now_ms
-        self._queue: deque[Action] = deque()
+        self._queue: deque[tuple[float, Action]] = deque()
+        self._wire = Wire()
+        self.multiplexer = Multiplexer(self._write, source.loop.time)
+        self.multiplexer.has_windows = not (source.is_old or target.is_old)
 
-    def send(self, action: Action) -> None:
+    def send(self, action: Action, due_ms: float = 0) -> None:
         if not self._queue:
             self._cluster.after_latency(self._transmit)
-        self._queue.append(action)
+        self._queue.append((due_ms, action))
+
+    def _write(self, frame: bytes) -> None:
+        packets = [(0.0, frame)]
+        if self._cluster.state.is_throttled(self._source, self.target.name):
+            packets = list(self._wire.transmit(frame, self._cluster.now_ms))
+        for number, (due_ms, packet) in enumerate(packets, 1):
+            completed = frame if number == len(packets) else b""
+            self.send(partial(self._read, len(packet), completed), due_ms)
+
+    def _read(self, size: int, frame: bytes) -> None:
+        back = self.target.outboxes[self._source]
+        for message in back.multiplexer.on_frame(frame[LENGTH.size :]) if frame else ():
+            assert isinstance(message, Cast)
+            self.target.receive_cast(back.peer, message.body)
+        back.multiplexer.on_read(size, is_mid_frame=not frame)
 
     def _transmit(self) -> None:
         if (self._source, self.target.name) in self._cluster.state.cuts:
             self._cluster.after(500, self._transmit)
             return
         while self._queue:
-            self.target.execute(partial(self._receive, self._queue.popleft()))
+            if (wait_ms := self._queue[0][0] - self._cluster.now_ms) >= 1:
+                self._cluster.after(wait_ms, self._transmit)
+                return
+            self.target.execute(partial(self._receive, self._queue.popleft()[1]))
 
     def _receive(self, action: Action) -> None:
         back = self.target.outboxes.get(self._source)
@@ -264,7 +289,11 @@ class Process:
 
     def cast(self, name: str, method: str, body: bytes) -> None:
         if (outbox := self.outboxes.get(name)) is not None:
-            outbox.send(partial(outbox.target.receive_cast, self.identity, body))
+            outbox.multiplexer.send([Cast(method, body)])
+
+    def stalled_s(self, name: str) -> float:
+        outbox = self.outboxes.get(name)
+        return math.inf if outbox is None else outbox.multiplexer.stalled_s(CALLS)
 
     def call(self, name: str, method: str, body: bytes, timeout_ms: int) -> asyncio.Future[bytes]:
         assert (name, method) == (LOCK, CACHE_LEASES.name), (name, method)

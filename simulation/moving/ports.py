@@ -147,6 +147,9 @@ class SimTransport:
     def on_cast(self, method: str, handler: Callable[[Peer, bytes], None]) -> None:
         """Ignore the handler, because one-way messages are never delivered."""
 
+    def stalled_s(self, node_id: str) -> float:
+        return float("inf")
+
     def on_link(self, listener: Callable[[str, bool, str], None]) -> None:
         """Ignore the listener. The services also retry on timers, so they need no link events."""
 

@@ -35,6 +35,8 @@ class Faults(Chaos):
         self.nodes = cast(dict[str, LinkedNode], sim.nodes)
         self._applied: dict[int, tuple[int, list[str]]] = {}
         """For each group, the highest index that a node has applied, and the voters there."""
+        self.busy_until_ms = 0.0
+        """Until then, bytes are queued on a throttled link."""
         self._copy_on_write = self.rng.random() < 0.25
         """If True, a full disk also fails the writes to a preallocated file."""
 

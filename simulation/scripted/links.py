@@ -7,6 +7,7 @@ detect the silence, as they must behind a proxy that keeps the connection alive.
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, cast
@@ -17,64 +18,73 @@ from dss.transport.handshake import Identity
 from dss.transport.link import HANDSHAKE_TIMEOUT_S, Link
 from dss.transport.links import REDIAL, Links
 from dss.transport.ports import Peer
-from dss.transport.wire import Message
+from simulation.wire import Wire
 
 if TYPE_CHECKING:
     from simulation.scripted.node import LinkedNode
 
 
-class SimLink:
-    """One end of a connection, with the attributes of `Link` that `Links` and heartbeats use."""
+class SimSocket:
+    """One end of a connection, which is the asyncio transport of a real `Link`."""
 
-    other: SimLink
-    transport = predecessor = allowed_methods = None
-    buffer = b""
+    other: SimSocket
 
     def __init__(self, links: SimLinks, peer: Identity) -> None:
-        self._links = links
         self._node = links.node
         self._direction = links.node.node_id, peer.node_id
-        self._in_flight: deque[list[Message]] = deque()
-        """The frames that this end has sent. An empty one closes the connection."""
-        self.peer = Peer(peer.node_id, peer.incarnation, peer.boot_id, peer.feature_level)
-        self.outbox: list[Message] = []
-        self.frames = 0
-        self.reason = ""
-        """Why this end is closed, or "" while it is open."""
+        self._peer = Peer(peer.node_id, peer.incarnation, peer.boot_id, peer.feature_level)
+        self._link = Link(links, peer.node_id)
+        self._wire = Wire()
+        self._in_flight: deque[tuple[float, bytes]] = deque()
+        """The sent packets, with their earliest arrivals. An empty one closes the connection."""
+        self._is_closed = False
 
-    def flush(self) -> None:
-        frame, self.outbox = self.outbox, []
-        if frame and not self.reason:
-            self._send(frame)
+    def open(self) -> None:
+        self._link.transport, self._link.peer = cast(asyncio.Transport, self), self._peer
+        self._link.established.set_result(None)
+        self._node.loop.run(partial(self._link._open, self._peer))
 
-    def close(self, reason: str) -> None:
-        if not self.reason:
-            self.abort(reason, notify=True)
-            self._links.loop.call_soon(self._links.link_lost, cast(Link, self))
+    def is_closing(self) -> bool:
+        return self._is_closed
 
-    def abort(self, reason: str, *, notify: bool) -> None:
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def abort(self) -> None:
+        self.end(notify=True)
+        self._node.loop.call_soon(self._link.connection_lost, None)
+
+    def end(self, *, notify: bool) -> None:
         """Close this end without running its process."""
-        self.reason = reason
+        self._is_closed = True
         if notify:
-            self._send([])
+            self.write(b"")
 
-    def _send(self, frame: list[Message]) -> None:
-        self._in_flight.append(frame)
-        sim = self._node.sim
-        sim.world.after(self._node.rng.expovariate(1.0) * sim.plan.net.delay_ms_mean, self._arrive)
+    def write(self, data: bytes) -> None:
+        sim, faults = self._node.sim, self._node.faults
+        jitter_ms = self._node.rng.expovariate(1.0) * sim.plan.net.delay_ms_mean
+        packets = [(sim.world.now, data)]
+        if faults.state.is_throttled(*self._direction):
+            packets = list(self._wire.transmit(data, sim.world.now))
+            faults.busy_until_ms = max(faults.busy_until_ms, self._wire.free_ms)
+        self._in_flight += packets
+        for due_ms, _ in packets:
+            sim.world.after(due_ms - sim.world.now + jitter_ms, self._arrive)
 
     def _arrive(self) -> None:
-        while self._in_flight and self._direction not in self._node.faults.state.cuts:
-            self.other._node.run_now(partial(self.other._receive, self._in_flight.popleft()))
+        packets, now_ms = self._in_flight, self._node.sim.world.now
+        is_cut = self._direction in self._node.faults.state.cuts
+        while packets and packets[0][0] <= now_ms and not is_cut:
+            self.other._node.run_now(partial(self.other._receive, packets.popleft()[1]))
 
-    def _receive(self, frame: list[Message]) -> None:
-        if self.reason:
-            if frame:
-                self._send([])  # The kernel resets a connection that it no longer knows.
-        elif frame:
-            self._node.loop.run(lambda: self._links.received(cast(Link, self), frame))
+    def _receive(self, data: bytes) -> None:
+        if self._is_closed:
+            if data:
+                self.write(b"")  # The kernel resets a connection that it no longer knows.
+        elif data:
+            self._node.loop.run(partial(self._link.data_received, data))
         else:
-            self.close("closed by the peer")
+            self._link.close("closed by the peer")
 
 
 class SimLinks(Links):
@@ -95,7 +105,8 @@ class SimLinks(Links):
 
     def abort(self, *, notify: bool) -> None:
         for link in self.up.values():
-            cast(SimLink, link).abort("the process has ended", notify=notify)
+            if link.transport is not None:
+                cast(SimSocket, link.transport).end(notify=notify)
 
     def _redial(self, name: str) -> None:
         node, peer = self.node, self.node.faults.nodes[name]
@@ -104,8 +115,9 @@ class SimLinks(Links):
             if peer.paused or not node.faults.state.connected(node.node_id, name):
                 delay_s += node.rng.choice((DIAL_TIMEOUT_S, HANDSHAKE_TIMEOUT_S))
             else:
-                here, there = SimLink(self, peer.links.identity), SimLink(peer.links, self.identity)
+                here = SimSocket(self, peer.links.identity)
+                there = SimSocket(peer.links, self.identity)
                 here.other, there.other = there, here
-                peer.loop.run(lambda: peer.links.link_made(cast(Link, there)))
-                node.loop.run(lambda: self.link_made(cast(Link, here)))
+                there.open()
+                here.open()
         node.later(1_000 * delay_s, partial(self._redial, name))

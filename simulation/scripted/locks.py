@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.core.locks.commands import SessionCreate
+from dss.core.locks.commands import SessionCreate, SessionKeepalive
 from dss.core.raft.messages import Configuration, Member
 from simulation.scripted.node import LinkedNode
 from simulation.scripted.run import Scripted, production_plan
@@ -47,6 +47,10 @@ class LockCluster(Scripted):
 
     def new_write(self, gid: int) -> msgspec.Struct:
         return SessionCreate(self.plan.ttl_ms, "", f"{self.clients.next_number():032x}")
+
+    def new_burst(self, gid: int) -> list[list[msgspec.Struct]]:
+        late: list[msgspec.Struct] = [SessionKeepalive("f" * 32)] * 1_000
+        return [late, late, *([self.new_write(gid)] for _ in range(20))]
 
     def inject(self, event: Event) -> None:
         """Give an added node an empty disk, unless the event cancels its unfinished removal."""

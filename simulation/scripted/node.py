@@ -21,6 +21,7 @@ from dss.engine.engine import Engine
 from dss.engine.group import Proposal
 from dss.storage.disk_meter import DiskMeter
 from dss.transport.heartbeats import Heartbeats
+from dss.transport.wire import PAYLOADS
 from simulation.moving.loop import SimLoop, loop_of
 from simulation.scripted.links import SimLinks
 from simulation.scripted.probes import Probe
@@ -124,6 +125,9 @@ class LinkedNode(SimNode):
 
     def flush(self) -> None:
         self.links.flush()
+
+    def payloads_stalled_ms(self, peer: str) -> float:
+        return 1_000 * self.links.stalled_s(peer, PAYLOADS)
 
     def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
         """Forward only the probes. The clients of the workloads find the leader themselves."""

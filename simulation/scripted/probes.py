@@ -33,9 +33,14 @@ class Probe:
             return
         if node.raft(self._gid) is not None:
             self._due_ms = None
-            command = self._write()
-            item = node.machine(self._gid).codec.encode_item(1, command)
-            node.host.forwarder.submit(self._gid, [1], item, [command], self)
+            self.submit([self._write()])
+
+    def submit(self, commands: list[msgspec.Struct]) -> int:
+        """Send one batch of commands, and return its size."""
+        rids = range(1, len(commands) + 1)
+        items = b"".join(map(self._node.machine(self._gid).codec.encode_item, rids, commands))
+        self._node.host.forwarder.submit(self._gid, rids, items, commands, self)
+        return len(items)
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
         self.succeeded = status in (200, 201)

@@ -28,6 +28,7 @@ from simulation.sequences.state import State
 
 TOPOLOGIES: Final = ((3, 3, 1), (3, 3, 2), (4, 3, 2), (5, 5, 1))
 """The numbers of nodes, of replicas per partition, and of partitions."""
+LARGE_BYTES: Final = 300_000
 
 
 def initial_state(seed: int) -> State:
@@ -119,6 +120,10 @@ class QueueCluster(Scripted, Moving):
 
     def new_write(self, gid: int) -> msgspec.Struct:
         return Send(PLAIN, 1, (Message(self._load(gid).next_body()),))
+
+    def new_burst(self, gid: int) -> list[list[msgspec.Struct]]:
+        large = Send(PLAIN, 1, (Message(self._load(gid).next_body().ljust(LARGE_BYTES)),))
+        return [[large], *([self.new_write(gid)] for _ in range(20))]
 
     def _load(self, gid: int) -> QueueWorkload:
         return cast(QueueWorkload, self.workloads[gid])

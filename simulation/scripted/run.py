@@ -15,6 +15,7 @@ import msgspec
 
 from dss.base.limits import LAZY_MS
 from dss.core.raft.settings import RaftSettings
+from dss.node import QUIESCE_AFTER
 from simulation.plan import DRIFT_TOLERATED, Plan
 from simulation.raftsim import QUIET_MS_MAX, Simulation
 from simulation.scripted.faults import Faults
@@ -23,6 +24,7 @@ from simulation.sequences.events import Event, Events, Kind
 from simulation.sequences.oracle import RECOVERY_MS_MAX, group_must_work, majorities
 from simulation.sequences.state import State, machine_of
 from simulation.upgrades import NEW
+from simulation.wire import BYTES_PER_MS
 from simulation.world import NetFaults
 
 POLL_MS: Final = 20.0
@@ -34,6 +36,8 @@ Idle groups become quiescent after a second, and silent links are closed after t
 STEADY_CHECKS: Final = 10
 STEADY_MS_MAX: Final = 1_000.0
 """The longest that a write may take once the time for recovery is over."""
+CROSSINGS_MAX: Final = 3
+"""How often a burst's bytes may cross a throttled link: forwarded, replicated and delivered."""
 
 
 def production_plan(seed: int, state: State, events: Events, *, quiesce_after: int = 0) -> Plan:
@@ -42,7 +46,10 @@ def production_plan(seed: int, state: State, events: Events, *, quiesce_after: i
     plan = Plan(rng)
     plan.nodes = max(map(machine_of, state.members.union(*(event.nodes for event in events))))
     plan.settings = RaftSettings(
-        quiesce_after=quiesce_after, lazy_ms=LAZY_MS, log_tail_entries=rng.choice([5, 1_000])
+        quiesce_after=quiesce_after,
+        relax_after=QUIESCE_AFTER,
+        lazy_ms=LAZY_MS,
+        log_tail_entries=rng.choice([5, 1_000]),
     )
     plan.net = NetFaults(delay_ms_mean=rng.choice([0.2, 2.0]))
     plan.kinds = ("disk_full",)
@@ -56,6 +63,7 @@ class Scripted(Simulation):
     """A simulation whose faults come from a sequence. Each service has a subclass."""
 
     faults: Faults
+    _burst_bytes = 0
 
     def start_clients(self) -> None:
         """Start the workloads, and the administrator who scales the cluster to `faults.state`."""
@@ -65,21 +73,34 @@ class Scripted(Simulation):
         """Return a command that a working group accepts."""
         raise NotImplementedError
 
+    def new_burst(self, gid: int) -> list[list[msgspec.Struct]]:
+        """Return batches of commands that occupy a throttled link for over an election timeout."""
+        raise NotImplementedError
+
     def inject(self, event: Event) -> None:
         self.faults.inject(event)
+        for gid in self.workloads if event.kind is Kind.OVERLOAD else ():
+            node = self.faults.nodes[event.node]
+            if node.raft(gid) is not None:
+                client = Probe(node, gid, partial(self.new_write, gid))
+                self._burst_bytes += sum(map(client.submit, self.new_burst(gid)))
 
-    def play(self, state: State, events: Events) -> list[float]:
-        """Run the sequence, and return the recovery time of each check that required progress."""
+    def bootstrap(self, state: State) -> None:
+        """Start the nodes and the clients."""
         # A process may crash before one of its tasks has taken its first step.
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
-        if events and events[0].kind is Kind.OLD:
-            state, events = state.apply(events[0]), events[1:]
         self.chaos = self.faults = Faults(self, state)
         self.upgrades.scenario = NEW
         self.upgrades.start()
         self.faults.start()
         self.wait_for(self._has_bootstrapped, "the cluster does not bootstrap")
         self.start_clients()
+
+    def play(self, state: State, events: Events) -> list[float]:
+        """Run the sequence, and return the recovery time of each check that required progress."""
+        if events and events[0].kind is Kind.OLD:
+            state, events = state.apply(events[0]), events[1:]
+        self.bootstrap(state)
         recoveries_ms: list[float] = []
         for event in events:
             self.inject(event)
@@ -130,9 +151,11 @@ class Scripted(Simulation):
     def _await_writes(self, event: Event, deadline_ms: float) -> float:
         """Wait until each connected majority has acknowledged a new write through one of its nodes.
 
-        Return the time taken, which is 0 only if there is no such majority.
+        Return the time taken, which is 0 only if there is no such majority. While a throttled link
+        is saturated, the deadline moves, but only by the time that the bursts' bytes need.
         """
         started_ms = self.world.now
+        latest_ms = deadline_ms + CROSSINGS_MAX * self._burst_bytes / BYTES_PER_MS
         probes = {
             (gid, name): Probe(node, gid, partial(self.new_write, gid))
             for gid in self.workloads
@@ -153,6 +176,8 @@ class Scripted(Simulation):
                 for name in majority[: 1 if self.world.now == started_ms else None]:
                     probes[gid, name].poll()
             self._sleep(POLL_MS)
+            if self.faults.busy_until_ms > self.world.now:
+                deadline_ms = min(latest_ms, deadline_ms + POLL_MS)
         return self.world.now - started_ms
 
     def _majorities(self, gid: int) -> list[tuple[str, ...]]:

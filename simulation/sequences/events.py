@@ -46,9 +46,15 @@ class Kind(StrEnum):
     """Restart a node of release 0.2.0 gracefully, with the current release."""
     FLUSH = "flush"
     """Delete all records of the backing store."""
+    THROTTLE = "throttle"
+    """Limit the bandwidth of a link between two nodes, and delay it. It still counts as working."""
+    UNTHROTTLE = "unthrottle"
+    OVERLOAD = "overload"
+    """Send a node a burst of small and large requests, which saturates a throttled link."""
 
 
-ON_LINKS: Final = frozenset({Kind.CUT, Kind.HEAL})
+ON_BANDWIDTH: Final = frozenset({Kind.THROTTLE, Kind.UNTHROTTLE})
+ON_LINKS: Final = ON_BANDWIDTH | {Kind.CUT, Kind.HEAL}
 ON_SUBSETS: Final = frozenset({Kind.LOSE, Kind.REBOOT, Kind.COLD_START, Kind.OLD})
 _EVENT: Final = re.compile(r"([a-z-]+)([\w ,>-]*?)(?: \+(\d+)ms)?")
 

@@ -11,7 +11,15 @@ from simulation.sequences.oracle import all_must_work
 from simulation.sequences.state import State, machine_of, role_of
 
 REPAIRS: Final = frozenset({Kind.START, Kind.RESUME, Kind.HEAL, Kind.FREE})
-WEIGHTS: Final = {Kind.CUT: 3.0, Kind.START: 3.0, Kind.ADD: 3.0, Kind.REMOVE: 3.0, Kind.LOSE: 0.4}
+WEIGHTS: Final = {
+    Kind.CUT: 3.0,
+    Kind.START: 3.0,
+    Kind.ADD: 3.0,
+    Kind.REMOVE: 3.0,
+    Kind.LOSE: 0.4,
+    Kind.THROTTLE: 3.0,
+    Kind.OVERLOAD: 2.0,
+}
 GAPS_MS: Final = (0, 5, 50, 200, 500, 1_000, 2_000)
 OVERLAP_CHANCE: Final = 0.35
 OUTAGE_CHANCE: Final = 0.15
@@ -75,6 +83,8 @@ def _draw(rng: random.Random, state: State, kind: Kind) -> Event | None:
     targets = sorted(state.targets(kind))
     if not targets:
         return None
+    if kind is Kind.OVERLOAD:  # A burst matters most at the end of a throttled link.
+        targets += 4 * [each for each in targets if any(each in link for link in state.throttled)]
     node = rng.choice(targets)
     nodes = [node]
     if kind is Kind.ADD:
@@ -90,7 +100,7 @@ def _draw(rng: random.Random, state: State, kind: Kind) -> Event | None:
 
 
 def _draw_link(rng: random.Random, state: State, kind: Kind) -> Event | None:
-    links = [link for link in state.links() if state.connected(*link) == (kind is Kind.CUT)]
+    links = [link for link in state.links() if state.allows(Event(kind, link))]
     if not links:
         return None
     # Links between roles are the most numerous, but carry the least.

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Final
 
-from simulation.sequences.events import STORE, Event, Kind
+from simulation.sequences.events import ON_BANDWIDTH, STORE, Event, Kind
 
 SIZES: Final = {"lock": range(3, 6), "queue": range(3, 7), "cache": range(1, 5)}
 """The node counts that scaling may lead to."""
@@ -35,6 +35,7 @@ class State:
     old: frozenset[str] = frozenset()
     cuts: frozenset[tuple[str, str]] = frozenset()
     """The (sender, receiver) pairs whose traffic is dropped."""
+    throttled: frozenset[frozenset[str]] = frozenset()
     initial: bool = True
     """True until the first event."""
 
@@ -65,11 +66,17 @@ class State:
         """Return True if neither direction of a link is cut."""
         return (one, other) not in self.cuts and (other, one) not in self.cuts
 
+    def is_throttled(self, one: str, other: str) -> bool:
+        return frozenset((one, other)) in self.throttled
+
     def allows(self, event: Event) -> bool:
         """Return True if the event's precondition holds."""
         if event.kind in (Kind.CUT, Kind.HEAL):
             exists = tuple(sorted(event.nodes)) in self.links() and event.node != STORE
             return exists and self.connected(*event.nodes) == (event.kind is Kind.CUT)
+        if event.kind in ON_BANDWIDTH:
+            exists = tuple(sorted(event.nodes)) in self.links() and STORE not in event.nodes
+            return exists and self.is_throttled(*event.nodes) == (event.kind is Kind.UNTHROTTLE)
         if event.kind in (Kind.ADD, Kind.REMOVE):
             return self._allows_scaling(event)
         if event.kind is Kind.FLUSH:
@@ -85,6 +92,7 @@ class State:
             Kind.START: self.down - self.lost,
             Kind.RESTART: self.running,
             Kind.PAUSE: self.running,
+            Kind.OVERLOAD: self.running,
             Kind.RESUME: self.paused,
             Kind.FILL: present.difference(self.full, self.nodes("cache")),
             Kind.FREE: self.full - self.lost,
@@ -116,6 +124,8 @@ class State:
             cuts = self.cuts | link if event.kind is Kind.CUT else self.cuts - link
             return replace(self, cuts=cuts, initial=False)
         nodes = frozenset(event.nodes)
+        if event.kind in ON_BANDWIDTH:
+            return replace(self, throttled=self.throttled ^ {nodes}, initial=False)
         killed = {"down": self.down | nodes, "paused": self.paused - nodes}
         started = {"down": self.down - nodes, "paused": self.paused - nodes}
         changes: dict[Kind, dict[str, frozenset[str]]] = {
@@ -134,7 +144,8 @@ class State:
             Kind.OLD: {"old": nodes},
             Kind.UPGRADE: {"old": self.old - nodes},
         }
-        return replace(self, cuts=self.cuts, initial=False, **changes.get(event.kind, {}))
+        changed = changes.get(event.kind, {})
+        return replace(self, cuts=self.cuts, throttled=self.throttled, initial=False, **changed)
 
     def after(self, events: Iterable[Event]) -> State:
         state = self

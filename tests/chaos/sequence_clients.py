@@ -22,6 +22,7 @@ from dss.client.clock import clock_s
 from dss.core.queues.receipts import parse_id
 from dss.core.ring.ring import Ring
 from simulation.linearize import Operation
+from simulation.sequences.state import role_of
 
 Step = Callable[[], Awaitable[object]]
 
@@ -31,6 +32,9 @@ INTERVAL_S = 0.3
 RETRY_S = 0.2
 LEASE_S = 3
 DRAIN_S = 30
+BURST_SIZES = [1_000_000] * 2 + [100] * 1_000
+BURST_S = 2
+"""After this long, the client of a burst abandons its open requests."""
 
 
 @cache
@@ -76,6 +80,27 @@ class Clients:
         if NEW in self._clients:
             self._closing.append(asyncio.create_task(self._clients[NEW].aclose()))
         self._clients[NEW] = await connect(self._cluster.endpoints())
+
+    async def start_burst(self, node: str) -> None:
+        self._closing.append(asyncio.create_task(self._burst(node)))
+
+    async def _burst(self, node: str) -> None:
+        """Send many requests of a node's service at once, from a client that starts at the node."""
+        client = await connect(self._cluster.url(node))
+
+        async def request(number: int, size: int) -> None:
+            with contextlib.suppress(DssError):
+                if role_of(node) == "queue":
+                    await client.queue("burst").send(bytes(size))
+                elif role_of(node) == "cache":
+                    await client.cache.set(f"burst-{number}", random.randbytes(size))
+                else:
+                    async with client.lock(f"burst-{number}"):
+                        pass
+
+        with contextlib.suppress(TimeoutError):
+            async with contextlib.aclosing(client), asyncio.timeout(BURST_S):
+                await asyncio.gather(*itertools.starmap(request, enumerate(BURST_SIZES)))
 
     async def probe(self, required: Required, deadline_s: float) -> list[str]:
         """Describe each required operation that a client cannot complete by the deadline.
@@ -124,6 +149,7 @@ class Clients:
             self.histories.holds.append(Hold(held.token, lock, requested_s, granted_s, ended_s))
 
     async def _create_queues(self) -> None:
+        await self._clients[LONG_LIVED].queue("burst").create()
         for user, number in itertools.product((LONG_LIVED, NEW, BACKLOG), range(PARTITIONS)):
             while (user, number) not in self._queues:
                 name, body = next(self._ids), next(self._ids)

@@ -35,6 +35,7 @@ KINDS = frozenset(Kind) - {Kind.FLUSH}
 """After a flush, the cache's histories would not be linearizable."""
 PARTITIONS = 3
 SCALING_S = 60
+THROTTLED = {"delay_ms": 35, "bytes_per_s": 1_250_000}
 
 _parser = cache(build_parser)
 
@@ -128,9 +129,10 @@ class SequenceCluster(NodeProcesses):
                 self._end(nodes, signal.SIGKILL)
             case Kind.PAUSE | Kind.RESUME:
                 self.send(nodes, signal.SIGSTOP if event.kind is Kind.PAUSE else signal.SIGCONT)
-            case Kind.CUT | Kind.HEAL:
+            case Kind.CUT | Kind.HEAL | Kind.THROTTLE | Kind.UNTHROTTLE:
+                speed = THROTTLED if self.state.is_throttled(*nodes) else {}
                 for link in permutations(nodes):
-                    self._proxy.change([link], DROP if link in self.state.cuts else PASS)
+                    self._proxy.change([link], DROP if link in self.state.cuts else PASS, **speed)
             case Kind.FILL | Kind.FREE:
                 self.host(event.node).set(disk_full=event.kind is Kind.FILL)
             case Kind.ADD:

@@ -105,6 +105,8 @@ class _Runner:
             self._log(str(event))
             self._applied.append(event)
             self._cluster.apply(event)
+            if event.kind is Kind.OVERLOAD:
+                self._submit(self._clients.start_burst(event.node)).result()
             if event.gap_ms is not None:
                 time.sleep(event.gap_ms / 1_000)
             elif found := self._check():

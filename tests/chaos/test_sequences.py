@@ -22,6 +22,8 @@ INCIDENTS = {
     "new_lock_node_fails": "add lock-4 +500ms; kill lock-4",
     "queues_without_lock_nodes": "restart queue-3; cold-start queue-1,queue-2; start lock-1",
     "lost_machine_then_restarts": "lose cache-2,lock-2,queue-2; restart cache-1; restart cache-3",
+    "bursts_on_slow_links": "throttle queue-1 queue-2 +0ms; throttle queue-1 queue-3 +0ms; "
+    "throttle cache-1 cache-2; overload queue-1; overload cache-1; overload lock-1",
 }
 
 

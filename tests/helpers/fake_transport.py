@@ -77,6 +77,9 @@ class FakeTransport:
     def on_cast(self, method: str, handler: Any) -> None:
         self.casts[method] = handler
 
+    def stalled_s(self, node_id: str) -> float:
+        return float("inf")
+
     def on_link(self, listener: Callable[[str, bool, str], None]) -> None:
         self.link_listeners.append(listener)
 

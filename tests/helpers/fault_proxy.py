@@ -4,7 +4,7 @@ The proxy runs in its own process (`python fault_proxy.py`) so that the workload
 slow it down. `FaultProxy` starts that process and controls it with JSON lines. A rule applies to
 the bytes from one node to another, whichever of the two opened the connection:
 
-    pass   bytes are forwarded, after `delay_ms` if that is set
+    pass   bytes are forwarded, after `delay_ms` and at `bytes_per_s` if those are set
     hold   bytes are forwarded in order once the link heals, as if TCP had retransmitted them
     drop   bytes are discarded; a connection that lost bytes is reset once the link heals
 
@@ -26,6 +26,7 @@ from collections.abc import Iterable
 from typing import Any
 
 PASS, HOLD, DROP = "pass", "hold", "drop"
+PACKET_BYTES = 8_192
 HELD_BYTES_MAX = 4 << 20
 """The limit per connection and direction. Above it the proxy stops reading, so the sender sees TCP
 backpressure.
@@ -37,7 +38,7 @@ class Rule:
 
     def __init__(self) -> None:
         self.mode = PASS
-        self.delay_ms = 0
+        self.delay_ms = self.bytes_per_s = 0
 
 
 class Proxy:
@@ -68,8 +69,9 @@ class Proxy:
         server = await loop.create_server(accepted, "127.0.0.1", 0)
         return int(server.sockets[0].getsockname()[1])
 
-    def change(self, source: str, target: str, mode: str, delay_ms: int) -> None:
+    def change(self, source: str, target: str, mode: str, delay_ms: int, bytes_per_s: int) -> None:
         rule = self.rule(source, target)
+        rule.bytes_per_s = bytes_per_s
         was, rule.mode, rule.delay_ms = rule.mode, mode, delay_ms
         if was != mode:
             for pipe in list(self.pipes):
@@ -136,7 +138,13 @@ class _Pipe(asyncio.Protocol):
         else:
             loop = asyncio.get_running_loop()
             now = loop.time()
-            if self.rule.delay_ms or now < self.due_s:
+            if self.rule.bytes_per_s:
+                self.due_s = max(now + self.rule.delay_ms / 1_000, self.due_s)
+                for start in range(0, len(data), PACKET_BYTES):
+                    packet = data[start : start + PACKET_BYTES]
+                    self.due_s += len(packet) / self.rule.bytes_per_s
+                    loop.call_at(self.due_s, self._forward_delayed, packet)
+            elif self.rule.delay_ms or now < self.due_s:
                 self.due_s = max(now + self.rule.delay_ms / 1_000, self.due_s + 1e-6)
                 loop.call_at(self.due_s, self._forward_delayed, data)
             else:
@@ -212,7 +220,7 @@ async def serve() -> None:
             result = [await proxy.listen(*pair) for pair in command["pairs"]]
         elif command["do"] == "change":
             for source, target in command["pairs"]:
-                proxy.change(source, target, command["mode"], command["delay_ms"])
+                proxy.change(source, target, command["mode"], command["delay_ms"], command["rate"])
         else:
             for one, other in command["pairs"]:
                 proxy.reset(one, other, command["refuse"])
@@ -246,8 +254,12 @@ class FaultProxy:
         """Open a proxy port for each (dialer, target, target port), and return the port numbers."""
         return list(self._command(do="listen", pairs=list(pairs)))
 
-    def change(self, pairs: Iterable[tuple[str, str]], mode: str, delay_ms: int = 0) -> None:
-        self._command(do="change", pairs=list(pairs), mode=mode, delay_ms=delay_ms)
+    def change(
+        self, pairs: Iterable[tuple[str, str]], mode: str, delay_ms: int = 0, bytes_per_s: int = 0
+    ) -> None:
+        self._command(
+            do="change", pairs=list(pairs), mode=mode, delay_ms=delay_ms, rate=bytes_per_s
+        )
 
     def reset(self, pairs: Iterable[tuple[str, str]], *, refuse: bool) -> None:
         self._command(do="reset", pairs=list(pairs), refuse=refuse)

@@ -5,7 +5,8 @@ import pytest
 from dss.core.mesi import takeover
 from dss.core.mesi.peers import Peers
 from simulation.cache.availability import Run, sequence, simulate
-from simulation.sequences.events import parse
+from simulation.sequences.events import ON_BANDWIDTH, Kind, parse
+from simulation.sequences.runner import replay
 
 pytestmark = pytest.mark.usefixtures("killed_tasks")
 THREE_NODES = 1
@@ -32,7 +33,7 @@ def test_sequence__every_key_works_after_each_event(text):
     ids=["two peer lists", "an old list without a store", "0.2.0 renews one way"],
 )
 def test_rare_sequence__keeps_the_rule(seed):
-    assert simulate(seed, sequence(seed))
+    assert simulate(seed, sequence(seed, without={*ON_BANDWIDTH, Kind.OVERLOAD}))
 
 
 @pytest.mark.slow
@@ -50,14 +51,11 @@ def test_planted_bug__a_silent_link_that_goes_unnoticed_is_found(monkeypatch):
         simulate(THREE_NODES, parse("pause cache-1"))
 
 
+@pytest.mark.slow
 def test_planted_bug__a_takeover_without_a_wait_is_found(monkeypatch):
     monkeypatch.setattr(takeover, "with_margin_ms", lambda lease_ms: 0)
     monkeypatch.setattr(takeover.TakeoverMonitor, "_stall_timeout_ms", lambda *_: 0)
     events = parse("flush; cut cache-1 cache-3 +0ms; cut cache-2 cache-3; kill cache-1")
 
-    def search():
-        for seed in range(THREE_NODES, 200, 4):
-            simulate(seed, events)
-
-    with pytest.raises(AssertionError, match="stale copy"):
-        search()
+    failures = (replay("cache", seed, events).failure for seed in range(THREE_NODES, 200, 4))
+    assert any("has a stale copy" in failure for failure in failures)

@@ -88,6 +88,9 @@ sequence number from the clock.
 FULL_DISK_LEVEL: Final = 6
 """The lowest feature level at which a group leaves a replica with a nearly full disk behind."""
 
+LINK_WINDOWS_LEVEL: Final = 6
+"""The lowest feature level whose nodes know link windows, fragments and compact heartbeats."""
+
 CACHE_LEASES_LEVEL: Final = 6
 """The lowest feature level at which the metadata records each cache node's lease length."""
 

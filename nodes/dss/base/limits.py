@@ -98,7 +98,7 @@ LAZY_BYTES_MAX: Final = 512 * KIB
 reaches this size, even if LAZY_MS has not passed.
 """
 NODE_HEARTBEAT_MS: Final = 500
-"""How often a node sends its health to every peer."""
+"""How often a node sends its health to the peers of its role. Others get it half as often."""
 PEER_SILENCE_MS: Final = 2_000
 """A node closes its link to a peer that is silent for this long, or for ELECTION_MAX_MS if that is
 longer. Raft has replaced such a peer by then, and calls to it should fail instead of waiting.
@@ -173,6 +173,8 @@ without a snapshot transfer.
 """
 SNAPSHOT_CHUNK_BYTES: Final = 512 * KIB
 """The size of one chunk of a snapshot transfer: small enough not to delay heartbeats."""
+SNAPSHOT_RETRY_BYTES: Final = 256
+"""The size of a chunk that may be sent many times: a retry, or the end of a snapshot."""
 SNAPSHOT_EVERY_ENTRIES: Final = 50_000
 SNAPSHOT_EVERY_BYTES: Final = 32 * MIB
 """A group takes a snapshot when its log has grown by this much since the previous one."""
@@ -271,6 +273,13 @@ hostile peer.
 PEER_OUTBOX_BYTES_MAX: Final = 64 * MIB
 """The send buffer for one peer. When it is full, new messages are dropped; Raft retransmits them.
 """
+PEER_WINDOW_BYTES_MIN: Final = 16 * KIB
+"""The bytes that may always be in flight to a peer. They delay a heartbeat by 0.13 s at 1 Mbit/s.
+"""
+PEER_WINDOW_BYTES_MAX: Final = 32 * MIB
+"""The most bytes in flight to a peer, which is more than one Raft group sends."""
+PEER_STREAMS_MAX: Final = 4_096
+"""A link has one stream per Raft group, and two more. Far more indicate a broken peer."""
 PEER_CALLS_MAX: Final = 65_536
 """How many calls to other nodes may await a response at the same time."""
 FORWARD_HOPS_MAX: Final = 2

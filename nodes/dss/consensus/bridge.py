@@ -48,6 +48,9 @@ class BridgeMonitor(Monitor):
         missed: dict[str, int] = {}
         while True:
             await asyncio.sleep(PING_INTERVAL_S)
+            while not self._has_doubts():
+                missed = {}
+                await asyncio.sleep(PING_INTERVAL_S / 2)
             led = self._led_groups()
             others = dict.fromkeys(voter for voters in led.values() for voter in voters)
             others.pop(self._host.node_id, None)
@@ -55,6 +58,11 @@ class BridgeMonitor(Monitor):
             missed = {node: missed.get(node, 0) + 1 for node in others if node not in reachable}
             if reachable and any(times >= MISSED_ROUNDS_MAX for times in missed.values()):
                 await self._transfer_to_bridge(led, reachable, list(others))
+
+    def _has_doubts(self) -> bool:
+        """Return False while Raft's heartbeats show that pings would reach every follower."""
+        since_ms = self._host.now_ms() - self._ping_timeout_ms // 2
+        return any(g.raft.has_silent_follower(since_ms) for g in self._host.engine.groups.values())
 
     def _led_groups(self) -> dict[int, tuple[str, ...]]:
         """Return the voters of each group that this node leads, by group id."""

@@ -39,6 +39,7 @@ from dss.engine.ports import Sink
 from dss.engine.waits import CommandId
 from dss.transport.links import Links
 from dss.transport.ports import Peer
+from dss.transport.wire import CALLS
 
 if TYPE_CHECKING:
     from dss.consensus.host import Host
@@ -193,12 +194,21 @@ class Forwarder:
         """Fail forwarded Raft commands at their deadline, in case a response was lost."""
         self._sweep_timer = None
         now_ms = self._host.now_ms()
-        late = [fid for fid, out in self._outgoing.items() if out.deadline_ms <= now_ms]
+        late = [
+            forward_id
+            for forward_id, out in self._outgoing.items()
+            if out.deadline_ms <= now_ms and not self._may_be_in_transit(out)
+        ]
         for forward_id in late:
             self._fail_indeterminate(forward_id, "it did not respond in time")
             self._expire_blocked(forward_id)
         if self._outgoing:
             self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
+
+    def _may_be_in_transit(self, out: _Outgoing) -> bool:
+        """Return True while a slow link may be carrying the batch, its entry or its responses."""
+        stalled_s = min(self._links.stalled_s(out.leader, each) for each in (CALLS, out.group))
+        return bool(out.waiting) and stalled_s < SWEEP_EVERY_S
 
     def role_changed(self, group: int, leader: str | None) -> None:
         """Handle a leader change in `group`, and send waiting commands to the new leader, if any.

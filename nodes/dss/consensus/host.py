@@ -44,6 +44,7 @@ from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import GroupState, Wal
 from dss.transport.links import Links
 from dss.transport.ports import Peer
+from dss.transport.wire import PAYLOADS
 
 log = logging.getLogger("dss.raft")
 
@@ -190,6 +191,9 @@ class Host(GroupViews):
             self.loop.call_later(self.split_vote.vote_delay_s, self.links.send, peer, message)
             return
         self.links.buffer(peer, message)
+
+    def payloads_stalled_ms(self, peer: str) -> float:
+        return 1_000 * self.links.stalled_s(peer, PAYLOADS)
 
     def wake(self) -> None:
         if self._syncing:

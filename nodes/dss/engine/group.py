@@ -72,6 +72,9 @@ class EngineHooks(Protocol):
     def flush(self) -> None:
         """Send all buffered Raft messages to the peer nodes now."""
 
+    def payloads_stalled_ms(self, peer: str) -> float:
+        """Return the time since delayed payloads last moved to or from `peer`, or infinity."""
+
     def wake(self) -> None:
         """Schedule a group commit (`Engine.begin`, `sync` and `finish`) to process pending work."""
 

@@ -74,13 +74,7 @@ class FileBuilder:
 
     def _received(self, done: BuildDone, through: int, payloads: Payloads) -> None:
         if not through:
-            log.error(
-                "group %d: no replica supplied the payloads after message %d; retrying later. If "
-                "all replicas are running, they are damaged everywhere: purge those messages",
-                self._state.group.gid,
-                self._cursor,
-            )
-            done(None, "no replica supplied the payloads. Start any stopped queue node")
+            done(None, self._report_failure())
             return
         if self._live is not None:
             start, end = (
@@ -94,6 +88,25 @@ class FileBuilder:
         self._memory += sum(map(len, payloads.values())) + len(payloads) * BUFFER_ENTRY_BYTES
         self._cursor = through
         self._engine.hooks.soon(partial(self._read_next, done))
+
+    def _report_failure(self) -> str:
+        """Log why no replica supplied the next payloads, and return the problem and its remedy."""
+        gid = self._state.group.gid
+        if silent := self._engine.payloads.reader.silent_peers[gid]:
+            cause = f"{', '.join(silent)} did not respond"
+            remedy = "Start any stopped queue node, and check the network"
+        else:
+            cause = "every replica reports them damaged or missing"
+            remedy = "If that lasts, purge those messages"
+        log.log(
+            logging.WARNING if silent else logging.ERROR,
+            "group %d: no replica supplied the payloads after message %d: %s; retrying later. %s",
+            gid,
+            self._cursor,
+            cause,
+            remedy,
+        )
+        return f"no replica supplied the payloads: {cause}. {remedy}"
 
     def _write(self, done: BuildDone) -> None:
         file = self._state.new_file(self._after, self._cursor)

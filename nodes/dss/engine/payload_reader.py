@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 PEER_TIMEOUT_MS: Final = 1_500
-"""How long a node waits for another replica's payloads before it asks the next replica."""
+"""A node asks the next replica once no bytes of payloads have moved for this long."""
 READ_AHEAD_PAGES: Final = 16
 """How many further pages of full size are read and cached when a file is being read in order."""
 READ_AHEAD_SMALL_PAGES: Final = 64
@@ -45,6 +45,8 @@ class _Request(msgspec.Struct):
     peer: str
     deadline_ms: int
     done: RangeDone
+    silent: list[str]
+    """The replicas that have not responded to the requests for this range."""
 
 
 class PayloadReader:
@@ -53,6 +55,7 @@ class PayloadReader:
     Attributes:
         chunk_bytes: about how many bytes one read of a range returns.
         damaged: the number of files that were found to be damaged or lost.
+        silent_peers: for each group, the replicas that did not respond to its last failed read.
     """
 
     def __init__(self, engine: Engine, store: PayloadStore, groups: dict[int, GroupFiles]) -> None:
@@ -61,6 +64,7 @@ class PayloadReader:
         self._groups = groups
         self.chunk_bytes = limits.SNAPSHOT_CHUNK_BYTES
         self.damaged = 0
+        self.silent_peers: dict[int, list[str]] = {}
         self._cache: dict[_Page, Payloads] = {}
         """Verified pages, in the order in which they were read from disk."""
         self._cache_bytes = 0
@@ -174,7 +178,7 @@ class PayloadReader:
             else:
                 done(found)
 
-        self._ask(state, self._peers(state.group), wanted[0] - 1, wanted[-1], received)
+        self._ask(state, self._peers(state.group), wanted[0] - 1, wanted[-1], received, [])
 
     # --- pages ---------------------------------------------------------------------------
 
@@ -245,7 +249,7 @@ class PayloadReader:
             if end:
                 done(end, payloads)
             else:
-                self._ask(state, self._peers(state.group), after, through, done)
+                self._ask(state, self._peers(state.group), after, through, done, [])
 
         self._local_range(state, after, through, read_locally)
 
@@ -317,12 +321,19 @@ class PayloadReader:
         return [peer for peer in dict.fromkeys(peers) if peer and peer != self._engine.node_id]
 
     def _ask(
-        self, state: GroupFiles, peers: list[str], after: int, through: int, done: RangeDone
+        self,
+        state: GroupFiles,
+        peers: list[str],
+        after: int,
+        through: int,
+        done: RangeDone,
+        silent: list[str],
     ) -> None:
         """Request the first part of a range from each of `peers` in turn, until one supplies it."""
         gid, hooks = state.group.gid, self._engine.hooks
         if not peers:
             self._good_peer.pop(gid, None)
+            self.silent_peers[gid] = silent
             done(0, {})
             return
 
@@ -331,11 +342,12 @@ class PayloadReader:
                 self._good_peer[gid] = peers[0]
                 done(end, payloads)
             else:
-                self._ask(state, peers[1:], after, through, done)
+                self._ask(state, peers[1:], after, through, done, silent)
 
         self._next_ref += 1
         request = PayloadRequest(gid, self._next_ref, after, through)
-        self._requests[request] = _Request(peers[0], hooks.now_ms() + PEER_TIMEOUT_MS, received)
+        deadline_ms = hooks.now_ms() + PEER_TIMEOUT_MS
+        self._requests[request] = _Request(peers[0], deadline_ms, received, silent)
         hooks.send(peers[0], request)
         hooks.flush()
 
@@ -359,8 +371,15 @@ class PayloadReader:
             self._local_range(state, message.after, message.through, respond)
 
     def expire_requests(self, now_ms: int) -> None:
-        for key in [key for key, each in self._requests.items() if each.deadline_ms <= now_ms]:
-            self._requests.pop(key).done(0, {})
+        hooks = self._engine.hooks
+        for key, request in list(self._requests.items()):
+            if (
+                request.deadline_ms <= now_ms
+                and hooks.payloads_stalled_ms(request.peer) >= PEER_TIMEOUT_MS
+            ):
+                del self._requests[key]
+                request.silent.append(request.peer)
+                request.done(0, {})
 
 
 def _memory(page: _Page, payloads: Payloads) -> int:

@@ -369,7 +369,14 @@ class Snapshotter:
             # The transfer stalled and the file was pruned. The core will switch to the newest
             # snapshot.
             return
-        data, size = self._store.read(group.gid, effect.index, effect.offset, self.chunk_bytes)
+        # A retry is short, because the chunk may still be crossing a slow link. So is the last
+        # chunk, which must be resent whole for as long as the follower fetches payloads.
+        short = limits.SNAPSHOT_RETRY_BYTES
+        before_last = meta.size - effect.offset - short
+        length = short if effect.is_retry else max(short, before_last)
+        data, size = self._store.read(
+            group.gid, effect.index, effect.offset, min(length, self.chunk_bytes)
+        )
         self._engine.hooks.send(
             effect.peer,
             SnapshotChunk(

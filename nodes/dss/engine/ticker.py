@@ -30,7 +30,7 @@ class Ticker:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._contact_ms: dict[str, int] = {}
-        self._node_heartbeat_due_ms = 0
+        self._node_heartbeat_ms = self._node_heartbeat_due_ms = 0
         self._checkpoint_due_ms = 0
         self._next_ms: int | None = None
         """The cached result of `next_tick_ms`, or None if all groups must be scanned again."""
@@ -92,6 +92,11 @@ class Ticker:
                 peers[peer] = None
                 if self._contact_ms.get(peer, 0) < cutoff_ms:
                     self._engine.push(group, fx.Unquiesce())
+        if self._engine.settings.skips_idle_heartbeat(now_ms, self._node_heartbeat_ms) and all(
+            group.raft.quiescent or not group.members for group in self._engine.groups.values()
+        ):
+            return
+        self._node_heartbeat_ms = now_ms
         for peer in peers:
             self._engine.hooks.send(peer, NODE_HEARTBEAT)
         self._engine.hooks.flush()

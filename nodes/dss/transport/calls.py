@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -11,10 +12,10 @@ import msgspec
 from dss.base import limits
 from dss.base.errors import Indeterminate, RemoteError, Unavailable
 from dss.core.machine import DECODE_ERRORS
-from dss.transport.wire import Return
+from dss.transport.wire import URGENT_METHODS, Return
 
 
-class _PendingCall(msgspec.Struct, frozen=True):
+class _PendingCall(msgspec.Struct):
     future: asyncio.Future[bytes]
     node_id: str
     timer: asyncio.TimerHandle
@@ -22,9 +23,14 @@ class _PendingCall(msgspec.Struct, frozen=True):
 
 
 class PendingCalls:
-    """This node's outgoing calls that await a response. Each call's future completes once."""
+    """This node's outgoing calls that await a response. Each call's future completes once.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    Args:
+        stalled_s: see `Links.stalled_s`.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, stalled_s: Callable[[str], float]) -> None:
+        self._stalled_s = stalled_s
         self._loop = loop
         self._pending: dict[int, _PendingCall] = {}
         self._next_id = 1
@@ -46,9 +52,9 @@ class PendingCalls:
         """
         if len(self._pending) >= limits.PEER_CALLS_MAX:
             return 0, self.refused("too many pending calls to other nodes", retry_after_ms=100)
-        call_id = self._next_id
+        call_id = -self._next_id if method in URGENT_METHODS else self._next_id
         self._next_id += 1
-        timer = self._loop.call_later(timeout_ms / 1000, self._timed_out, call_id)
+        timer = self._loop.call_later(timeout_ms / 1000, self._timed_out, call_id, timeout_ms)
         future: asyncio.Future[bytes] = self._loop.create_future()
         self._pending[call_id] = _PendingCall(future, node_id, timer, method)
         return call_id, future
@@ -82,9 +88,14 @@ class PendingCalls:
         for call in calls.values():
             _fail(call, f"this node shut down during a call to {call.node_id}")
 
-    def _timed_out(self, call_id: int) -> None:
-        call = self._pending.pop(call_id, None)
-        if call is not None and not call.future.done():
+    def _timed_out(self, call_id: int, timeout_ms: int) -> None:
+        call = self._pending[call_id]
+        left_ms = timeout_ms - 1_000 * self._stalled_s(call.node_id)
+        if left_ms >= 1 and call.method not in URGENT_METHODS and not call.future.done():
+            call.timer = self._loop.call_later(left_ms / 1000, self._timed_out, call_id, timeout_ms)
+            return
+        del self._pending[call_id]
+        if not call.future.done():
             error = Indeterminate(f"{call.node_id} did not answer {call.method} in time")
             call.future.set_exception(error)
 

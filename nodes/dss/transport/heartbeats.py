@@ -3,6 +3,9 @@
 The kernel keeps the connections of a frozen process alive, so every call to it would wait for its
 timeout. A node therefore closes the link to a silent peer, which from then on looks like a crashed
 one to all services. Older releases send no heartbeats, and their links are left open.
+
+Packets cost an idle cluster more than their contents. Within a role, a heartbeat therefore shares
+the packet of another message. Other roles get every second one, unless the problems have changed.
 """
 
 from __future__ import annotations
@@ -15,11 +18,13 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
+from msgspec.structs import astuple
 
-from dss.base.levels import TIMERS_LEVEL
+from dss.base.levels import LINK_WINDOWS_LEVEL, TIMERS_LEVEL
 from dss.base.limits import CLOCK_SKEW_MS_MAX, NODE_HEARTBEAT_MS
 from dss.transport.links import Links
 from dss.transport.ports import Peer
+from dss.transport.wire import Cast
 
 HEALTH: Final = "node.health"
 SKEWED_HEARTBEATS_MIN: Final = 3
@@ -71,7 +76,20 @@ class _Sender(msgspec.Struct):
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(Health).decode
+_CompactVitals = tuple[bool, bool, int, dict[str, int | None], dict[str, int]]
+_Compact = tuple[int, list[str], tuple[int, int] | None, _CompactVitals | None]
+"""A `Health` without its field names."""
+_decoder: Final[msgspec.msgpack.Decoder[Health | _Compact]] = msgspec.msgpack.Decoder(
+    Health | _Compact
+)
+
+
+def _decode(body: bytes) -> Health:
+    health = _decoder.decode(body)
+    if isinstance(health, Health):
+        return health
+    unix_ms, problems, disk, vitals = health
+    return Health(unix_ms, problems, disk and DiskSample(*disk), vitals and Vitals(*vitals))
 
 
 class Heartbeats:
@@ -101,9 +119,10 @@ class Heartbeats:
         self.own_vitals: Callable[[], Vitals | None] = lambda: None
         self._unix_ms = unix_ms
         self._senders: dict[str, _Sender] = {}
-        self._silence: dict[str, tuple[tuple[int, int], int]] = {}
+        self._silence: dict[str, tuple[int, int]] = {}
         """Each link's traffic so far, and the number of checks since that has changed."""
-        self._skewed_checks = 0
+        self._skewed_checks = self._rounds = 0
+        self._reported: list[str] = []
         self._were_late: deque[bool] = deque(maxlen=LATE_HEARTBEATS[1])
         self._due_s = math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -137,7 +156,7 @@ class Heartbeats:
         return self._senders[node_id].health.problems if node_id in self._senders else []
 
     def is_silent(self, node_id: str) -> bool:
-        """Return True if a peer is not connected, or has missed two heartbeats."""
+        """Return True if a peer is not connected, or its heartbeats are overdue."""
         if (sender := self._senders.get(node_id)) is None:
             return self._links.peer(node_id) is None
         return self._links.loop.time() - sender.received_s > 3 * NODE_HEARTBEAT_MS / 1_000
@@ -159,13 +178,23 @@ class Heartbeats:
             if one.health.vitals is not None and not self.is_silent(node_id)
         }
 
-    def send(self, node_ids: Iterable[str]) -> None:
-        """Send a heartbeat to some peers now."""
-        body = _encode(Health(self._unix_ms(), self._problems(), self._disk(), self.own_vitals()))
+    def send(self, node_ids: Iterable[str], *, is_routine: bool = False) -> None:
+        """Send a heartbeat to some peers. Unless it is routine, all of them get it now."""
+        links, unix_ms, problems = self._links, self._unix_ms(), self._problems()
+        disk, vitals = self._disk(), self.own_vitals()
         for node_id in node_ids:
-            peer = self._links.peer(node_id)
-            if peer is not None and peer.feature_level >= TIMERS_LEVEL:
-                self._links.cast(node_id, HEALTH, body)
+            peer = links.peer(node_id)
+            if peer is None or peer.feature_level < TIMERS_LEVEL:
+                continue
+            if peer.feature_level < LINK_WINDOWS_LEVEL:
+                links.cast(node_id, HEALTH, _encode(Health(unix_ms, problems, disk, vitals)))
+            elif peer.role == links.identity.role:
+                body = _encode(
+                    (unix_ms, problems, disk and astuple(disk), vitals and astuple(vitals))
+                )
+                (links.piggyback if is_routine else links.send)(node_id, Cast(HEALTH, body))
+            elif not is_routine or self._rounds % 2:
+                links.cast(node_id, HEALTH, _encode((unix_ms, problems, None, None)))
 
     def _on_timer(self) -> None:
         now_s = self._links.loop.time()
@@ -174,7 +203,9 @@ class Heartbeats:
         self._timer = self._links.loop.call_later(NODE_HEARTBEAT_MS / 1_000, self._on_timer)
         self._close_silent_links()
         self._check_clock()
-        self.send(self._links.up)
+        self._rounds += 1
+        before, self._reported = self._reported, self._problems()
+        self.send(self._links.up, is_routine=before == self._reported)
 
     def _close_silent_links(self) -> None:
         # Counting checks instead of time keeps a pause of this process from blaming its peers.
@@ -190,7 +221,7 @@ class Heartbeats:
             has_heartbeats = min(own.feature_level, peer.feature_level) >= TIMERS_LEVEL
             if not has_heartbeats and node_id not in self._senders:
                 continue
-            traffic = link.frames, len(link.buffer)  # A large frame arrives in many reads.
+            traffic = link.multiplexer.received_bytes
             previous, checks = self._silence.get(node_id, (None, 0))
             checks = checks + 1 if traffic == previous else 0
             self._silence[node_id] = traffic, checks

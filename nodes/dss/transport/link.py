@@ -1,9 +1,9 @@
 """One TCP connection between two nodes: a handshake, followed by frames.
 
 A frame is `u32 length | msgpack array of messages`. All messages sent in one event loop iteration
-are batched into one frame. The kernel detects half-open connections through TCP keepalive and
-TCP_USER_TIMEOUT, so this layer sends no pings. An empty frame is the last one on a connection that
-has been renewed.
+are batched into one frame, unless the link is congested (multiplexer.py). The kernel detects
+half-open connections through TCP keepalive and TCP_USER_TIMEOUT, so this layer sends no pings. An
+empty frame is the last one on a connection that has been renewed.
 """
 
 from __future__ import annotations
@@ -13,14 +13,13 @@ import hmac
 import logging
 import socket
 import ssl
-import struct
 from typing import TYPE_CHECKING, Final
 from typing import cast as typed
 
 import msgspec
 
 from dss.base import limits
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, LINK_WINDOWS_LEVEL
 from dss.base.trust import describe_tls_error
 from dss.core.machine import DECODE_ERRORS
 from dss.transport.handshake import (
@@ -32,9 +31,10 @@ from dss.transport.handshake import (
     Welcome,
     reject,
 )
+from dss.transport.multiplexer import Multiplexer
 from dss.transport.peer_access import allowed_methods
 from dss.transport.ports import Peer
-from dss.transport.wire import Call, Cast, Message, Return
+from dss.transport.wire import LENGTH, Call, Cast, Message, Return
 
 if TYPE_CHECKING:
     from dss.transport.links import Links
@@ -55,24 +55,7 @@ Without a limit, an unauthenticated client could claim a node's id and so keep t
 down.
 """
 
-_LENGTH: Final = struct.Struct("!I")
-_encode = msgspec.msgpack.Encoder().encode
-_frames: msgspec.msgpack.Decoder[list[Message]] = msgspec.msgpack.Decoder(list[Message])
-
-
-def encode_frames(messages: list[Message]) -> bytes:
-    """Encode `messages` as length-prefixed frames of at most FRAME_BYTES_MAX, usually just one.
-
-    A single message above the limit is a bug in its sender. It is logged and dropped.
-    """
-    body = _encode(messages)
-    if len(body) <= limits.FRAME_BYTES_MAX:
-        return _LENGTH.pack(len(body)) + body
-    if len(messages) == 1:
-        log.error("a %s of %d bytes exceeds the frame limit", type(messages[0]), len(body))
-        return b""
-    half = len(messages) // 2
-    return encode_frames(messages[:half]) + encode_frames(messages[half:])
+_EMPTY_FRAME: Final = msgspec.msgpack.encode([])
 
 
 class Link(asyncio.Protocol):
@@ -90,6 +73,7 @@ class Link(asyncio.Protocol):
         self.peer: Peer | None = None
         self.transport: asyncio.Transport | None = None
         self.outbox: list[Message] = []
+        self.multiplexer = Multiplexer(self._write, links.loop.time, links.election_ms)
         self.buffer = bytearray()
         self._needed = 0
         """The size of the incomplete frame in `buffer`, or 0 if it is unknown."""
@@ -160,6 +144,11 @@ class Link(asyncio.Protocol):
         self.links.link_lost(self)
 
     def data_received(self, data: bytes) -> None:
+        self._split_frames(data)
+        if self.peer is not None:
+            self.multiplexer.on_read(len(data), is_mid_frame=bool(self.buffer))
+
+    def _split_frames(self, data: bytes) -> None:
         # Usually a read contains only complete frames, so the buffer stays empty.
         if self.buffer:
             self.buffer += data
@@ -171,7 +160,7 @@ class Link(asyncio.Protocol):
         while end - position >= 4 and self.transport is not None:
             if self.predecessor is not None and self.peer is not None:
                 break  # earlier messages are still arriving on the predecessor
-            (size,) = _LENGTH.unpack_from(data, position)
+            (size,) = LENGTH.unpack_from(data, position)
             bound = HANDSHAKE_BYTES_MAX if self.peer is None else limits.FRAME_BYTES_MAX
             if size > bound:
                 self.close(f"frame of {size} bytes exceeds the limit of {bound}")
@@ -198,7 +187,10 @@ class Link(asyncio.Protocol):
         transport = self.transport
         if transport is None or transport.is_closing():
             return
-        if transport.get_write_buffer_size() > limits.PEER_OUTBOX_BYTES_MAX:
+        if (
+            transport.get_write_buffer_size() + self.multiplexer.queued_bytes
+            > limits.PEER_OUTBOX_BYTES_MAX
+        ):
             self.links.dropped += len(messages)
             if any(isinstance(message, Call | Return | Cast) for message in messages):
                 # Raft retransmits its messages, but calls and casts are sent only once. Close the
@@ -207,7 +199,7 @@ class Link(asyncio.Protocol):
                     f"the peer is not reading: {limits.PEER_OUTBOX_BYTES_MAX} bytes are unsent"
                 )
             return
-        self._write(encode_frames(messages))
+        self.multiplexer.send(messages)
 
     def close(self, reason: str) -> None:
         self.reason = reason
@@ -216,7 +208,7 @@ class Link(asyncio.Protocol):
             self.transport = None
 
     def _write_one(self, body: bytes) -> None:
-        self._write(_LENGTH.pack(len(body)) + body)
+        self._write(LENGTH.pack(len(body)) + body)
 
     def _write(self, data: bytes) -> None:
         """Write to the socket. If the connection is gone, close this link instead of raising.
@@ -331,9 +323,14 @@ class Link(asyncio.Protocol):
         if not self.established.done():
             self.established.set_result(None)
         if old is None:
-            self.links.link_made(self)
+            self._open(peer)
         else:
             self._take_over(old)
+
+    def _open(self, peer: Peer) -> None:
+        level = min(peer.feature_level, self.links.identity.feature_level)
+        self.multiplexer.has_windows = level >= LINK_WINDOWS_LEVEL
+        self.links.link_made(self)
 
     def _take_over(self, old: Link) -> None:
         """Replace `old` without the services noticing.
@@ -344,7 +341,9 @@ class Link(asyncio.Protocol):
         """
         assert self.transport is not None
         old.flush()
-        old._write_one(_encode([]))
+        old._write_one(_EMPTY_FRAME)
+        self.multiplexer = old.multiplexer
+        self.multiplexer.write = self._write
         old.successor = self
         self.peer, self.frames, self.allowed_methods = old.peer, old.frames, old.allowed_methods
         self.links.link_renewed(self)
@@ -365,17 +364,17 @@ class Link(asyncio.Protocol):
             self.deadline = None
             if not self.transport.is_closing():
                 self.transport.resume_reading()
-            self.data_received(b"")
+            self._split_frames(b"")
 
     def _on_frame(self, body: bytes) -> None:
         try:
-            messages = _frames.decode(body)
-        except DECODE_ERRORS as error:
+            messages = self.multiplexer.on_frame(body)
+        except (ValueError, *DECODE_ERRORS) as error:
             self.close(f"undecodable frame: {error}")
             return
         if messages:
             self.links.received(self, messages)
-        else:
+        elif body == _EMPTY_FRAME:
             self.drained = True
             if self.successor is not None:
                 self.successor._retire_predecessor()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -38,7 +39,7 @@ from dss.transport.link import Link, describe_error
 from dss.transport.ports import NO_LINEAGE, CacheList, CallHandler, Gate, Lineage, Peer
 from dss.transport.renewal import Renewals
 from dss.transport.tls import Tls
-from dss.transport.wire import Call, Cast, Message
+from dss.transport.wire import CALLS, Call, Cast, Message
 
 log = logging.getLogger("dss.transport")
 
@@ -50,6 +51,13 @@ restarted node before the client requests that wait there for a leader time out.
 """
 FALLBACK_DIAL_AFTER_S: Final = 0.5
 """The minimum delay before dialing a peer with a higher id, which normally dials first."""
+DRAIN_POLL_S: Final = 0.01
+DRAIN_POLLS_MAX: Final = 50
+"""Limits how long a stopping node waits for its last messages to arrive. A credit that reached a
+closed socket would reset the connection, which discards them.
+"""
+PIGGYBACK_S: Final = 0.11
+"""Slightly more than the default interval between the Raft heartbeats of an idle node."""
 REFUSALS_REMEMBERED_MAX: Final = 64
 """How many distinct handshake failures are remembered, so that each is logged only once."""
 
@@ -64,6 +72,7 @@ class Links:
         peers: the other nodes in the peer lists.
         tls: None if TLS is off.
         role_of: returns a member's role, which a certificate is checked against.
+        election_ms: the shortest election timeout, which limits the bytes in flight.
     """
 
     def __init__(
@@ -74,7 +83,9 @@ class Links:
         peers: Sequence[NodeSpec],
         tls: Tls | None = None,
         role_of: Callable[[str], str | None] = lambda node_id: None,
+        election_ms: int = 0,
     ) -> None:
+        self.election_ms = election_ms
         self.tls = tls
         self.role_of = role_of
         self.loop = asyncio.get_running_loop()
@@ -95,7 +106,7 @@ class Links:
         self._dirty: dict[Link, None] = {}
         self._flush_due = False
         self._on_link: list[Callable[[str, bool, str], None]] = []
-        self._calls = PendingCalls(self.loop)
+        self._calls = PendingCalls(self.loop, self.stalled_s)
         self._dispatcher = Dispatcher(me.id, self, self._calls, self._warn_once)
         self._server: TcpListener | None = None
         self._unauthenticated: dict[Link, float] = {}
@@ -130,6 +141,10 @@ class Links:
             for link in list(self._unauthenticated):
                 self._server.abandon(link)
         self.flush()
+        for _ in range(DRAIN_POLLS_MAX):
+            if not any(link.multiplexer.expects_credit for link in self.up.values()):
+                break
+            await asyncio.sleep(DRAIN_POLL_S)
         for link in list(self.connections):
             if link.transport is not None:
                 link.transport.close()  # flushes the write buffer first
@@ -289,6 +304,12 @@ class Links:
             self._dirty[link] = None
             link.outbox.append(message)
 
+    def piggyback(self, node_id: str, message: Message) -> None:
+        """Send a message in the packet of the next one, but within PIGGYBACK_S."""
+        if (link := self.up.get(node_id)) is not None:
+            link.outbox.append(message)
+            self.loop.call_later(PIGGYBACK_S, link.flush)
+
     def flush(self) -> None:
         self._flush_due = False
         if self._dirty:
@@ -336,6 +357,15 @@ class Links:
         if link is None or link.transport is None:
             return 0
         return link.transport.get_write_buffer_size()
+
+    def stalled_s(self, node_id: str, stream: int = CALLS) -> float:
+        """Return the time since a stream's delayed bytes last moved to or from `node_id`.
+
+        A timeout must not expire before this time reaches it, because the request or its response
+        may be among those bytes.
+        """
+        link = self.up.get(node_id)
+        return math.inf if link is None else link.multiplexer.stalled_s(stream)
 
     def links(self) -> dict[str, dict[str, Any]]:
         now = time.monotonic()

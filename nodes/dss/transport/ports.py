@@ -93,6 +93,8 @@ class Transport(Protocol):
     def call(self, node_id: str, method: str, body: bytes, timeout_ms: int) -> Future[bytes]:
         """Call `method` on `node_id`, and return a future for the response body.
 
+        The timeout starts again whenever calls or responses advance on a congested link.
+
         The future can fail with:
 
         * Unavailable: the call was not sent, so it had no effect.
@@ -119,6 +121,9 @@ class Transport(Protocol):
 
     def peer(self, node_id: str) -> Peer | None:
         """Return the authenticated peer `node_id`, or None if the link to it is down."""
+
+    def stalled_s(self, node_id: str) -> float:
+        """Return the time since delayed calls or casts last moved to or from `node_id`."""
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:
         """Set the nodes to stay connected to, in addition to those in the static peer lists.

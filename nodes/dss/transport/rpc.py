@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from functools import cached_property
 from types import CoroutineType
 from typing import Any, Final, Generic, TypeVar, get_args
@@ -23,6 +24,26 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
+
+
+@contextlib.asynccontextmanager
+async def stall_timeout(transport: Transport, node: str, timeout_s: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but restart while delayed calls move to or from `node`."""
+    loop = asyncio.get_running_loop()
+
+    def check() -> None:
+        nonlocal timer
+        if transport.stalled_s(node) < timeout_s:
+            timer = loop.call_later(timeout_s, check)
+        else:
+            limit.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as limit:
+        timer = loop.call_later(timeout_s, check)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
 
 class Codec(Generic[Body]):

@@ -51,6 +51,9 @@ class FakeLinks:
         self.frames[node_id] = self.frames.get(node_id, 0) + 1
         return self.frames[node_id]
 
+    def stalled_s(self, node_id, stream):
+        return float("inf")
+
     def unsent_bytes(self, node_id):
         return self.unsent
 

@@ -20,7 +20,7 @@ from dss.transport import dialer
 from dss.transport import link as link_module
 from dss.transport import links as links_module
 from dss.transport.links import Links
-from dss.transport.wire import Cast
+from dss.transport.wire import Cast, decode_messages, encode_frames
 
 LOOPS = pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 """The event loops to test. uvloop and asyncio treat writes to a closed transport differently."""
@@ -270,6 +270,28 @@ def test_peer_that_does_not_read__link_is_closed_and_calls_fail(monkeypatch):
     run(scenario())
 
 
+@pytest.mark.parametrize("event", ["renewal", "shutdown"])
+def test_connection_ends_with_a_message_half_sent__all_messages_arrive(event, monkeypatch):
+    monkeypatch.setattr(limits, "PEER_WINDOW_BYTES_MAX", limits.PEER_WINDOW_BYTES_MIN)
+    monkeypatch.setattr(links_module, "DRAIN_POLLS_MAX", 1_000)
+
+    async def scenario():
+        a, b = await connected()
+        bodies, received, old = [bytes(4_000_000), b"last"], [], b.up["a"]
+        a.on_cast("m", lambda peer, body: received.append(body))
+        for body in bodies:
+            b.cast("a", "m", body)
+        if event == "renewal":
+            await b._renewals._dial(old, may_be_plain=True)
+            assert b.up["a"] is not old
+        else:
+            await b.stop()
+        await until(lambda: received == bodies)
+        await stop(a, b)
+
+    run(scenario())
+
+
 def test_undecodable_frame__the_link_ends():
     async def scenario():
         a, b = await connected()
@@ -297,12 +319,12 @@ def test_bad_host_name__dialer_keeps_retrying():
 def test_batch_above_the_frame_limit__is_split_into_frames(monkeypatch):
     monkeypatch.setattr(limits, "FRAME_BYTES_MAX", 1_000)
     casts = [Cast("m", bytes(300)) for _ in range(10)]
-    data = link_module.encode_frames(casts)
+    data = encode_frames(casts)
     seen = 0
     while data:
         size = int.from_bytes(data[:4], "big")
         assert size <= 1_000
-        seen += len(link_module._frames.decode(data[4 : 4 + size]))
+        seen += len(decode_messages(data[4 : 4 + size]))
         data = data[4 + size :]
     assert seen == 10
 
@@ -454,7 +476,7 @@ def test_peer_resets_the_connection_during_a_write__send_does_not_raise(loop):
         link = b.up["a"]
         a.up["b"].transport.pause_reading()
         call = b.call("a", "echo", b"", 5_000)
-        while not link.transport.get_write_buffer_size():
+        while not link.multiplexer.queued_bytes:
             b.cast("a", "big", bytes(1_000_000))
             b.flush()
         a.up["b"].close("reset for a test")

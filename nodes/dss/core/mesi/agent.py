@@ -450,12 +450,15 @@ class Agent:
         self.routes.on_serving(home)
         self._retry_parked(home, now_ms)
 
-    def on_tick(self, now_ms: int) -> None:
+    def on_tick(self, now_ms: int, congested: tuple[str, ...] = ()) -> None:
         """Renew leases on cached copies, probe silent home nodes, and time out overdue requests."""
         for home in list(self._leases.by_home):
             lease = self._leases.at(home, now_ms)
             if lease.lines and lease.renew_at_ms <= now_ms and lease.end_ms < FOREVER_MS:
                 self._renew(home, lease, now_ms)
+        for node in congested:
+            if node not in self._detector:  # The response to a read may be in transit.
+                self._detector.on_message(node, now_ms)
         for node in self._detector.due(now_ms):
             if not self._detector.is_probed(node):
                 self._probe(node, now_ms)

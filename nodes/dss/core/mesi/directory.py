@@ -404,7 +404,7 @@ class Directory:
             self.withdraw(event.reason, now_ms)
         self._handle(entry, txn, event, self.me, now_ms)
 
-    def on_tick(self, now_ms: int) -> None:
+    def on_tick(self, now_ms: int, congested: tuple[str, ...] = ()) -> None:
         """Retransmit the messages that peers have not acknowledged, such as invalidations.
 
         Stop waiting for a peer once the lease on its cached copies has expired.
@@ -420,7 +420,7 @@ class Directory:
                 if txn.waiting.pop(peer, None) is not None:
                     self._remove_sharer(entry, peer)
             if txn.waiting or entry.phase is Phase.RESOLVING:
-                self._retransmit(entry, txn, now_ms)
+                self._retransmit(entry, txn, now_ms, congested)
             else:
                 self._advance(entry, txn, now_ms)
         self._wake_ms = FOREVER_MS
@@ -1022,7 +1022,9 @@ class Directory:
         self._timed[txn.id] = entry
         self._wake_ms = min(self._wake_ms, self._due_ms(txn))
 
-    def _retransmit(self, entry: Entry, txn: Txn, now_ms: int) -> None:
+    def _retransmit(
+        self, entry: Entry, txn: Txn, now_ms: int, congested: tuple[str, ...] = ()
+    ) -> None:
         if entry.phase is Phase.RESOLVING:
             txn.retry_ms = FOREVER_MS  # set again if this fence fails
             slot = self.slot_of(entry.key)
@@ -1030,8 +1032,13 @@ class Directory:
             return
         if now_ms >= txn.retry_ms:
             txn.retry_ms = now_ms + self._retry_ms
+            # A Grant, or the reply to a Downgrade, carries a value that may still be in transit.
+            # The wait is limited, because an earlier connection may have lost the message.
+            may_wait = bool(congested) and txn.postponed_ms < limits.CACHE_REQUEST_MS
+            txn.postponed_ms = txn.postponed_ms + self._retry_ms if may_wait else 0
             for peer, message in txn.waiting.items():
-                self._send(peer, message)
+                if not (may_wait and peer in congested) or type(message) is Invalidate:
+                    self._send(peer, message)
 
     def _due_ms(self, txn: Txn) -> int:
         due = txn.retry_ms

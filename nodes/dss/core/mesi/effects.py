@@ -50,6 +50,9 @@ class LinkDown(msgspec.Struct, frozen=True, gc=False):
 class Tick(msgspec.Struct, frozen=True, gc=False):
     """A timer event, to pass to `CacheNode.step` once `CacheNode.next_deadline_ms()` is reached."""
 
+    congested: tuple[str, ...] = ()
+    """The peers to or from which messages are delayed, but still moving."""
+
 
 class Read(msgspec.Struct, frozen=True, gc=False):
     """A client reads `key`. `ref` is a request id, which the resulting CacheResult repeats."""

@@ -55,6 +55,7 @@ class Txn:
         "message",
         "outcomes",
         "peer",
+        "postponed_ms",
         "record",
         "retry_ms",
         "version",
@@ -76,6 +77,8 @@ class Txn:
         self.waiting: dict[str, CacheMessage] = {}
         """The peers that have not replied yet, each with the message to retransmit to it."""
         self.retry_ms = FOREVER_MS
+        self.postponed_ms = 0
+        """For how long the next retransmission has waited for a congested link."""
 
 
 class Waiter:

@@ -266,9 +266,9 @@ class CacheNode:
         elif kind is ReleaseLoadLease:
             self.loads.on_release(event)
         elif kind is Tick:
-            self.agent.on_tick(now_ms)
+            self.agent.on_tick(now_ms, event.congested)
             self.loads.on_tick(now_ms)
-            self.directory.on_tick(now_ms)
+            self.directory.on_tick(now_ms, event.congested)
             if self.ownership is not None and self.takeovers is not None:
                 self.ownership.on_tick(now_ms)
                 self.peers.on_tick(now_ms)

@@ -210,6 +210,8 @@ class SendSnapshot(msgspec.Struct, frozen=True, gc=False):
     term: int
     index: int
     offset: int
+    is_retry: bool = False
+    """True if the previous chunk is unacknowledged, and so may still be in transit."""
 
 
 class StoreChunk(msgspec.Struct, frozen=True, gc=False):

@@ -28,6 +28,7 @@ class Leadership(Replication):
     """
 
     __slots__ = (
+        "_heartbeat_ms",
         "_idle_heartbeats",
         "_idle_last_index",
         "_log_clock_ms",
@@ -40,6 +41,7 @@ class Leadership(Replication):
 
     def __init__(self, raft: RaftBase) -> None:
         super().__init__(raft)
+        self._heartbeat_ms = 0  # When the last periodic heartbeat was sent.
         self._idle_heartbeats = 0  # Consecutive heartbeats at which the group was idle.
         self._idle_last_index = -1  # The last log index at the previous heartbeat.
         self.reads = ReadRounds()
@@ -293,7 +295,10 @@ class Leadership(Replication):
         if 0 < self._settings.quiesce_after <= self._idle_heartbeats:
             raft.quiescent = True
             self._idle_heartbeats = 0
-        self._broadcast_heartbeat(quiesce=raft.quiescent)
+        is_relaxed = self._idle_heartbeats > self._settings.relax_after
+        if not (is_relaxed and self._settings.skips_idle_heartbeat(now, self._heartbeat_ms)):
+            self._heartbeat_ms = now
+            self._broadcast_heartbeat(quiesce=raft.quiescent)
         return True
 
     def _is_idle(self) -> bool:
@@ -348,7 +353,7 @@ class Leadership(Replication):
             self._confirm_reads()
         if progress.state == SNAPSHOT:
             if now - progress.snapshot_sent_ms >= self._settings.election_min_ms:
-                self._send_chunk(progress, progress.snapshot_offset)
+                self._send_chunk(progress, progress.snapshot_offset, is_retry=True)
         elif progress.state == PROBE:
             progress.probe_sent = False
             self._send_dirty = True

@@ -27,6 +27,7 @@ class Progress:
         next: the index of the next entry to send.
         probe_sent: True if the leader awaits the response to a probe, an append request that tests
             where the two logs match.
+        has_probed: True if a probe has been sent since `next` was chosen.
         contact_ms: when the follower last responded; initially when tracking began.
         has_responded: True if the follower has responded at all in this term.
         read_context: the last ReadIndex round that the follower confirmed.
@@ -38,6 +39,7 @@ class Progress:
 
     __slots__ = (
         "contact_ms",
+        "has_probed",
         "has_responded",
         "inflight",
         "inflight_bytes",
@@ -62,7 +64,7 @@ class Progress:
         self.match = 0
         self.next = next_index
         self.state = PROBE
-        self.probe_sent = False
+        self.probe_sent = self.has_probed = False
         self.contact_ms = now_ms
         self.has_responded = False
         self.read_context = 0
@@ -97,7 +99,7 @@ class Progress:
         The search starts at `next_index`, and sends one append request at a time.
         """
         self.state = PROBE
-        self.probe_sent = False
+        self.probe_sent = self.has_probed = False
         self.next = max(next_index, self.match + 1)
         self._clear_window()
 

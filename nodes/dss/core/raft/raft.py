@@ -117,6 +117,11 @@ class Raft(Follower):
         peers = self._leading.peers if self._leading is not None else {}
         return {peer: max(0, self.commit_index - each.match) for peer, each in peers.items()}
 
+    def has_silent_follower(self, since_ms: int) -> bool:
+        """Return True if this leader has waited for a follower's response since `since_ms`."""
+        peers = self._leading.peers if self._leading is not None and not self.quiescent else {}
+        return any(each.contact_ms < since_ms or not each.has_responded for each in peers.values())
+
     def needs_no_write(self, event: fx.Event) -> bool:
         """Return True if `event` cannot cause a WAL write, or a message that must follow a sync.
 

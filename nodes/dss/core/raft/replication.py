@@ -118,10 +118,11 @@ class Replication:
         if first <= log.base_index:
             self._begin_snapshot(progress)
             return
-        progress.probe_sent = True
         last = first - 1
-        if first <= log.last_index:
+        # A retry has no entries, because the first probe may still be crossing a slow link.
+        if first <= log.last_index and not progress.has_probed:
             last = log.last_within(first, self._settings.max_append_bytes)
+        progress.probe_sent = progress.has_probed = True
         self._raft.send(progress.node_id, self._request(first, last, shared, written))
 
     def _send_empty_append(self, progress: Progress) -> None:
@@ -217,7 +218,7 @@ class Replication:
             default=None,
         )
 
-    def _send_chunk(self, progress: Progress, offset: int) -> None:
+    def _send_chunk(self, progress: Progress, offset: int, *, is_retry: bool = False) -> None:
         """Send the snapshot chunk at `offset`.
 
         If the transfer has stalled and a newer snapshot exists, start sending the newer one
@@ -231,7 +232,8 @@ class Replication:
             progress.become_snapshot(snapshot.index, snapshot.size, raft.now_ms)
             offset = 0
         progress.snapshot_sent(offset, raft.now_ms)
-        raft.emit(fx.SendSnapshot(progress.node_id, raft.term, progress.snapshot_index, offset))
+        index = progress.snapshot_index
+        raft.emit(fx.SendSnapshot(progress.node_id, raft.term, index, offset, is_retry))
 
     def on_snapshot_response(self, peer: str, response: msg.SnapshotResponse) -> None:
         progress = self.peers.get(peer)

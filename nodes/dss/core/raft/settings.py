@@ -34,6 +34,11 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     If it is not 0, the code that runs the Raft core must monitor the peer nodes, and send
     `effects.Unquiesce` when one of them goes silent.
     """
+    relax_after: int = 0
+    """After this many idle heartbeats in a row, a group sends only every second one. 0 means never.
+
+    Otherwise the same applies to the node-level heartbeats while all groups are quiescent.
+    """
     lazy_ms: int = 0
     """How long the leader may delay and batch entries for voters that it does not need for a
     quorum.
@@ -63,3 +68,13 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms < self.election_min_ms < self.election_max_ms:
             raise ValueError("expected 0 < heartbeat_ms < election_min_ms < election_max_ms")
+
+    def skips_idle_heartbeat(self, now_ms: int, sent_ms: int) -> bool:
+        """Return True if an idle node omits a due heartbeat, given the time of the previous one.
+
+        All groups omit the same heartbeats, so the others still share a packet. At least three
+        remain per election timeout.
+        """
+        number = now_ms // self.heartbeat_ms
+        is_enabled = self.relax_after > 0 and 6 * self.heartbeat_ms <= self.election_min_ms
+        return is_enabled and number % 2 == 1 and sent_ms // self.heartbeat_ms == number - 1

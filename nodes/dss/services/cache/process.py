@@ -59,6 +59,8 @@ log = logging.getLogger("dss.cache")
 CAST: Final = "cache"
 NEAR_EXPIRY_S: Final = 1.1 * limits.CACHE_NEAR_MS / 1000
 """The time after which every near-cache copy has expired unless its lease was renewed."""
+IN_TRANSIT_S: Final = 0.5
+"""How long a reply can take after the last bytes of a message have entered a congested link."""
 TIMER_SLACK_MS: Final = 10
 """While events keep arriving, the core's deadlines are checked at this interval. Finding the next
 deadline after every event would add a tenth to the CPU time of a write.
@@ -516,7 +518,8 @@ class CacheProcess:
         # The timer tracks the next deadline. Only near caches move it between cycles.
         may_be_due = self._timer is None or now_ms >= self._timer_ms or self.core.near.busy
         if may_be_due and now_ms >= self.core.next_deadline_ms():
-            events.append(Tick())
+            stalled_s = self._transport.stalled_s
+            events.append(Tick(tuple(n for n in self.peers if stalled_s(n) < IN_TRANSIT_S)))
         try:
             self._execute(self.core.step(events, now_ms), now_ms)
         except Exception as error:

@@ -50,7 +50,9 @@ from dss.transport.ports import Peer, Transport
 REPORT: Final = "queue.capacity"
 REPORT_EVERY_S: Final = 0.2
 REPORT_STEP_BYTES: Final = 256 * KIB
-"""A node sends its peers a new usage report when its free capacity has changed by this much."""
+"""A node sends its peers a new usage report when its free capacity has changed by this much.
+Free disk space, which other programs keep changing, must also have changed by 1%.
+"""
 FRAGMENTATION_REPORTS: Final = 15
 """Resident memory that messages and Raft logs do not account for is treated as fragmentation once
 it has persisted for this many usage report intervals. That time is long enough that a snapshot's
@@ -254,5 +256,5 @@ def _differs(sent: Report | None, now: Report) -> bool:
         sent is None
         or (sent.largest_queue, sent.largest_on_disk) != (now.largest_queue, now.largest_on_disk)
         or abs(sent.memory.free - now.memory.free) >= REPORT_STEP_BYTES
-        or abs(sent.disk.free - now.disk.free) >= REPORT_STEP_BYTES
+        or abs(sent.disk.free - now.disk.free) >= max(REPORT_STEP_BYTES, now.disk.free // 100)
     )

@@ -37,7 +37,7 @@ from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.scheduler import Scheduler
 from dss.services.queues.types import Leased, expand_batches, unknown_queue
 from dss.transport.ports import Peer, Reply, Transport
-from dss.transport.rpc import Method
+from dss.transport.rpc import Method, stall_timeout
 
 log = logging.getLogger("dss.queues")
 
@@ -331,7 +331,7 @@ class Receiver:
         node, above = preferred
         leased = None
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PREFERRED_PEER_TIMEOUT_S):
+            async with stall_timeout(self._transport, node, PREFERRED_PEER_TIMEOUT_S):
                 leased = await self._receive_from(node, replace(request, above=above))
         if leased and above is not None:
             self._balancer.probe_succeeded(request.queue, node)
