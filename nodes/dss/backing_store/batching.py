@@ -326,6 +326,9 @@ class OperationQueue:
     async def suspect_slots(self, slots: Sequence[int]) -> Sequence[int]:
         return slots
 
+    def is_transferring(self) -> bool:
+        return False
+
     def usage(self) -> asyncio.Future[Usage]:
         return self._put(Operation(USAGE))
 

@@ -224,6 +224,10 @@ class BackingStore(Protocol):
         """
         ...
 
+    def is_transferring(self) -> bool:
+        """Return True while operations wait for a slow transfer that is making progress."""
+        ...
+
     def usage(self) -> Future[Usage]:
         """Return how full the store is. Raises StoreUnavailable."""
         ...

@@ -735,7 +735,7 @@ MEMORY_CONTROL_RESERVE_BYTES: Final = 8 * MIB
 and bindings, and stays well within the headroom that Redis needs anyway.
 """
 MEMORY_TIMEOUT_MS: Final = 2_000
-"""The timeout for a batch of backing store operations. After it, the outcome of the batch's writes
+"""How long a batch of backing store operations may stall. After that, the outcome of its writes
 is unknown.
 """
 

@@ -17,6 +17,8 @@ from redis.connection import DefaultParser
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
+from dss.base.sockets import acknowledged_bytes
+
 Command = tuple[Any, ...]
 OnReplies = Callable[[list[Any], str], None]
 """`on_replies(replies, problem)` gets a batch's replies, with a ResponseError for each refused
@@ -24,16 +26,20 @@ command. If the connection has failed, `problem` says why, and some replies are 
 """
 TIMED_OUT: Final = "timed out"
 FAILURES: Final = (RedisError, OSError, TimeoutError)
+PROGRESS_CHECK_S: Final = 0.25
+PROGRESS_BYTES_MIN: Final = 4_096
+"""The kernel of a paused server still takes commands, so a few bytes are not a transfer."""
 
 
 class Pipeline(asyncio.Protocol):
     """Takes over the socket of `connection`, and carries one batch of commands at a time.
 
     Args:
-        timeout_s: the connection fails if a batch takes longer than this.
+        timeout_s: the connection fails if a batch makes no progress for this long.
 
     Attributes:
         problem: why the connection has failed, or "" while it works.
+        is_transferring: True while a long batch keeps moving.
     """
 
     def __init__(self, connection: Connection, timeout_s: float) -> None:
@@ -49,7 +55,8 @@ class Pipeline(asyncio.Protocol):
         self._timeout_s = timeout_s
         self._deadline_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._expected = 0
+        self.is_transferring = False
+        self._received_bytes = self._moved_bytes = self._checks = self._expected = 0
         self._replies: list[Any] = []
         self._on_replies: OnReplies | None = None
 
@@ -62,8 +69,9 @@ class Pipeline(asyncio.Protocol):
         self._expected, self._replies, self._on_replies = len(commands), [], on_replies
         self._transport.write(b"".join(map(pack_command, commands)))
         self._deadline_s = time.monotonic() + self._timeout_s
+        self._checks = 0
         if self._timer is None:  # one timer serves many batches, because a new one is costly
-            self._timer = self._loop.call_later(self._timeout_s, self._check_deadline)
+            self._check_after(self._timeout_s)
 
     async def call(self, *command: Any) -> Any:
         """Send one command and return its reply, as `call_all` does."""
@@ -99,6 +107,7 @@ class Pipeline(asyncio.Protocol):
             return
         reader, replies = self._reader, self._replies
         reader.feed(data)
+        self._received_bytes += len(data)
         try:
             while (reply := reader.gets()) is not False:
                 # Errors such as LOADING and NOAUTH affect every command, so fail the connection.
@@ -116,13 +125,21 @@ class Pipeline(asyncio.Protocol):
         self._original_protocol.connection_lost(exc)  # redis-py's `disconnect` waits for this
         self.fail(str(exc or "") or "Connection closed by server.")
 
+    def _check_after(self, left_s: float) -> None:
+        self._timer = self._loop.call_later(min(left_s, PROGRESS_CHECK_S), self._check_deadline)
+
     def _check_deadline(self) -> None:
         self._timer = None
         if self._on_replies is None:
             return
+        moved = self._received_bytes + acknowledged_bytes(self._transport.get_extra_info("socket"))
+        self.is_transferring = self._checks > 0 and moved >= self._moved_bytes + PROGRESS_BYTES_MIN
+        self._moved_bytes, self._checks = moved, self._checks + 1
+        if self.is_transferring:
+            self._deadline_s = time.monotonic() + self._timeout_s
         left_s = self._deadline_s - time.monotonic()
         if left_s > 0:
-            self._timer = self._loop.call_later(left_s, self._check_deadline)
+            self._check_after(left_s)
         else:
             self.fail(TIMED_OUT)
 
@@ -136,5 +153,6 @@ class Pipeline(asyncio.Protocol):
     def _finish(self) -> None:
         on_replies, replies = self._on_replies, self._replies
         self._expected, self._replies, self._on_replies = 0, [], None
+        self.is_transferring = False
         if on_replies is not None:
             on_replies(replies, self.problem)

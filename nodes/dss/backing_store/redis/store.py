@@ -91,7 +91,7 @@ class RedisStore(OperationQueue):
     """The cache's backing store in Redis 6 or newer, or in a compatible server such as Valkey.
 
     Args:
-        timeout_ms: how long a pipeline may take before the outcome of its writes counts as unknown.
+        timeout_ms: how long a pipeline may stall before the outcome of its writes is unknown.
     """
 
     kind = "redis"
@@ -160,6 +160,9 @@ class RedisStore(OperationQueue):
     async def suspect_slots(self, slots: Sequence[int]) -> Sequence[int]:
         suspects: Sequence[int] = await self._put(Operation(batching.AUDIT, slots=tuple(slots)))
         return suspects
+
+    def is_transferring(self) -> bool:
+        return self._pipeline is not None and self._pipeline.is_transferring
 
     def _signal(self) -> None:
         if not self._is_busy and self._loop is not None:

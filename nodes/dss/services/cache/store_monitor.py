@@ -154,7 +154,7 @@ class StoreMonitor:
 
     def _check(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
-        self._missed_checks += 1
+        self._missed_checks = 0 if self._memory.is_transferring() else self._missed_checks + 1
         self._checks_until_usage -= 1
         if not self._is_probing:
             self._is_probing = True

@@ -93,3 +93,18 @@ def test_server_hangs_after_an_earlier_batch__the_new_batch_gets_its_full_timeou
             assert loop.time() - started_s >= 0.19
 
     run(main())
+
+
+@pytest.mark.slow
+def test_reply_takes_longer_than_the_timeout__fails_only_when_it_stops_moving():
+    async def main():
+        async with connected(timeout_s=1) as (pipeline, _):
+            done = send(pipeline, 1)
+            pipeline.data_received(b"$1000000\r\n")
+            for _ in range(40):
+                pipeline.data_received(bytes(10_000))
+                await asyncio.sleep(0.05)
+            assert not done.done()
+            assert await done == ([], TIMED_OUT)
+
+    run(main())

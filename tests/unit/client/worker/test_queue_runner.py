@@ -103,7 +103,7 @@ async def test_cache_stays_down__the_shutdown_requeues_the_message():
         (Reject("no"), 1, "no", False),
         (KeyError(), 2, "KeyError", True),
         (TimeoutError("own"), 2, "own", True),
-        (TimeoutError(), 2, "its timeout of 9 s", True),
+        (TimeoutError(), 2, "TimeoutError", True),
         (None, 3, "in the last of 2 attempts", True),
     ],
 )

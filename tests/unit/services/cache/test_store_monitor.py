@@ -30,6 +30,9 @@ class Store:
     def __init__(self, has_lost_peers=False):
         self.monitor = StoreMonitor(self, lambda: has_lost_peers)
 
+    def is_transferring(self):
+        return False
+
     def usage(self):
         future = asyncio.Future()
         future.set_exception(self.error) if self.error else future.set_result(self.size)
@@ -48,6 +51,12 @@ class Store:
         run(check())
         assert self.monitor.readiness() is None
         return self.monitor.problems()
+
+
+def test_probe_waits_behind_a_slow_transfer__is_no_problem():
+    store = Store()
+    store.slot_owner, store.is_transferring = lambda slot: asyncio.Future(), lambda: True
+    assert store.problems_after(2 * MISSED_CHECKS_MAX) == {}
 
 
 @pytest.mark.parametrize("has_lost_peers", [False, True])
