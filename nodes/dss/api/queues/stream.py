@@ -14,7 +14,7 @@ Bodies are msgpack bytes: `body_json` holds JSON text (`body` over HTTP), and `b
 binary data (`body_base64` over HTTP). A received message has the field that it was sent with.
 
 Requests in one WebSocket message that have the same op, queue and options go to the queue service
-as one batch, and sends are even merged across connections (stream_sends.py). Each request
+as one batch, and sends, acks and extensions are even merged across connections. Each request
 still gets the same response as it would without batching.
 
 A client that sends the header `DSS-Leader-Hints` also gets pushes of `{queue, leader}`, which
@@ -53,6 +53,7 @@ from dss.api.queues.stream_schemas import (
     render_stream_body,
 )
 from dss.api.queues.stream_sends import SendBatches, SendRequest
+from dss.api.queues.stream_settlements import BatchKey, SettlementBatches
 from dss.base.errors import Invalid, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, STREAM_OUTBOX_BYTES_MAX
 from dss.core.machine import Result
@@ -100,8 +101,6 @@ class _Batch:
 
 
 _Options = tuple[Any, ...]
-_BatchKey = tuple[str, str, _Options]
-"""The op, queue and options that all requests of a batch have in common."""
 
 
 class QueueStream(StreamDispatcher):
@@ -111,18 +110,23 @@ class QueueStream(StreamDispatcher):
     permissions = permissions.QUEUES
 
     def __init__(
-        self, service: QueueService, sends: SendBatches, connection: StreamConnection
+        self,
+        service: QueueService,
+        sends: SendBatches,
+        settlements: SettlementBatches,
+        connection: StreamConnection,
     ) -> None:
         super().__init__(connection)
         self._service = service
         self._sends = sends
+        self._settlements = settlements
         self._client = Client.of(
             connection.transport, "stream", *connection.identity, pongs=connection.watch_pongs()
         )
         compact, packed = connection.compact, connection.compact and connection.reads_secrets
         self._render_settled = queue_compact.render_settled if compact else render_settled
         self._render_received = queue_compact.render_received if packed else render_received
-        self._batches: dict[_BatchKey, _Batch] = {}
+        self._batches: dict[BatchKey, _Batch] = {}
         self._batched_receives: dict[int, bool] = {}
         """Tracks the receive requests that have not started a long poll yet. Maps each request's id
         to True if the client has cancelled the request.
@@ -224,7 +228,7 @@ class QueueStream(StreamDispatcher):
 
     # --- batches ------------------------------------------------------------------------------
 
-    def _add_to_batch(self, key: _BatchKey, request: _Request) -> bool:
+    def _add_to_batch(self, key: BatchKey, request: _Request) -> bool:
         """Add a request to the pending batch for `key`, which is (operation, queue, options).
 
         A batch has the same item limit as an HTTP request. If the new request does not fit,
@@ -271,7 +275,7 @@ class QueueStream(StreamDispatcher):
         if leader is not None:
             self.connection.push({"queue": queue, "leader": leader})
 
-    def _start_batch(self, key: _BatchKey, requests: list[_Request]) -> None:
+    def _start_batch(self, key: BatchKey, requests: list[_Request]) -> None:
         op, queue, options = key
         request_ids = [request.request_id for request in requests]
         if op == "receive" and len(requests) == 1:
@@ -281,13 +285,15 @@ class QueueStream(StreamDispatcher):
             work = self._run_receive(queue, options, requests)
             self.spawn(request_ids, work, cancel_on_disconnect=True)
         else:
-            self.spawn(request_ids, self._run_settle(op, queue, options, requests))
+            self._settlements.add(key, _items(requests), partial(self._on_settled, key, requests))
 
-    async def _run_settle(
-        self, op: str, queue: str, options: _Options, requests: list[_Request]
+    def _on_settled(
+        self, key: BatchKey, requests: list[_Request], outcomes: Sequence[Outcome] | Exception
     ) -> None:
-        method, settlements = SETTLEMENTS[op].method, self._service.settlements
-        outcomes = await method(settlements, queue, _items(requests), *options)
+        if isinstance(outcomes, Exception):
+            self.fail([request.request_id for request in requests], outcomes)
+            return
+        op, queue, options = key
         note_settlement(self._service.consumers.of(queue, self._client), op, len(outcomes), options)
         for request, own in _split_outcomes(requests, outcomes):
             self.finish(request.request_id, *self._render_settled(own, request.single))
@@ -402,7 +408,9 @@ def stream_route(service: QueueService) -> Route:
     return Route(
         method="GET",
         path=PATH,
-        handler=session_handler(partial(QueueStream, service, SendBatches(service))),
+        handler=session_handler(
+            partial(QueueStream, service, SendBatches(service), SettlementBatches(service))
+        ),
         status=101,
         errors=(400, 503),
         action=ANY_TOKEN,
@@ -410,7 +418,7 @@ def stream_route(service: QueueService) -> Route:
     )
 
 
-def _is_followed_by_poll(batches: Mapping[_BatchKey, _Batch]) -> bool:
+def _is_followed_by_poll(batches: Mapping[BatchKey, _Batch]) -> bool:
     """Return True if `batches` hold just one request followed by a long poll on the same queue.
 
     A consumer produces this pattern when it sends an ack and, without waiting for the response,

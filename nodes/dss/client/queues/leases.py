@@ -289,6 +289,11 @@ class Leases:
             call = self._settling[message.receipt] = partial(settle, **more)
             await self._settled(message, retry_during_outage(self.queue, partial(call, message)))
 
+    def mark_processed(self, messages: Iterable[Message]) -> None:
+        """Record that messages wait for their ack, so that `end` does not requeue them."""
+        receipts = [one.receipt for one in messages if one.receipt in self._held]
+        self._settling.update(dict.fromkeys(receipts, self.queue.ack))
+
     async def acknowledge(self, messages: Sequence[Message]) -> None:
         """Acknowledge messages in one request, and retry those that fail during an outage."""
         while held := {one.receipt: one for one in messages if one.receipt in self._held}:

@@ -10,6 +10,8 @@ thread to run them. They leave these rules to a `Subscription`:
   uncounted attempt. Its later starts, and every last attempt, are recorded in advance.
 * A message that may have crashed a consumer runs alone (poison.py).
 * Acks are batched, and are sent just ahead of the next receive, so that both share a log write.
+* While the nodes are slow, further acks wait for the earlier ones, and form one request. Nodes
+  never refuse acks, so a request for each would keep them overloaded until leases expire.
 """
 
 from __future__ import annotations
@@ -36,6 +38,9 @@ SETTINGS_S: Final = 1.0
 """How long the queue's settings are reused. An idle consumer does not read them again."""
 KEEPALIVE_S: Final = QUEUE_EXPIRES_MS_MIN / 3_000
 """How often a queue gets a receive while a message runs alone, so that it does not expire."""
+SLOW_ACK_S: Final = 0.25
+SLOW_ACKS_MAX: Final = 4
+"""At most this many ack requests are in flight while they take over SLOW_ACK_S."""
 END_S: Final = 1.0
 """How long the end of a subscription waits by default for the responses to its requests."""
 
@@ -85,7 +90,7 @@ class Subscription:
         """True if the next message probably has to run alone, so that prefetching is useless."""
         self._suspect: Message | None = None
         """A received message that runs alone as soon as the worker's other messages have ended."""
-        self._acks = _Batcher(self, leases.acknowledge)
+        self._acks = _AckBatcher(self)
         self.ack = self._acks.add
         """Acknowledges messages, together with the others of this event-loop iteration."""
         self._starts = _Batcher(self, leases.record_start)
@@ -226,12 +231,17 @@ class Subscription:
             self._is_lingering = True
             with suppress(RuntimeError):  # The process is exiting, and has closed its client.
                 loop = self._loop
-                loop.call_soon_threadsafe(loop.call_later, START_LINGER_S, self._record_running)
+                loop.call_soon_threadsafe(loop.call_later, START_LINGER_S / 2, self._find_running)
         return True
 
-    def _record_running(self) -> None:
+    def _find_running(self) -> None:
+        """Start the second half of the linger, so that a message that has just begun can end."""
         self._is_lingering = False
         receipts = [self._unrecorded.popleft() for _ in range(len(self._unrecorded))]
+        if running := [one.receipt for one in self.leases.unsettled(receipts)]:
+            self._loop.call_later(START_LINGER_S / 2, self._record_running, running)
+
+    def _record_running(self, receipts: list[str]) -> None:
         if running := self.leases.unsettled(receipts):
             self._starts.add(*running)
 
@@ -293,7 +303,7 @@ class Subscription:
         """
         await asyncio.sleep(0)  # The batchers queue their requests.
         await asyncio.sleep(0)  # The stream writes them.
-        return self.queue._is_flushed()
+        return self.queue._is_flushed() and not self._acks.is_held
 
     async def settled(self, timeout_s: float) -> None:
         """Wait until the nodes have responded to the requests so far."""
@@ -338,3 +348,37 @@ class _Batcher:
     async def _flush(self) -> None:
         messages, self.messages, self._request = self.messages, [], None
         await self._send(messages)
+
+
+class _AckBatcher(_Batcher):
+    """Also holds a batch back while the nodes are slow."""
+
+    def __init__(self, owner: Subscription) -> None:
+        super().__init__(owner, owner.leases.acknowledge)
+        self.is_held = False
+        self._sent_s: dict[Request, float] = {}
+        """When each request in flight was sent, oldest first."""
+        self._latency_s = 0.0
+
+    def add(self, *messages: Message) -> Request:
+        if self.is_held:
+            self._owner.leases.mark_processed(messages)
+        return super().add(*messages)
+
+    def _must_wait(self) -> bool:
+        if len(self._sent_s) < SLOW_ACKS_MAX:
+            return False
+        return max(self._latency_s, clock_s() - next(iter(self._sent_s.values()))) > SLOW_ACK_S
+
+    async def _flush(self) -> None:
+        while self._must_wait():
+            self.is_held = True
+            self._owner.leases.mark_processed(self.messages)
+            await asyncio.wait(self._sent_s, return_when=asyncio.FIRST_COMPLETED)
+        request, self.is_held = self._request, False
+        assert request is not None
+        self._sent_s[request] = clock_s()
+        try:
+            await super()._flush()
+        finally:
+            self._latency_s = clock_s() - self._sent_s.pop(request)

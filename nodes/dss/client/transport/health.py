@@ -6,12 +6,14 @@ All services and transports follow the same steps:
    paused or unreachable. It also sends a probe, a read, which finds a node that runs but cannot
    reach its leaders. A node that responds to both is healthy, however long a request takes.
    A lock node that responds with `no_quorum` is probed too, because it may be the only one.
-2. After SUSPECT_S without a response, the client tries other connections (hedging.py).
-3. The client leaves the node only if another connection responds while the first still does not. It
-   thus stays if the service has one node, if all nodes are slow, or if its own network is down.
-4. Idempotent requests are then retried. The other requests in flight keep waiting until ABANDON_S,
-   because abandoning a write makes its outcome unknown.
-5. `NodeHealth` lists the node last for AVOID_S, and the routers ignore hints that name it.
+2. After SUSPECT_S without a response, the client tries other connections (hedging.py). A node that
+   keeps responding late is busy, and gets ABANDON_S: the handshakes, probes and abandoned receives
+   of many clients would only add to its load. 3. The client leaves the node only if another
+   connection responds while the first still does not. It thus stays if the service has one node, if
+   all nodes are slow, or if its own network is down. 4. Idempotent requests are then retried. The
+   other requests in flight keep waiting until ABANDON_S, because abandoning a write makes its
+   outcome unknown. 5. `NodeHealth` lists the node last for AVOID_S, and the routers ignore hints
+   that name it.
 """
 
 from __future__ import annotations
@@ -36,6 +38,8 @@ RESUME_S: Final = 0.5
 """Such a write also gets this long after another connection has worked. That connection may lead to
 the same node, which has just resumed.
 """
+BUSY_S: Final = 10.0
+"""A node counts as busy if it has completed two late requests within this time."""
 DEAD_S: Final = 6.0
 """A connection ends if a ping gets no response for this long, even if no other node responds."""
 PING_WAITING_S: Final = 1.0
@@ -163,6 +167,9 @@ class Watchdog:
         self._other_works_s: float | None = None
         """When another connection was first known to work during this fault."""
         self._refused_until_s = 0.0
+        self._overdue_id = 0
+        self._late_ends_s = (-BUSY_S, -BUSY_S)
+        """When the last two overdue requests completed."""
         self._waits_probed_s = -PROBE_WAITING_S
         self.probe: Request | None = None
 
@@ -179,7 +186,12 @@ class Watchdog:
     @property
     def is_suspect(self) -> bool:
         """True if the client should try another connection."""
-        return self.unresponsive_s >= max(SUSPECT_S, min(self._upload_s, ABANDON_S))
+        limit_s = ABANDON_S if self._is_busy else max(SUSPECT_S, min(self._upload_s, ABANDON_S))
+        return self.unresponsive_s >= limit_s
+
+    @property
+    def _is_busy(self) -> bool:
+        return self._now_s - self._late_ends_s[0] < BUSY_S
 
     @property
     def is_dead(self) -> bool:
@@ -205,12 +217,13 @@ class Watchdog:
 
     def suspect(self) -> None:
         """Count the node as silent until anything arrives, for a caller that cannot wait."""
+        self._late_ends_s = (-BUSY_S, -BUSY_S)
         self._pinged_s = self._now_s - max(self.silent_s, SUSPECT_S)
         self._ping()
 
     def on_no_quorum(self, args: Any) -> None:
         """Probe the node for up to DEAD_S, because it has refused a request with `no_quorum`."""
-        self._refused_until_s = self._now_s + DEAD_S
+        self._refused_until_s, self._late_ends_s = self._now_s + DEAD_S, (-BUSY_S, -BUSY_S)
         if self.probe is None:
             self.probe, self._probed_s, self._probe_id = probe_for(self._role, args), self._now_s, 0
 
@@ -236,6 +249,8 @@ class Watchdog:
         quiet_s = self._now_s - self._heard_s
         now_s = self._now_s = self._now_s + TICK_S
         self._seen_s = {each: self._seen_s.get(each, now_s) for each in requests}
+        if self._overdue_id and self._overdue_id not in requests:
+            self._overdue_id, self._late_ends_s = 0, (self._late_ends_s[1], now_s)
         if self._late_id not in requests and now_s > self._refused_until_s:
             self.probe = None
         late = None if self.probe else self._find_late(requests)
@@ -243,6 +258,8 @@ class Watchdog:
         if self._pinged_s is None and quiet_s >= ping_s:
             self._measure_upload(requests)
             self.ping()
+        if self._is_busy and now_s - self._probed_s < PING_WAITING_S:
+            late = None
         if late is not None and (probe := probe_for(self._role, late[4])):
             self._measure_upload(requests)
             self.probe, self._late_id, self._probed_s, self._probe_id = probe, late[0], now_s, 0
@@ -262,6 +279,7 @@ class Watchdog:
                 break
             request = requests[request_id]
             if self._now_s - seen_s > wait_s(self._role, request[3], request[4]):
+                self._overdue_id = request_id
                 return request
             # Most acquires and receives that are allowed to wait complete at once.
             if may_probe_waits and seen_s >= self._waits_probed_s and self._role != "cache":

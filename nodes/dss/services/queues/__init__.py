@@ -18,8 +18,8 @@ are batched in seven places, from the client to the disk:
    are sent in one iteration.
 3. The SDK's stream writes the requests of one iteration as one WebSocket message.
 4. The node's stream handler (api/queues/stream.py) merges the requests of one WebSocket message
-   that have the same operation, queue and options into one call of this service. Sends are also
-   merged across connections (api/queues/stream_sends.py).
+   that have the same operation, queue and options into one call of this service. Sends, acks and
+   extensions are also merged across connections (stream_sends.py, stream_settlements.py).
 5. An ack that arrives together with a long poll is piggybacked: it waits up to 2 ms for another
    proposal (scheduler.py).
 6. On a queue node, the first proposal delays the next engine cycle (one pass of Raft log writing

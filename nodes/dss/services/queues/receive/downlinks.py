@@ -48,6 +48,8 @@ LEASE_STEPS: Final = 6
 
 _Key = tuple[str, str, str, bool]
 """A client's host, id and name, which outlast its connections, and whether it prefetches."""
+_secret: Final = itemgetter(slice(1 - len(str(SECRET_MIN)), None))
+"""Returns the last digits of a receipt, which all messages of one receive command share."""
 _body: Final = attrgetter("delivered.body")
 _delivery: Final = attrgetter("partition", "delivered.sequence", "delivered.receipt_number")
 
@@ -130,7 +132,7 @@ class _Response:
 
     def secrets(self) -> list[str]:
         numbers = set(map(itemgetter(2), self.deliveries))
-        return [str(number) for number in numbers if number >= SECRET_MIN]
+        return [_secret(str(number)) for number in numbers if number >= SECRET_MIN]
 
 
 class Downlinks:
@@ -177,8 +179,10 @@ class Downlinks:
 
     def confirm(self, receipts: Iterable[str]) -> None:
         """Record that a client has used these receipts, so their responses have arrived."""
-        for receipt in receipts if self._by_secret else ():
-            if response := self._by_secret.get(receipt.rpartition("-")[2]):
+        if not self._by_secret:
+            return
+        for secret in set(map(_secret, receipts)):
+            if response := self._by_secret.get(secret):
                 self._finish(response, is_confirmed=True)
 
     async def _watch(self) -> None:

@@ -190,7 +190,6 @@ class Settlements:
         final_delivery: bool = False,
     ) -> list[Outcome]:
         """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
-        self._confirm(receipts)  # An extension for the transfer must not overwrite this one.
         outcomes = await self._submit(
             queue,
             receipts,
@@ -220,7 +219,7 @@ class Settlements:
         `settle` submits the command, such as an ack or a nack. If the caller knows that all
         receipts belong to one partition, `parsed` gives the arguments for `settle`.
         """
-        self._confirm(receipts[:: max(1, len(receipts) - 1)])  # the first and the last
+        self._confirm(receipts)
         self._used(await self._registry.get(queue))
         outcomes, shares = self._split_by_partition(receipts, parsed or parse_receipts(receipts))
         if piggyback:

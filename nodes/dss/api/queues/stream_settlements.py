@@ -1,0 +1,62 @@
+"""Merges the acks and extensions that all streams deliver in one event-loop iteration.
+
+Consumers acknowledge each message on its own, and these requests are never refused. With a task and
+a command for each, a few hundred consumers would stall a busy node until they leave it. A batch
+takes requests only until its task starts, so merging adds no delay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from dss.api.queues.operations import SETTLEMENTS
+from dss.base.limits import BATCH_ITEMS_MAX
+from dss.base.tasks import TaskSet
+from dss.services.queues.service import QueueService
+from dss.services.queues.types import Outcome
+
+BatchKey = tuple[str, str, tuple[Any, ...]]
+"""The op, queue and options that all requests of a batch have in common."""
+_MERGED_OPS: Final = ("ack", "extend")
+"""A merged request can overtake others, but a failure must follow the record of its start."""
+
+OnResult = Callable[[Sequence[Outcome] | Exception], None]
+
+
+class _Batch(msgspec.Struct):
+    receipts: list[str] = []
+    parts: list[tuple[int, OnResult]] = []
+
+
+class SettlementBatches:
+    def __init__(self, service: QueueService) -> None:
+        self._service = service
+        self._open: dict[BatchKey, _Batch] = {}
+        self._tasks = TaskSet()
+
+    def add(self, key: BatchKey, receipts: list[str], on_result: OnResult) -> None:
+        """Settle `receipts`, and pass their outcomes or the batch's error to `on_result`."""
+        batch = self._open.get(key) if key[0] in _MERGED_OPS else None
+        if batch is None or len(batch.receipts) + len(receipts) > BATCH_ITEMS_MAX:
+            batch = self._open[key] = _Batch()
+            self._tasks.spawn(self._execute(key, batch))
+        batch.receipts += receipts
+        batch.parts.append((len(receipts), on_result))
+
+    async def _execute(self, key: BatchKey, batch: _Batch) -> None:
+        self._open.pop(key, None)
+        op, queue, options = key
+        try:
+            method, settlements = SETTLEMENTS[op].method, self._service.settlements
+            outcomes = await method(settlements, queue, batch.receipts, *options)
+        except Exception as error:
+            for _, on_result in batch.parts:
+                on_result(error)
+            return
+        start = 0
+        for count, on_result in batch.parts:
+            on_result(outcomes[start : start + count])
+            start += count
