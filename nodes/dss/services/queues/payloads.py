@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from dss.base.ids import partition_group
 from dss.core.payloads import Payloads
@@ -15,6 +18,13 @@ from dss.services.queues.read_ahead import ReadAhead
 from dss.services.queues.types import Leased
 
 log = logging.getLogger("dss.queues")
+
+READS_MAX: Final = 2
+"""How many reads of a partition run at once. All receives that wait meanwhile share the next one.
+
+The engine starts one read per event-loop iteration. On a busy node, a read for each of many
+consumers would outlast the receive's deadline, and their messages would be leased again and again.
+"""
 
 
 class PayloadLoader:
@@ -28,6 +38,9 @@ class PayloadLoader:
         self._consensus = consensus
         self._machines = machines
         self._ahead = ReadAhead(self.read)
+        self._slots = defaultdict[int, asyncio.Semaphore](lambda: asyncio.Semaphore(READS_MAX))
+        self._next: dict[int, tuple[list[int], asyncio.Task[Payloads]]] = {}
+        """The sequence numbers and the task of each partition's read that has not started."""
         self.unreadable = 0
 
     def stop(self) -> None:
@@ -36,6 +49,22 @@ class PayloadLoader:
     async def read(self, partition: int, sequences: Sequence[int]) -> Payloads:
         """Return the payloads of messages. See `Consensus.read_payloads`."""
         return await self._consensus.read_payloads(partition_group(partition), sequences)
+
+    async def _read_shared(self, partition: int, sequences: list[int]) -> Payloads:
+        if not self._slots[partition].locked():
+            async with self._slots[partition]:
+                return await self.read(partition, sequences)
+        if partition not in self._next:
+            self._next[partition] = [], asyncio.create_task(self._read_next(partition))
+        wanted, task = self._next[partition]
+        wanted += sequences
+        found = await asyncio.shield(task)
+        return {each: found[each] for each in sequences if each in found}
+
+    async def _read_next(self, partition: int) -> Payloads:
+        async with self._slots[partition]:
+            wanted, _ = self._next.pop(partition)
+            return await self.read(partition, sorted(set(wanted)))
 
     async def complete(self, queue: str, leased: Sequence[Leased]) -> list[Leased]:
         """Return `leased` with all payloads, omitting any message whose payload is unreadable.
@@ -51,7 +80,7 @@ class PayloadLoader:
         for partition, sequences in wanted.items():
             payloads = found[partition] = self._ahead.take(partition, queue, sequences)
             if unread := [each for each in sequences if each not in payloads]:
-                payloads |= await self.read(partition, unread)
+                payloads |= await self._read_shared(partition, unread)
             if (machine := self._machines.get(partition)) is not None:
                 self._ahead.advance(machine, queue, len(leased))
         complete, missing = [], []

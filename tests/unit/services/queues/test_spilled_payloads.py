@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
+from instant_timers import instant
 from queue_world import World
 from waiting import run, until
 
@@ -279,3 +281,40 @@ def test_fair_backlog_of_large_messages__is_read_ahead_within_the_budget(monkeyp
         assert 200 < sum(map(len, reads)) <= 220
 
     run_spilling(scenario, fair=True)
+
+
+@at_any_node
+def test_many_receives_behind_a_slow_read__share_one_read(node):
+    async def scenario(world, services, spilled):
+        await services[0].send("jobs", [Message(b"%d" % n) for n in range(3, 40)])
+        _, released = hold_reads(world)
+        consensus = world.nodes["queue-1"].consensus
+        reads = consensus.read_payloads = AsyncMock(wraps=consensus.read_payloads)
+        receives = asyncio.gather(*(services[node].receive("jobs", 1, 0, None) for _ in range(40)))
+        await until(lambda: services[0].partitions.counts("jobs")["leased"] == 40)
+        for _ in range(10):
+            await asyncio.sleep(0)
+        released.set()
+        assert sorted(int(one.delivered.body) for (one,) in await receives) == list(range(40))
+        assert reads.call_count == 3
+
+    run_spilling(scenario)
+
+
+@pytest.mark.slow
+@instant
+async def test_leader_needs_seconds_for_a_read__its_peer_gets_the_messages_with_a_full_lease():
+    world = World(partitions=1)
+    world.spills = True
+    leader, peer, _ = await world.start()
+    try:
+        world.lead(partition_group(0), "queue-1")
+        await leader.put("jobs", QueueSettings())
+        await leader.send("jobs", MESSAGES)
+        world.loop.call_later(7, hold_reads(world)[1].set)
+        leased = await peer.receive("jobs", 3, 0, 10_000)
+        await asyncio.sleep(9)
+        outcomes = await peer.settlements.ack("jobs", receipts(leased))
+        assert [each.status for each in outcomes] == [200] * 3
+    finally:
+        await world.stop()

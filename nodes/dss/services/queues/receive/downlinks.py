@@ -46,6 +46,8 @@ STALL_S: Final = 15.0
 LEASE_STEPS: Final = 6
 """A transfer may use up at most one of this many parts of a lease."""
 
+_Deliveries = list[tuple[int, int, int]]
+"""The partition, sequence number and receipt number of some messages."""
 _Key = tuple[str, str, str, bool]
 """A client's host, id and name, which outlast its connections, and whether it prefetches."""
 _secret: Final = itemgetter(slice(1 - len(str(SECRET_MIN)), None))
@@ -124,8 +126,7 @@ class _Response:
     client: Client
     key: _Key
     queue: str
-    deliveries: list[tuple[int, int, int]]
-    """The partition, sequence number and receipt number of each message."""
+    deliveries: _Deliveries
     lease_ms: int
     extend_at_s: float
     age_s: float = 0.0
@@ -169,7 +170,7 @@ class Downlinks:
         transfer = _Transfer(client, size, ahead.end if ahead else 0)
         if size >= TRACKED_BYTES_MIN:
             self._newest[client.connection] = transfer
-        key, deliveries = _key(client, provisional), list(map(_delivery, leased))
+        key, deliveries = _key(client, provisional), deliveries_of(leased)
         extend_at_s = monotonic() + lease_ms / LEASE_STEPS / 1_000
         response = _Response(transfer, client, key, queue, deliveries, lease_ms, extend_at_s)
         self._responses.add(response)
@@ -201,9 +202,7 @@ class Downlinks:
         step_ms = response.lease_ms // LEASE_STEPS
         response.extend_at_s = monotonic() + step_ms / 1_000
         lease_ms = min(VISIBILITY_MS_MAX, response.lease_ms + step_ms)
-        for partition, group in groupby(response.deliveries, itemgetter(0)):
-            command = Extend(response.queue, tuple(each[1:] for each in group), lease_ms)
-            self._partitions.submit(partition, command)  # The next step retries a failure.
+        extend_leases(self._partitions, response.queue, response.deliveries, lease_ms)
 
     def _finish(self, response: _Response, *, is_confirmed: bool) -> None:
         """Stop tracking a response, and adapt its client's window."""
@@ -231,6 +230,16 @@ class Downlinks:
         self._windows[key] = max(WINDOW_BYTES_MIN, min(window, RECEIVE_BYTES_MAX))
         if len(self._windows) > CONSUMERS_MAX:
             del self._windows[next(iter(self._windows))]
+
+
+def deliveries_of(leased: Iterable[Leased]) -> _Deliveries:
+    return list(map(_delivery, leased))
+
+
+def extend_leases(partitions: Partitions, queue: str, messages: _Deliveries, lease_ms: int) -> None:
+    """Extend leases on behalf of a client that does not have them yet, and ignore the result."""
+    for partition, group in groupby(messages, itemgetter(0)):
+        partitions.submit(partition, Extend(queue, tuple(each[1:] for each in group), lease_ms))
 
 
 def _key(client: Client, provisional: bool) -> _Key:

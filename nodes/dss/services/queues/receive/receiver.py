@@ -11,7 +11,6 @@ not stay hidden until their visibility timeout.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -31,6 +30,7 @@ from dss.core.queues.commands import Delivered, Receive
 from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
 from dss.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
+from dss.services.queues.receive.downlinks import LEASE_STEPS, deliveries_of, extend_leases
 from dss.services.queues.receive.receipt_secrets import receipt_secrets
 from dss.services.queues.receive.receive_budget import ReceiveBudget
 from dss.services.queues.replicas.partitions import Partitions
@@ -41,7 +41,8 @@ from dss.transport.rpc import Method, stall_timeout
 
 log = logging.getLogger("dss.queues")
 
-CALL_TIMEOUT_MS: Final = 5_000
+CALL_TIMEOUT_MS: Final = 12_000
+"""Long enough for a busy peer. A call to a dead peer fails earlier, together with its link."""
 EMPTY_PENALTY_S: Final = 1.0
 """After a node returned no messages, receives try that node last for this long, unless it reports
 new messages. The value equals polls.RECHECK_INTERVAL_S, which is the longest time that a long poll
@@ -56,10 +57,12 @@ PREFERRED_PEER_TIMEOUT_S: Final = 0.5
 """When a receive tries another node first, how long it waits for that node before it tries the
 local partitions. The other node may have just failed.
 """
-REPLY_DEADLINE_S: Final = CALL_TIMEOUT_MS / 1_000 - 1.0
-"""The deadline for responding to a peer's receive. The peer gives up after CALL_TIMEOUT_MS, so
-messages leased later than this are released instead.
+SLOW_PEER_S: Final = 5.0
+"""After such a timeout, the node is not tried first for this long, because each timeout makes it
+lease and release messages for nothing.
 """
+REPLY_DEADLINE_SHARE: Final = 0.8
+"""After this share of a peer's timeout, the messages for its receive are released instead."""
 RELEASE_BACKOFF_S: Final = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
 """The delay before each attempt to release leased messages that never reached their client. The
 delays add up to more than a leader election takes.
@@ -89,6 +92,8 @@ class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
     """
     provisional: bool = False
     """See `Receive.provisional`. Older releases ignore it."""
+    timeout_ms: int = 5_000
+    """How long the calling node waits. The default is the timeout of older releases."""
 
 
 class RegistryView(Protocol):
@@ -123,6 +128,7 @@ class Receiver:
         self._balancer = ReceiveBalancer(partitions)
         self._secrets = receipt_secrets()
         self._rotation = 0
+        self._slow_until_s: dict[str, float] = {}
         self._empty_s: dict[str, dict[str, float]] = {}
         """For each queue and peer, the time of the last receive that found no messages on that
         peer.
@@ -233,15 +239,22 @@ class Receiver:
             merge = partial(_merge_leased, [partition for partition, _ in pending])
             results = asyncio.gather(*(future for _, future in pending))
             leased = merge(await self._await_or_release(request.queue, results, merge))
-        return leased if is_complete(leased) else await self._read_payloads(request.queue, leased)
+        return leased if is_complete(leased) else await self._read_payloads(request, leased)
 
-    async def _read_payloads(self, queue: str, leased: list[Leased]) -> list[Leased]:
+    async def _read_payloads(self, request: ReceiveRequest, leased: list[Leased]) -> list[Leased]:
         """Complete messages whose payloads are in files. Release them if that is interrupted."""
+        queue, clock = request.queue, asyncio.get_running_loop().time
+        started_s = clock()
         try:
-            return await self._payloads.complete(queue, leased)
+            complete = await self._payloads.complete(queue, leased)
         except (asyncio.CancelledError, DssError):
             self.release_undelivered(queue, leased)
             raise
+        # The SDK's consumers count a lease from its arrival.
+        lease_ms = request.visibility_ms
+        if lease_ms and clock() - started_s > lease_ms / LEASE_STEPS / 1_000:
+            extend_leases(self._partitions, queue, deliveries_of(complete), lease_ms)
+        return complete
 
     async def _await_or_release(
         self, queue: str, future: asyncio.Future[Kind], extract: Callable[[Kind], list[Leased]]
@@ -329,10 +342,15 @@ class Receiver:
         if preferred is None:
             return []
         node, above = preferred
-        leased = None
-        with contextlib.suppress(TimeoutError):
+        clock = asyncio.get_running_loop().time
+        if clock() < self._slow_until_s.get(node, 0.0):
+            return []
+        try:
             async with stall_timeout(self._transport, node, PREFERRED_PEER_TIMEOUT_S):
                 leased = await self._receive_from(node, replace(request, above=above))
+        except TimeoutError:
+            self._slow_until_s[node] = clock() + SLOW_PEER_S
+            return []
         if leased and above is not None:
             self._balancer.probe_succeeded(request.queue, node)
         return leased or []
@@ -341,7 +359,8 @@ class Receiver:
         """Lease messages from one peer. Return None if the call fails."""
         requested_s = asyncio.get_running_loop().time()
         try:
-            limited = replace(request, bytes_max=min(request.bytes_max, self._budget.allowance()))
+            bytes_max = min(request.bytes_max, self._budget.allowance())
+            limited = replace(request, bytes_max=bytes_max, timeout_ms=CALL_TIMEOUT_MS)
             call = RECEIVE.send(self._transport, node, limited)
             response = await self._await_or_release(request.queue, call, _decode_response)
         except DssError as error:
@@ -415,7 +434,7 @@ class Receiver:
             return
 
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + REPLY_DEADLINE_S
+        until_s = loop.time() + REPLY_DEADLINE_SHARE * request.timeout_ms / 1_000
 
         def deliverable(leased: list[Leased]) -> list[Leased]:
             if loop.time() > until_s or self._transport.peer(peer.node_id) is not peer:
@@ -424,7 +443,7 @@ class Receiver:
             return leased
 
         async def with_payloads(leased: list[Leased]) -> list[Leased]:
-            return deliverable(await self._read_payloads(request.queue, leased))
+            return deliverable(await self._read_payloads(request, leased))
 
         def done(results: asyncio.Future[list[Result]]) -> None:
             if results.cancelled():
