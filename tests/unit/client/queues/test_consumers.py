@@ -17,6 +17,7 @@ from waiting import until
 from dss.base.errors import Invalid, NotFound
 from dss.client import Client, Queue, connect, sync
 from dss.client.queues import consumer, leases
+from dss.client.queues.subscription import START_LINGER_S
 
 NEVER_S = 60.0
 """A duration that no test reaches."""
@@ -142,6 +143,7 @@ def test_consumer_crashes_in_a_long_message__only_that_message_uses_an_attempt()
         messages = queue.consume()
         await anext(messages)
         await until(lambda: not messages._state._subscription._unrecorded)
+        await asyncio.sleep(START_LINGER_S)  # The second half of the linger has begun.
         await messages._state._subscription.settled(NEVER_S)
         await queue.extend(*messages._state._leases._held.values(), visibility=0.001)
         assert await tries(queue, 3) == {1: 2, 2: 1, 3: 1}

@@ -167,7 +167,7 @@ def test_response_cannot_reach_the_requesting_node__the_messages_are_released(
 
         monkeypatch.setitem(handlers, RECEIVE.name, on_receive)
         if late:
-            monkeypatch.setattr(queue_receiver, "REPLY_DEADLINE_S", -1.0)
+            monkeypatch.setattr(queue_receiver, "REPLY_DEADLINE_SHARE", -1.0)
         poll = asyncio.ensure_future(setting.services[0].receive("q", 1, LONG_MS, None))
         await until(lambda: bool(replies))
         poll.cancel()
