@@ -429,7 +429,9 @@ class Node:
             app[ADMISSION_CHECK] = self._store.refusal
         try:
             await links.start()
-            runner = await web_app.serve(app, config.bind_host, config.me.port, self._plaintext)
+            runner = await web_app.serve(
+                app, config.bind_host, config.me.port, self._plaintext, self.resources
+            )
         except OSError as error:
             raise ConfigProblem(
                 f"{config.node_id} cannot listen on {config.bind_host} ports {config.me.port} "
@@ -664,6 +666,7 @@ class Node:
         cache = CacheService(links, memory, config, data_dir.boot_id, links.identity.cache_list)
         metrics.register(self.registry, cache)
         self._cache = cache
+        self.resources.cache_bytes = cache.capacity_bytes * 3 // 2  # includes fragmentation
 
         def has_lost_peers() -> bool:
             listed = self._peer_lists.applied_to(config, links).cache_peers

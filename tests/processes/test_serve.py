@@ -27,7 +27,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from serve_process import Serve
 from waiting import run, wait_until
 
-from dss.base.limits import KIB, MIB, SERVE_SHARE_DIVISOR
+from dss.base.limits import KIB, MIB, QUEUES_MAX, SERVE_SHARE_DIVISOR
 from dss.client import Overloaded, connect, sync
 from tools.cluster.http import http
 
@@ -430,3 +430,19 @@ def test_backup__restores_into_a_replicated_cluster_and_into_a_new_server(serve,
     assert_restored(serve.url)
     assert list(serve.data.glob("*-[23]")) == []
     assert "holds a cluster of dss up" in dss("serve", f"--data-dir={cluster.data_dir}").stderr
+
+
+@pytest.mark.slow
+def test_most_queues__leave_memory_for_a_backlog(serve: Serve) -> None:
+    serve.start("--memory-limit-mib=256")
+
+    async def scenario() -> None:
+        async with connect(serve.url) as client:
+            queues = [client.queue(f"tenant-{number}") for number in range(QUEUES_MAX)]
+            for start in range(50):
+                await asyncio.gather(*(queue.create() for queue in queues[start::50]))
+            for _ in range(100):
+                await queues[0].send_many(range(1_000))
+
+    run(scenario(), 300)
+    assert peak_bytes(serve) < 160 * MIB

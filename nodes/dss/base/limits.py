@@ -524,8 +524,8 @@ EVENTS_MAX: Final = 10_000
 reconnect.
 """
 STREAM_WATCHES_MAX: Final = 10_000
-"""One WebSocket stream notifies its client of lost locks for at most this many sessions. Further
-sessions learn of their expiry or a force-release from their next keepalive.
+"""One WebSocket stream notifies its client of lost locks for at most this many sessions, and a node
+for 100,000. Further sessions learn of their expiry or a force-release from their next keepalive.
 """
 EVENT_STREAMS_MAX: Final = 1_000
 """The number of lock event subscriptions on a node (`locks:events`, or `events` on a stream). Each
@@ -893,6 +893,9 @@ QUEUE_MEMORY_MIB_MIN: Final = 128
 """The smallest QUEUE_MEMORY_MIB: it leaves about 32 MiB for the index of the messages."""
 QUEUE_MEMORY_MIB_MAX: Final = 1_048_576
 """The largest QUEUE_MEMORY_MIB. A larger setting was probably meant as bytes."""
+CONNECTION_BYTES: Final = 24 * KIB
+TLS_CONNECTION_BYTES: Final = 64 * KIB
+"""The memory that a node accounts for an open connection of a client."""
 NODE_BASE_BYTES: Final = 56 * MIB
 """The memory of an idle node: the interpreter, its modules and the empty partitions."""
 SERVE_MEMORY_MIB: Final = 512

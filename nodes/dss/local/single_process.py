@@ -125,7 +125,8 @@ class SingleProcess:
     async def _listen(self) -> int:
         host, port = self._settings.host, self._settings.port
         try:
-            return await self._port.start(host, port)
+            _, queue_node, _ = self.nodes  # It measures the memory of the whole process.
+            return await self._port.start(host, port, queue_node.resources)
         except OSError as error:
             raise ConfigProblem(
                 f"cannot listen on {host} port {port}: {error.strerror or error}. Choose another "

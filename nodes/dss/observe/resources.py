@@ -74,6 +74,8 @@ class Resources(msgspec.Struct):
     """The part of `memory_limit` that belongs to other nodes in this process."""
     snapshot_bytes: int = 0
     """The extra memory that saving or installing the largest snapshot would need."""
+    cache_bytes: int = 0
+    """The memory that a cache node's values may grow to, whatever else uses memory."""
 
     @property
     def state_budget(self) -> int:
@@ -87,6 +89,13 @@ class Resources(msgspec.Struct):
         """How much the process may grow before requests or a snapshot would lack memory."""
         limit = self.memory_limit
         return limit - request_budget(limit) - self.snapshot_bytes - self.resident
+
+    @property
+    def connection_budget(self) -> int:
+        """The memory for open connections. A full node keeps some, so that it can be drained."""
+        limit = self.memory_limit
+        taken = NODE_BASE_BYTES + request_budget(limit) + self.reserved + self.cache_bytes
+        return max(limit // 16, min(limit // 2, limit - taken) if self.headroom > 0 else 0)
 
     def full(self, subject: str, advice: str) -> Overloaded:
         """Return the error for a request that would add to `subject`, such as "locks"."""

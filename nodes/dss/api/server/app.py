@@ -53,6 +53,7 @@ from dss.consensus.disk_monitor import DiskMonitor
 from dss.observe.logs import log_unexpected
 from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
 from dss.observe.metrics import Histogram, Registry
+from dss.observe.resources import Resources
 from dss.observe.traffic import Traffic
 from dss.transport.tls import Tls
 
@@ -328,7 +329,11 @@ def _built_once(build: Callable[[], bytes]) -> Callable[[], Awaitable[bytes]]:
 
 
 async def serve(
-    app: web.Application, host: str, port: int, plaintext: PlaintextClients | None = None
+    app: web.Application,
+    host: str,
+    port: int,
+    plaintext: PlaintextClients | None = None,
+    resources: Resources | None = None,
 ) -> web.AppRunner:
     """Start listening, and return the runner. Stop it with `await runner.cleanup()`.
 
@@ -341,7 +346,7 @@ async def serve(
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=SHUTDOWN_S)
     await runner.setup()
     try:
-        await Site(runner, host, port, KEEP_ALIVE_S, plaintext).start()
+        await Site(runner, host, port, KEEP_ALIVE_S, plaintext, resources).start()
     except OSError:
         await runner.cleanup()
         raise

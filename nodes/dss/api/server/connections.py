@@ -8,6 +8,10 @@ evicted. The timeouts for request bodies are in common/requests.py.
 
 The buffers of a TLS connection grow with its largest read and response, and never shrink. Idle
 connections with grown buffers therefore share a memory budget as well.
+
+Once the connections that serve a request use up `Resources.connection_budget`, further requests
+that would keep their connection get 429. Short requests, such as releases and acks, are still
+served.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 import socket
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
@@ -27,13 +32,16 @@ from dss.api.common.plaintext import PlaintextClients
 from dss.api.common.problem import problem_response
 from dss.base.errors import DssError
 from dss.base.limits import (
+    CONNECTION_BYTES,
     HEAD_MS_MAX,
     IDLE_CONNECTIONS_MAX,
     IDLE_TLS_BUFFER_BYTES_MAX,
     IDLE_TLS_CONNECTIONS_MAX,
     KIB,
+    TLS_CONNECTION_BYTES,
 )
 from dss.observe.logs import event
+from dss.observe.resources import Resources
 from dss.transport.accept import (
     ACCEPT_RETRY_S,
     EVICTION_DELAY_S,
@@ -47,6 +55,8 @@ _LOG_INTERVAL_S: Final = 1.0
 """Malformed requests are logged at most once per this interval, with their count."""
 _SMALL_BYTES_MAX: Final = 16 * KIB
 """Reads and responses up to this size fit into the buffers that every TLS connection has."""
+_LASTING: Final = re.compile(r"(:(stream|events|claim|wait)|[/:]acquire|/upgrade|/receive)($|\?)")
+"""Matches the URLs of the requests that can keep their connection for long."""
 _TOO_LONG: Final = "a line or a header of the request's head is longer than 8,190 bytes"
 _MALFORMED: Final = (
     "the request's head is not HTTP/1.1. Check for a control character in a header, such as the "
@@ -81,10 +91,14 @@ class Connections:
         keep_alive_s: float,
         open_max: int = 0,
         plaintext: PlaintextClients | None = None,
+        resources: Resources | None = None,
     ) -> None:
         self.listener: TcpListener | None = None
         self._plaintext = plaintext
         self._server = server
+        self._resources = resources or Resources(2**62)
+        self._affordable = 2**62
+        """How many connections fitted into memory when the last one was accepted."""
         self._keep_alive_s = keep_alive_s
         self._open_max = open_max or connections_max()
         self._idle_max = IDLE_CONNECTIONS_MAX if plaintext is None else IDLE_TLS_CONNECTIONS_MAX
@@ -117,9 +131,18 @@ class Connections:
             if grown:
                 self._grown_bytes -= grown.pop(connection, 0)  # type: ignore[call-overload]
             connection.idle = False  # type: ignore[attr-defined]
+            is_full = len(self._open) - len(idle) - len(awaiting_head) > self._affordable
+            if is_full and _LASTING.search(request.raw_path):
+                return self._refuse_lasting()
             return handler(request)
 
         return handle
+
+    async def _refuse_lasting(self) -> web.StreamResponse:
+        advice = f"The node has {len(self._open):,} of them. Share one client per process"
+        response = problem_response(self._resources.full("connections", advice))
+        response.force_close()
+        return response
 
     def create_protocol(self) -> asyncio.Protocol:
         """Create and register the protocol object for a new connection."""
@@ -141,7 +164,11 @@ class Connections:
         serving a request.
         """
         without_request = len(self._awaiting_head) + len(self._idle)
-        if len(self._open) < self._open_max and without_request < self._idle_max:
+        each_bytes = CONNECTION_BYTES if self._plaintext is None else TLS_CONNECTION_BYTES
+        self._affordable = self._resources.connection_budget // each_bytes
+        # A few connections beyond the budget serve the short requests.
+        fits = len(self._open) < self._affordable or without_request <= self._affordable // 8
+        if fits and len(self._open) < self._open_max and without_request < self._idle_max:
             return 0.0
         victim = next(iter(self._awaiting_head), None)
         if victim is None or self._awaiting_head[victim] + EVICTION_GRACE_S > self._loop.time():
@@ -313,8 +340,10 @@ class Site(web.BaseSite):
         port: int,
         keep_alive_s: float,
         plaintext: PlaintextClients | None = None,
+        resources: Resources | None = None,
     ) -> None:
         super().__init__(runner)
+        self._resources = resources
         self._plaintext = plaintext
         self._address = (host, port)
         self._keep_alive_s = keep_alive_s
@@ -327,7 +356,9 @@ class Site(web.BaseSite):
         await super().start()
         server = self._runner.server
         assert server is not None
-        connections = Connections(server, self._keep_alive_s, plaintext=self._plaintext)
+        connections = Connections(
+            server, self._keep_alive_s, plaintext=self._plaintext, resources=self._resources
+        )
         tls = self._plaintext.tls if self._plaintext else None
         self._server: TcpListener | None = await listen(
             *self._address,

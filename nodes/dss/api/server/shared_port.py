@@ -25,6 +25,7 @@ from dss.base.limits import BODY_BYTES_MAX
 from dss.config.nodes import NodeConfig
 from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
 from dss.observe.metrics import Registry, scrape_nodes
+from dss.observe.resources import Resources
 
 NODE_PREFIX: Final = "/nodes/"
 _STARTING: Final = "the node is starting"
@@ -59,12 +60,12 @@ class SharedPort:
         app = web.Application(client_max_size=BODY_BYTES_MAX)
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=web_app.SHUTDOWN_S)
 
-    async def start(self, host: str, port: int) -> int:
+    async def start(self, host: str, port: int, resources: Resources | None = None) -> int:
         """Start listening, and return the port. Raises OSError if the address is not available."""
         await self._runner.setup()
         assert self._runner.server is not None
         self._runner.server.request_handler = self._dispatch
-        site = Site(self._runner, host, port, web_app.KEEP_ALIVE_S, self._plaintext)
+        site = Site(self._runner, host, port, web_app.KEEP_ALIVE_S, self._plaintext, resources)
         await site.start()
         return int(site.sockets[0].getsockname()[1])
 
