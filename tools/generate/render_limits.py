@@ -18,8 +18,8 @@ _HEAD: Final = """\
 
 A request that exceeds a limit gets an error that names the limit. After HTTP status 413 or 422,
 change the request; after 429 or 503, retry later. A limit is fixed unless the
-[configuration](../configuration.md) has a variable for it. A node [refuses earlier](memory.md) if its
-memory is full.
+[configuration](../configuration.md) has a variable for it. A node [refuses earlier](memory.md)
+if its memory is full.
 
 A JSON request body may be nested about 900 levels deep, or deeper if the nodes run on Python 3.12
 or later. A body that is nested too deeply gets 422.

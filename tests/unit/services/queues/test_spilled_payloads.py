@@ -318,3 +318,22 @@ async def test_leader_needs_seconds_for_a_read__its_peer_gets_the_messages_with_
         assert [each.status for each in outcomes] == [200] * 3
     finally:
         await world.stop()
+
+
+@pytest.mark.slow
+@instant
+async def test_large_response_from_a_peer_is_slow__the_next_ones_start_smaller():
+    world = World(partitions=1)
+    world.spills = True
+    leader, peer, _ = await world.start()
+    try:
+        world.lead(partition_group(0), "queue-1")
+        await leader.put("jobs", QueueSettings())
+        for _ in range(20):
+            await leader.send("jobs", [Message(bytes(MIB // 2))])
+        world.loop.call_later(7, hold_reads(world)[1].set)
+        for count in (8, 2, 8):
+            world.lead(partition_group(0), "queue-1")
+            assert len(await peer.receive("jobs", 8, 0, None)) == count
+    finally:
+        await world.stop()

@@ -223,13 +223,19 @@ class Downlinks:
             self._adapt(key, delivered, transfer.total_s)
 
     def _adapt(self, key: _Key, delivered: int, duration_s: float) -> None:
-        window = int(delivered * TARGET_S / max(duration_s, TARGET_S / GROWTH))
-        if duration_s <= TARGET_S:
-            window = max(window, self._window(key))
+        window = next_window(self._window(key), delivered, duration_s)
         self._windows.pop(key, None)
-        self._windows[key] = max(WINDOW_BYTES_MIN, min(window, RECEIVE_BYTES_MAX))
+        self._windows[key] = window
         if len(self._windows) > CONSUMERS_MAX:
             del self._windows[next(iter(self._windows))]
+
+
+def next_window(window: int, delivered: int, duration_s: float) -> int:
+    """Return the window after a transfer. A timely one never lowers it."""
+    fitting = int(delivered * TARGET_S / max(duration_s, TARGET_S / GROWTH))
+    return min(
+        RECEIVE_BYTES_MAX, max(fitting, WINDOW_BYTES_MIN if duration_s > TARGET_S else window)
+    )
 
 
 def deliveries_of(leased: Iterable[Leased]) -> _Deliveries:

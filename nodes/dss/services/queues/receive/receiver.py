@@ -30,7 +30,14 @@ from dss.core.queues.commands import Delivered, Receive
 from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
 from dss.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
-from dss.services.queues.receive.downlinks import LEASE_STEPS, deliveries_of, extend_leases
+from dss.services.queues.receive.downlinks import (
+    GROWTH,
+    LEASE_STEPS,
+    TICK_S,
+    deliveries_of,
+    extend_leases,
+    next_window,
+)
 from dss.services.queues.receive.receipt_secrets import receipt_secrets
 from dss.services.queues.receive.receive_budget import ReceiveBudget
 from dss.services.queues.replicas.partitions import Partitions
@@ -128,6 +135,7 @@ class Receiver:
         self._balancer = ReceiveBalancer(partitions)
         self._secrets = receipt_secrets()
         self._rotation = 0
+        self._peer_windows: dict[str, int] = {}
         self._slow_until_s: dict[str, float] = {}
         self._empty_s: dict[str, dict[str, float]] = {}
         """For each queue and peer, the time of the last receive that found no messages on that
@@ -250,11 +258,14 @@ class Receiver:
         except (asyncio.CancelledError, DssError):
             self.release_undelivered(queue, leased)
             raise
-        # The SDK's consumers count a lease from its arrival.
-        lease_ms = request.visibility_ms
-        if lease_ms and clock() - started_s > lease_ms / LEASE_STEPS / 1_000:
-            extend_leases(self._partitions, queue, deliveries_of(complete), lease_ms)
+        self._renew_if_late(request, complete, clock() - started_s)
         return complete
+
+    def _renew_if_late(self, request: ReceiveRequest, leased: list[Leased], delay_s: float) -> None:
+        """Restart leases after a delay, because the SDK's consumers count them from arrival."""
+        lease_ms = request.visibility_ms
+        if lease_ms and delay_s > max(TICK_S, lease_ms / LEASE_STEPS / 1_000):
+            extend_leases(self._partitions, request.queue, deliveries_of(leased), lease_ms)
 
     async def _await_or_release(
         self, queue: str, future: asyncio.Future[Kind], extract: Callable[[Kind], list[Leased]]
@@ -358,8 +369,9 @@ class Receiver:
     async def _receive_from(self, node: str, request: ReceiveRequest) -> list[Leased] | None:
         """Lease messages from one peer. Return None if the call fails."""
         requested_s = asyncio.get_running_loop().time()
+        window = self._peer_windows.get(node, RECEIVE_BYTES_MAX)
         try:
-            bytes_max = min(request.bytes_max, self._budget.allowance())
+            bytes_max = min(request.bytes_max, window, self._budget.allowance())
             limited = replace(request, bytes_max=bytes_max, timeout_ms=CALL_TIMEOUT_MS)
             call = RECEIVE.send(self._transport, node, limited)
             response = await self._await_or_release(request.queue, call, _decode_response)
@@ -368,6 +380,10 @@ class Receiver:
             return None
         self._budget.charge(len(response))
         leased = _decode_response(response)
+        duration_s = asyncio.get_running_loop().time() - requested_s
+        self._renew_if_late(request, leased, duration_s)
+        if GROWTH * len(response) >= window:  # A much smaller response does not measure the link.
+            self._peer_windows[node] = next_window(window, len(response), duration_s)
         if not leased and request.above is None:
             self._mark_empty(request.queue, node, requested_s)
         return leased
