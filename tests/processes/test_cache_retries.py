@@ -43,7 +43,7 @@ def test_home_is_killed__every_increment_counts_once(caches, home):
         return request("POST", f"{caches.url('cache-1')}/v1/cache:incr", body).status == 200
 
     caches.until(ids_are_accepted, "the nodes accept request ids")
-    with sync.connect(caches.urls("cache")) as client, ThreadPoolExecutor() as pool:
+    with sync.connect(caches.url("cache-1")) as client, ThreadPoolExecutor() as pool:
         threads = [pool.submit(count, client) for _ in range(4)]
         try:
             progress()

@@ -28,7 +28,7 @@ def misses(caches):
 def wait_across(caches, prefix, event):
     """Start to wait for a key on each node, call `event`, write the keys, and check the results."""
     keys, before = key_per_node(caches, prefix), misses(caches)
-    with ThreadPoolExecutor() as pool, sync.connect(caches.urls("cache")) as client:
+    with ThreadPoolExecutor() as pool, sync.connect(caches.url("cache-1")) as client:
         waiting = [pool.submit(client.cache.wait_for, key, wait=120) for key in keys]
         caches.until(lambda: misses(caches) >= before + len(keys), "the keys have been read")
         event()

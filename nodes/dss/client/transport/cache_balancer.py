@@ -48,7 +48,7 @@ class CacheBalancer:
         self._first_boots: set[str] = set()
         """The boot ids of the nodes that served at the first poll."""
         self._retries: dict[str, tuple[float, float]] = {}
-        """By the boot id of a failed move's target, the time of the next attempt and the backoff."""
+        """By the boot id of a failed move's target, when to try again and the backoff."""
         stream.on_tick.append(self._tick)
 
     async def close(self) -> None:
