@@ -15,7 +15,7 @@ import math
 from contextlib import suppress
 from typing import Final
 
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Overloaded
 from dss.base.tasks import TaskSet
 from dss.client.clock import clock_s
 from dss.client.transport.discovery import Nodes
@@ -72,7 +72,8 @@ class CacheBalancer:
             status, view = await self._stream.request("node", {})
             round_trip_s = clock_s() - started_s
             if self._slow_polls < SLOW_POLLS:
-                self._slow_polls = self._slow_polls + 1 if round_trip_s > SLOW_S else 0
+                is_slow = round_trip_s > SLOW_S or status == Overloaded.status
+                self._slow_polls = self._slow_polls + 1 if is_slow else 0
             if status in (403, 422):  # The token lacks the scope, or the node's release is older.
                 self._poll_at_s = math.inf
             elif status == 200 and (best := self._choose(old, view["node_id"], view["serving"])):
