@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import gc
 import json
+import logging
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +54,7 @@ def main() -> None:
         if missing := [row for row in ROWS if row not in (*found, *only)]:
             parser.error(f"--publish needs every row: add {','.join(missing)} to --only")
     report.warn_if_busy(console)
+    logging.getLogger("dss.client").setLevel(logging.ERROR)  # It warns of so many clients.
     gc.set_threshold(200_000)  # Collections would delay the load generator's schedule.
     for row in only:
         console.rule(row)
@@ -78,7 +80,9 @@ async def _measure(row: str, arguments: argparse.Namespace) -> Any:
         case ["scale", role]:
             small, large, *_ = targets.SCALING[role]
             sizes = (small, large) if arguments.quick else (small, small + 1, large)
-            return await scale_out.measure_sizes(role, sizes, cores, seconds or 2, rounds or 3, log)
+            return await scale_out.measure_sizes(
+                role, sizes, cores, seconds or 1.5, rounds or 5, log
+            )
         case ["memory"]:
             return await large_transfers.peak_memory()
         case ["slow", "link"]:
