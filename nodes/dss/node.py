@@ -28,7 +28,6 @@ from dss.api.cluster import routes as cluster
 from dss.api.cluster.node_status import NodeReporter, ServiceStatus
 from dss.api.common.auth import Guard
 from dss.api.common.plaintext import PlaintextClients
-from dss.api.common.request_memory import RequestMemory
 from dss.api.common.routes import Route
 from dss.api.common.stream import (
     ADMISSION_CHECK,
@@ -68,6 +67,7 @@ from dss.observe import logs, resources
 from dss.observe.metrics import ProcessMonitor, Registry
 from dss.observe.traffic import Traffic
 from dss.services import member_metrics
+from dss.services.admission.control import AdmissionControl
 from dss.services.cache.agreement import make_peer_list
 from dss.services.cache_restore import CacheRestore
 from dss.services.installation import Installation, Superseded
@@ -214,6 +214,10 @@ class Node:
         self.resources = monitor.resources
         if shared is None or config.role == "queue":  # One monitor serves the whole process.
             self._services.append(monitor)
+        request_bytes = min(limits.REQUESTS_BYTES_MAX, resources.request_budget(self._memory_limit))
+        self._admission = AdmissionControl(
+            shared.cache_request_bytes if shared else request_bytes, self.registry
+        )
 
     async def run(self) -> int:
         """Run as the only node of the process until SIGTERM or SIGINT, and return the exit code."""
@@ -390,8 +394,6 @@ class Node:
     async def _listen(self, links: Links, stack: contextlib.AsyncExitStack) -> web.AppRunner:
         config = self.config
         self._watch_settings(links)
-        shared = self._shared
-        request_bytes = shared.cache_request_bytes if shared else limits.CACHE_REQUESTS_BYTES_MAX
         app = web_app.build_app(
             config=config,
             routes=self._routes,
@@ -409,7 +411,7 @@ class Node:
             traffic=self._traffic,
             tls=self._tls,
             disk=self._disk,
-            memory=RequestMemory(request_bytes) if config.role == "cache" else None,
+            admission=self._admission,
             installation=lambda: self.installation.id,
         )
 
@@ -616,7 +618,9 @@ class Node:
             host.on_fatal_error(error)
 
         view.on_reverted = on_reverted
-        queues = QueueService(host, links, view, self.config, self.resources, self._seeding)
+        queues = QueueService(
+            host, links, view, self.config, self.resources, self._seeding, self._admission
+        )
         if self._shared is None:
             log.info("this node's memory limit is %d MiB", self._memory_limit // limits.MIB)
         serve_bootstrap_status(host, links, self._seeding)

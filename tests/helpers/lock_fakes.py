@@ -135,19 +135,17 @@ class _Future:
 class ListSink:
     """A fake client stream that records the responses and push notifications sent to it."""
 
-    def __init__(self, capacity: int = 4_096) -> None:
+    def __init__(self) -> None:
         self.caller = Caller(None, "127.0.0.1", AuditLog())
         self.identity = ("", "", "")
-        self.capacity = capacity
         self.unread_bytes = 0
-        self.timed_request = 0
         self.pending: list[tuple[int, int, Any]] = []
         self.tracked_waits: dict[int, Any] = {}
         self.pushed: list[Any] = []
         self.flushed: list[list[tuple[int, int, Any]]] = []
 
-    def take(self, request_ids: Sequence[int]) -> int:
-        return min(len(request_ids), self.capacity)
+    def skip_timing(self, request_id: int) -> None:
+        pass
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
         self.pending.append((request_id, status, body))

@@ -12,3 +12,8 @@ def create(rid, number):
 
 def acquire(rid, number, name="a", **more):
     return [rid, "acquire", {"session": sid(number), "name": name, **more}]
+
+
+def requests_of(items):
+    """Return `[request_id, op, args]` items as a stream passes them to its session."""
+    return [(request_id, op, msgspec.Raw(pack(args))) for request_id, op, args in items]

@@ -84,6 +84,7 @@ def run_with_queue_servers(
                     registry=registry,
                     cluster=lambda scheme: {},
                     guard=guard,
+                    admission=service.requests,
                 )
                 app.on_shutdown.append(close_streams)
                 runner = await serve(app, "127.0.0.1", 0)

@@ -49,7 +49,10 @@ _GROUPS: Final = {
         Row("LIST_ITEMS_DEFAULT", "default `limit` of a list", "items"),
         Row("STREAM_MESSAGE_BYTES_MAX", "WebSocket message"),
         Row("STREAM_IN_FLIGHT_MAX", "pending requests per WebSocket stream", "requests"),
-        Row("STREAM_IN_FLIGHT_BYTES_MAX", "pending requests per queue or cache stream"),
+        Row("STREAM_IN_FLIGHT_BYTES_MAX", "pending requests per stream"),
+        Row("SHED_WAIT_MS", "wait of a request under overload"),
+        Row("ADMISSION_WAIT_MS_MAX", "wait of a request during a burst"),
+        Row("STALLED_TRANSFER_MS", "stall of a transfer while memory is short"),
         Row("STREAM_OUTBOX_BYTES_MAX", "unread responses per stream", note=True),
     ),
     "Connections": (

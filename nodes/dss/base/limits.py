@@ -561,16 +561,28 @@ STREAM_OUTBOX_BYTES_MAX: Final = 16 * MIB
 exhaust the node's memory.
 """
 STREAM_IN_FLIGHT_BYTES_MAX: Final = 64 * MIB
-"""The total size of the pending requests on one WebSocket stream to a queue or cache node. Above
-it, further requests get 429. The limit equals the amount of uncommitted data that a Raft leader
-accepts. A client with small messages never gets near it.
+"""The total size of the pending requests on one WebSocket stream. Above it, further requests get
+429. The limit equals the amount of uncommitted data that a Raft leader accepts. A client with small
+messages never gets near it.
 """
-CACHE_REQUESTS_BYTES_MAX: Final = 48 * MIB
-"""The total size of the pending requests of all clients of a cache node. Above it, large requests
-get 429. A value is in memory about three times until the backing store has it.
+REQUESTS_BYTES_MAX: Final = 48 * MIB
+"""The total size of the pending requests of all clients of a cache or lock node. Above it, large
+requests get 429. A value is in memory about three times until the backing store has it.
 """
 SMALL_REQUEST_BYTES: Final = 8 * KIB
-"""A cache request of up to this size is exempt from that limit, so that reads continue."""
+"""A request of up to this size is exempt from that limit, so that reads continue."""
+SMALL_RESPONSE_BYTES: Final = 2 * KIB
+"""A response of up to this size is never postponed. STREAM_IN_FLIGHT_MAX of them fit the outbox."""
+UNREAD_BYTES_MAX: Final = 2 * MIB
+"""A stream's further requests wait while its client has more than this to read."""
+STALLED_TRANSFER_MS: Final = 3_000
+"""A node whose memory for uploads or responses is full closes the connections that hold some of it
+and have made no progress for this long.
+"""
+SHED_WAIT_MS: Final = 100
+"""Under sustained overload, a request that has waited this long to start gets 429."""
+ADMISSION_WAIT_MS_MAX: Final = 30_000
+"""During a burst, a request may wait this long to start before it gets 429."""
 STREAM_HEARTBEAT_S: Final = 10.0
 """The WebSocket ping interval. Pings detect clients that vanished without closing the connection,
 and stop proxies from closing an idle stream, which some do after 15 s.

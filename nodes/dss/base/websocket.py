@@ -275,6 +275,7 @@ class WebSocketConnection(FrameParser):
     Attributes:
         loop: the event loop that owns the connection.
         last_read_s: when bytes last arrived, on the event loop's clock.
+        on_partial: called after each read with the size so far of an incomplete message.
         closed: resolves to the peer's close code, or ABNORMAL_CLOSURE, when the connection ends.
     """
 
@@ -289,6 +290,7 @@ class WebSocketConnection(FrameParser):
         "closed",
         "last_read_s",
         "loop",
+        "on_partial",
     )
 
     def __init__(
@@ -308,6 +310,7 @@ class WebSocketConnection(FrameParser):
         self._unread_bytes_max = unread_bytes_max
         self._heartbeat_s = heartbeat_s
         self._close_s = close_s
+        self.on_partial: Callable[[int], None] = _ignore
         self.loop = loop = asyncio.get_running_loop()
         self.last_read_s = self._last_ping_s = loop.time()
         self._timer: asyncio.TimerHandle | None = None
@@ -336,8 +339,9 @@ class WebSocketConnection(FrameParser):
         self.last_read_s = self.loop.time()
         # The Windows event loop passes another buffer type.
         self.parse(data if type(data) is bytes else bytes(data))
-        if self._needed or self._progress_due_s:
+        if self._needed or self._progress_due_s or self._fragments:
             self.report_progress(self.last_read_s)
+            self.on_partial(len(self._partial_frame) + len(self._fragments or b""))
         return _CONSUMED
 
     def feed_eof(self) -> None:
@@ -396,7 +400,7 @@ class WebSocketConnection(FrameParser):
     def _finish(self, code: int) -> None:
         self._ignore_input = True
         self._partial_frame, self._fragments = bytearray(), None
-        self._received = self.on_pong = _ignore  # they often refer to this object: break the cycle
+        self._received = self.on_pong = self.on_partial = _ignore  # break reference cycles
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -451,7 +455,7 @@ class Pongs:
             self.echoed = int(payload)
 
 
-def _ignore(payload: bytes) -> None:
+def _ignore(payload: object) -> None:
     """Discard a message. Replaces the receive callback once the connection has ended."""
 
 

@@ -227,21 +227,3 @@ class Consensus(Protocol):
 
     def transfer(self, group: int, target: str | None) -> None:
         """Transfer leadership to `target`, or to the most up-to-date voter if it is None."""
-
-
-class StreamSink(Sink, Protocol):
-    """A client's stream connection, which limits its requests in flight (api/common/stream.py)."""
-
-    def take(self, request_ids: Sequence[int]) -> int:
-        """Mark the requests of one client message as in flight, up to the connection's limit.
-
-        Call this before responding to any of them.
-
-        Returns:
-            How many requests were admitted, counting from the first. The caller must respond to the
-            rest with 429.
-
-        Raises:
-            Invalid: an id is 0 or is already in flight. The stream must be closed.
-        """
-        ...

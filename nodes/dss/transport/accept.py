@@ -28,6 +28,8 @@ from dss.observe.logs import event
 BACKLOG: Final = 1_024
 ACCEPTS_PER_ITERATION: Final = 32
 """How many connections are accepted per event loop iteration: about a millisecond of work."""
+REFUSALS_PER_ITERATION: Final = 192
+"""The same limit including refused connections, which cost far less."""
 TLS_HANDSHAKES_PER_ITERATION: Final = 4
 """How many TLS handshakes may start per event loop iteration. Each takes about a millisecond, so a
 thousand at once would delay the Raft heartbeats for longer than an election timeout.
@@ -110,7 +112,7 @@ async def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
     return [(socket.AF_INET if version == 4 else socket.AF_INET6, (host, port))]
 
 
-def _has_hung_up(sock: socket.socket) -> bool:
+def has_hung_up(sock: socket.socket) -> bool:
     """Return True if the other side has closed `sock`, although data is unread. Linux only."""
     if not hasattr(select, "POLLRDHUP"):
         return False
@@ -134,6 +136,8 @@ class TcpListener(asyncio.AbstractServer):
         self._capacity_check = capacity_check
         self._protocol = protocol
         self._tls = tls
+        self.refuses: Callable[[socket.socket], bool] | None = None
+        """Returns True if it has dealt with a new connection, which is then closed."""
         self._handshake_turns = asyncio.Semaphore(TLS_HANDSHAKES_PER_ITERATION)
         self._attaching: dict[asyncio.Protocol, asyncio.Task[None]] = {}
         self._warned_at = -WARNING_INTERVAL_S
@@ -184,7 +188,8 @@ class TcpListener(asyncio.AbstractServer):
             self._loop.add_reader(sock, self._accept, sock)
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(ACCEPTS_PER_ITERATION):
+        attaching_max = len(self._attaching) + ACCEPTS_PER_ITERATION
+        for _ in range(REFUSALS_PER_ITERATION):
             delay_s = self._capacity_check()
             if delay_s:
                 self._pause(listening, delay_s, "connection limit reached")
@@ -197,17 +202,22 @@ class TcpListener(asyncio.AbstractServer):
                 self._pause(listening, ACCEPT_RETRY_S, error.strerror or str(error))
                 return
             accepted.setblocking(False)
+            if self.refuses is not None and self.refuses(accepted):
+                accepted.close()
+                continue
             protocol = self._protocol()
             task = self._loop.create_task(self._attach(protocol, accepted))
             self._attaching[protocol] = task
             task.add_done_callback(partial(self._on_attach_done, protocol, accepted))
+            if len(self._attaching) >= attaching_max:
+                return
 
     async def _attach(self, protocol: asyncio.Protocol, accepted: socket.socket) -> None:
         options: dict[str, Any] = {}
         if self._tls is not None and await self._first_byte(accepted) == TLS_HANDSHAKE_RECORD:
             async with self._handshake_turns:
                 await asyncio.sleep(0)
-            if _has_hung_up(accepted):
+            if has_hung_up(accepted):
                 # Handshakes with clients that have timed out would make their retries time out too.
                 raise ConnectionResetError("connection closed")
             options.update(ssl=self._tls(), ssl_handshake_timeout=HEAD_MS_MAX / 1_000)

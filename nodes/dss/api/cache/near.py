@@ -16,7 +16,6 @@ To invalidate a client's copy of `key`, the node pushes `{event: "near_drop", nu
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
 from typing import Annotated
 
@@ -68,6 +67,7 @@ class NearCacheOps:
         read: the handler of an ordinary `get`, whose result the client must not cache. A `near_get`
             request falls back to it if the key is not in this node's memory, or if the value has
             invalidation tags.
+        may_respond: see `StreamDispatcher.may_respond`.
     """
 
     def __init__(
@@ -75,11 +75,12 @@ class NearCacheOps:
         service: CacheService,
         connection: StreamConnection,
         read: Callable[[int, str, int], bool],
+        may_respond: Callable[[int, int, str, KeyArgs], bool],
     ) -> None:
         self._service = service
         self._connection = connection
         self._read = read
-        self._flush_scheduled = False
+        self._may_respond = may_respond
         self._stream_id = 0
         """The id under which the cache service tracks this client's near cache, or 0 until the
         client first requests a lease on it.
@@ -111,6 +112,8 @@ class NearCacheOps:
         # A tagged value cannot be kept: a tag invalidation does not change its version.
         if line is None or TAGS in line.content_type:
             return self._read(request_id, args.key, size)
+        if not self._may_respond(request_id, len(line.value), "near_get", args):
+            return True
         value = NearValue(
             line.value,
             line.version,
@@ -133,10 +136,4 @@ class NearCacheOps:
         together with the others of this event loop iteration.
         """
         self._connection.push({"event": "near_drop", "number": number, "key": key})
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            asyncio.get_running_loop().call_soon(self._flush)
-
-    def _flush(self) -> None:
-        self._flush_scheduled = False
-        self._connection.flush()
+        self._connection.flush_soon()

@@ -50,6 +50,7 @@ from dss.api.cache.operations import (
 from dss.api.cache.schemas import (
     DEFAULT_CONTENT_TYPE,
     CachedValue,
+    ClaimedValue,
     ClaimValue,
     GetArgs,
     GetMany,
@@ -64,6 +65,7 @@ from dss.api.common.routes import Route
 from dss.api.common.stream import StreamConnection, session_handler
 from dss.api.common.stream_dispatch import Op, StreamDispatcher
 from dss.base.clock import boottime_ms
+from dss.base.limits import SMALL_RESPONSE_BYTES
 from dss.core.mesi.effects import FOREVER_MS, CacheResult
 from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import TAGS
@@ -72,6 +74,8 @@ from dss.services.cache.errors import require_success
 from dss.services.cache.service import CacheService
 
 PATH: Final = "/v1/cache:stream"
+_ITEM_BYTES: Final = 100
+"""The typical size of one result of `get_many`, without its value."""
 
 
 class CacheStream(StreamDispatcher):
@@ -81,7 +85,7 @@ class CacheStream(StreamDispatcher):
     permissions = permissions.CACHE
 
     def __init__(self, service: CacheService, connection: StreamConnection) -> None:
-        self._near = NearCacheOps(service, connection, self._get_key)
+        self._near = NearCacheOps(service, connection, self._get_key, self.may_respond)
         super().__init__(connection)
         self._service = service
         self._now_ms = 0
@@ -139,7 +143,9 @@ class CacheStream(StreamDispatcher):
         service = self._service
         line = service.lookup(key)
         if line is not None and TAGS not in line.content_type:
-            ttl_left_ms = 0
+            size, ttl_left_ms = len(line.value), 0
+            if size > SMALL_RESPONSE_BYTES and not self.may_respond(request_id, size, "get", args):
+                return True
             if line.expires_ms < FOREVER_MS:
                 self._now_ms = self._now_ms or boottime_ms()
                 ttl_left_ms = line.expires_ms - self._now_ms
@@ -151,10 +157,17 @@ class CacheStream(StreamDispatcher):
             isinstance(read, CacheResult)
             and (result := tags.verify_locally(service, read)) is not None
         ):
-            self.connection.respond(request_id, *_render_read(args, result))
-            return False
+            if response := self._render_read(request_id, args, result):
+                self.connection.respond(request_id, *response)
+            return response is None
         future = asyncio.ensure_future(operations.finish_read(service, read, states))
-        return self.finish_when_done(request_id, future, partial(_render_read, args))
+        return self.finish_when_done(
+            request_id, future, partial(self._render_read, request_id, args)
+        )
+
+    def _render_read(self, request_id: int, args: GetArgs, result: CacheResult) -> Response | None:
+        response = _render_value(args, require_success(result), result.ttl_left_ms)
+        return response if self.may_respond(request_id, len(result.value), "get", args) else None
 
     def _get_key(self, request_id: int, key: str, size: int) -> bool:
         return self._get(request_id, GetArgs(key), size)
@@ -170,14 +183,22 @@ class CacheStream(StreamDispatcher):
         lines = service.lookup_many(checked_keys(args))
         plain = [line for line in lines if line is not None and TAGS not in line.content_type]
         if len(plain) == len(lines):
-            self.connection.respond(request_id, *render_lines(plain))
+            response = render_lines(plain)
+            if not self.may_respond(request_id, _total_size(plain), "get_many", args):
+                return True
+            self.connection.respond(request_id, *response)
             return False
         reads = [
             service.read(key) if line is None else service.result_from(line)
             for key, line in zip(args.keys, lines, strict=True)
         ]
         future = asyncio.ensure_future(operations.finish_reads(self._service, reads))
-        return self.finish_when_done(request_id, future, partial(render_values, args))
+
+        def render(results: list[CacheResult]) -> Response | None:
+            response, total = render_values(args, results), _total_size(results)
+            return response if self.may_respond(request_id, total, "get_many", args) else None
+
+        return self.finish_when_done(request_id, future, render)
 
     def _start_waiting(self, operation: Operation, request_id: int, args: Any, size: int) -> bool:
         """Start an operation that can wait for other clients: `claim` or `wait`.
@@ -188,7 +209,10 @@ class CacheStream(StreamDispatcher):
         pending = operation.start(self._service, args)
 
         async def respond() -> None:
-            self.finish(request_id, *operation.render(args, await pending))
+            status, body = operation.render(args, await pending)
+            is_read = isinstance(body, ClaimedValue) and not body.claim
+            if not is_read or self.may_respond(request_id, len(body.value or b""), "claim", args):
+                self.finish(request_id, status, body)
 
         self.spawn([request_id], respond(), cancel_on_disconnect=True)
         return True
@@ -215,5 +239,5 @@ def _render_value(args: GetArgs, value: Line | CacheResult, ttl_left_ms: int) ->
     return 200, CachedValue(value.value, value.version, content_type, ttl_left_ms or None)
 
 
-def _render_read(args: GetArgs, result: CacheResult) -> Response:
-    return _render_value(args, require_success(result), result.ttl_left_ms)
+def _total_size(found: list[Line] | list[CacheResult]) -> int:
+    return sum([len(each.value) for each in found]) + _ITEM_BYTES * len(found)

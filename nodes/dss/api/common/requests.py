@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, NoReturn, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import msgspec
 from aiohttp import web
 
-from dss.api.common.request_memory import count_body
 from dss.base.errors import DssError, Invalid, TooLarge
 from dss.base.limits import BODY_BYTES_MAX, BODY_IDLE_MS_MAX, BODY_MS_MAX, NAME_BYTES_MAX
 from dss.base.names import has_dot_segment, size_if_too_long
@@ -18,6 +18,9 @@ from dss.base.names import has_dot_segment, size_if_too_long
 Schema = TypeVar("Schema")
 
 _decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
+
+_BODY: Final[Any] = getattr(web, "RequestKey", str)("body")  # new in aiohttp 3.14
+_OnProgress = Callable[[int], Awaitable[None]]
 
 _BYTE_POSITION: Final = re.compile(r" \(byte (\d+)\)$")
 _AT_FIELD: Final = re.compile(r" - at `(?:key in )?\$\.?(.*)`$")
@@ -36,44 +39,55 @@ class BodyTimeout(DssError):
     status = 408
 
 
-async def read_body(request: web.Request) -> bytes:
-    """Read the whole request body.
+def unread_body(request: web.Request, body: bytes) -> None:
+    """Make the next call of `read_body` return `body`."""
+    request[_BODY] = body
+
+
+async def read_body(request: web.Request, on_progress: _OnProgress | None = None) -> bytes:
+    """Read the whole request body. `on_progress` gets the size so far, and may delay the rest.
 
     Raises:
         TooLarge: the body exceeds BODY_BYTES_MAX. Content-Length is checked before reading.
         BodyTimeout: the rest of the body did not arrive in time.
         Invalid: the chunked encoding or the compression is broken.
-        Overloaded: the node has no memory for the body at the moment.
     """
     declared_length = request.content_length
     if declared_length is not None and declared_length > BODY_BYTES_MAX:
         _body_too_large()
     content = request.content
     try:
-        body = await (content.readany() if content.is_eof() else _read_with_timeouts(request))
+        if content.is_eof():
+            body = await content.readany() or request.pop(_BODY, b"")
+        else:
+            body = await _read_with_timeouts(request, on_progress)
     except web.RequestPayloadError:  # its message quotes the body, so do not pass it on
         raise Invalid(
             "the body cannot be read: its Transfer-Encoding or Content-Encoding is broken"
         ) from None
     if len(body) > BODY_BYTES_MAX:
         _body_too_large()
-    count_body(request, len(body))
     return body
 
 
-async def _read_with_timeouts(request: web.Request) -> bytes:
+async def _read_with_timeouts(request: web.Request, on_progress: _OnProgress | None) -> bytes:
     """Read a body that is still arriving, with an idle timeout and an overall timeout."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + BODY_MS_MAX / 1_000
     body = bytearray()
     try:
         async with asyncio.timeout(BODY_IDLE_MS_MAX / 1_000) as limit:
-            while chunk := await request.content.readany():
+            while True:
+                if on_progress is not None:
+                    limit.reschedule(deadline)
+                    await on_progress(request.content.total_bytes)
+                limit.reschedule(min(deadline, clock() + BODY_IDLE_MS_MAX / 1_000))
+                chunk = await request.content.readany()
                 body += chunk
                 if len(body) > BODY_BYTES_MAX:
                     _body_too_large()
-                count_body(request, len(body))
-                limit.reschedule(min(deadline, clock() + BODY_IDLE_MS_MAX / 1_000))
+                if not chunk or request.content.at_eof():
+                    break
     except TimeoutError:
         raise BodyTimeout(
             f"the body timed out after {len(body)} bytes (limits: {BODY_IDLE_MS_MAX // 1_000} s "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
@@ -11,6 +11,9 @@ from aiohttp import web
 from dss.config.tokens import ADMIN, CLIENT, VIEWER
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+CLIENT_PREFIXES: Final = ("/v1/sessions", "/v1/locks", "/v1/queues", "/v1/cache")
+"""The routes whose requests count as client traffic, unlike probes and cluster administration."""
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True):

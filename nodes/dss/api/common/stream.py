@@ -18,7 +18,7 @@ Close codes:
 * 1011: an internal error.
 * 1012: the node is shutting down. Requests without a response may have been executed.
 
-A client that does not read its responses is disconnected.
+Requests start when the admission control allows it (stream_admission.py).
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from aiohttp import web
 
 from dss.api.common.callers import Caller, caller_of
 from dss.api.common.routes import Handler
+from dss.api.common.stream_admission import Request, StreamFlow
 from dss.api.common.websocket_handshake import upgrade
 from dss.base.client_identity import parse_identity
 from dss.base.compact_encoding import (
@@ -47,26 +48,28 @@ from dss.base.compact_encoding import (
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.installation import INSTALLATION_HEADER, differ
 from dss.base.limits import (
+    SMALL_REQUEST_BYTES,
     STREAM_CLOSE_S,
     STREAM_HEARTBEAT_S,
-    STREAM_IN_FLIGHT_MAX,
     STREAM_MESSAGE_BYTES_MAX,
     STREAM_OUTBOX_BYTES_MAX,
 )
 from dss.base.websocket import GOING_AWAY, INVALID_DATA, Pongs, WebSocketConnection
+from dss.core.machine import DECODE_ERRORS
 from dss.observe.logs import log_unexpected
 from dss.observe.metrics import Registry
 from dss.observe.traffic import ERROR_STATUS_MIN, StreamMetrics
+from dss.services.admission.control import AdmissionControl
 
 
 class StreamSession(Protocol):
     """A service's handler for the requests of one WebSocket connection."""
 
-    def submit(self, payload: bytes) -> None:
-        """Handle one incoming message. Each request in it gets exactly one response, now or later.
+    def submit(self, requests: Sequence[Request], payload: bytes | None) -> None:
+        """Execute admitted requests. Each gets exactly one response, now or later.
 
-        Raises:
-            Invalid: the payload does not follow the protocol.
+        Args:
+            payload: the encoded requests, if they are a whole message.
         """
 
     def end(self) -> None:
@@ -88,6 +91,8 @@ ADMISSION_CHECK: Final = web.AppKey[Callable[[], DssError | None]]("refusal")
 """The aiohttp application key for a function that decides whether to accept a new WebSocket. It
 returns the error to reject the connection with, or None to accept it.
 """
+ADMISSION: Final = web.AppKey("admission", AdmissionControl)
+"""The aiohttp application key for the node's admission control."""
 INSTALLATION_ID: Final = web.AppKey[Callable[[], str]]("installation_id")
 """The aiohttp application key for a function that returns the node's installation id, or ""."""
 STREAM_METRICS: Final = web.AppKey("stream_metrics", StreamMetrics)
@@ -95,11 +100,13 @@ STREAM_METRICS: Final = web.AppKey("stream_metrics", StreamMetrics)
 
 _log = logging.getLogger("dss.http")
 _encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[Request]).decode
 _Response = tuple[int, int, Any]
+_Submit = Callable[[Sequence[Request], bytes | None], None]
 
 
 class StreamConnection:
-    """One client's WebSocket connection. It implements engine.ports.StreamSink.
+    """One client's WebSocket connection. It implements engine.ports.Sink.
 
     It reads from and writes to the asyncio transport directly, so that neither receiving nor
     sending a message needs a task or an await.
@@ -107,6 +114,9 @@ class StreamConnection:
 
     __slots__ = (
         "__weakref__",
+        "_admission",
+        "_arrivals_s",
+        "_flush_scheduled",
         "_metrics",
         "_pending",
         "_responses",
@@ -116,10 +126,10 @@ class StreamConnection:
         "caller",
         "compact",
         "draining",
+        "flow",
         "identity",
         "installation",
         "reads_secrets",
-        "timed_request",
         "transport",
         "wants_hints",
     )
@@ -140,12 +150,14 @@ class StreamConnection:
             heartbeat_s=STREAM_HEARTBEAT_S,
             close_s=STREAM_CLOSE_S,
         )
-        self._submit: Callable[[bytes], None] | None = None
+        self._submit: _Submit | None = None
         self._metrics = app.get(STREAM_METRICS) or StreamMetrics(Registry())
-        self._pending: dict[int, float | None] = {}
-        """The requests in flight, by id. A request that is being timed maps to its arrival time."""
-        self.timed_request = 0
-        """The first request of the latest message. Timing every request would cost too much."""
+        self._admission = app.get(ADMISSION) or AdmissionControl()
+        self.flow = StreamFlow(self._admission, transport, self._websocket, self)
+        self._pending = self.flow.pending
+        self._arrivals_s: dict[int, float] = {}
+        """When the first request of each message arrived. Timing all would cost too much."""
+        self._flush_scheduled = False
         self._responses: list[_Response] = []
         self.compact = False
         """True if the client requested the compact format for responses to batched queue
@@ -157,7 +169,7 @@ class StreamConnection:
         self.draining = False
         """True once the connection ignores new requests and only finishes the accepted ones."""
 
-    async def serve(self, request: web.Request, submit: Callable[[bytes], None]) -> None:
+    async def serve(self, request: web.Request, submit: _Submit) -> None:
         """Pass incoming messages to `submit` until the connection closes."""
         self._submit = submit
         # aiohttp only calls feed_data and feed_eof on a parser.
@@ -165,12 +177,28 @@ class StreamConnection:
         await asyncio.shield(self._websocket.closed)
 
     def _on_message(self, payload: bytes) -> None:
-        if self.draining or self._submit is None:
+        if self.flow.upload_bytes:
+            self._admission.memory.end_upload(self.flow)
+        if self.draining:
             return
         try:
-            self._submit(payload)
-        except Invalid as error:
-            self.close(INVALID_DATA, error.message)
+            requests = _decode(payload)
+        except DECODE_ERRORS as error:
+            self.close(INVALID_DATA, f"a message must be [[request_id, op, args], …]: {error}")
+            return
+        if requests:
+            self._metrics.requests.value += len(requests)
+            self._arrivals_s[requests[0][0]] = perf_counter()
+            try:
+                self.flow.submit(requests, payload)
+            except Invalid as error:
+                self.close(INVALID_DATA, error.message)
+
+    def execute(self, requests: Sequence[Request], payload: bytes | None) -> None:
+        """Pass admitted requests to the session."""
+        assert self._submit is not None
+        try:
+            self._submit(requests, payload)
         except Exception as bug:
             log_unexpected(_log, "stream", bug)
             self.close(INTERNAL_ERROR, "internal error; the node's log has the cause")
@@ -184,44 +212,27 @@ class StreamConnection:
         """The number of bytes that are buffered because the client has not read them yet."""
         return self._websocket.unsent_bytes
 
-    def take(self, request_ids: Sequence[int]) -> int:
-        """Register the requests of one incoming message, and return how many of them may run.
+    @property
+    def is_congested(self) -> bool:
+        """True if the client must read its responses before it gets any more."""
+        return self._admission.memory.is_congested(self.flow)
 
-        The others exceed the connection's limit on requests in flight, and the caller must respond
-        to them with 429.
-
-        Raises:
-            Invalid: an id is 0 or is already in flight.
-        """
-        pending = self._pending
-        before, count = len(pending), len(request_ids)
-        if not count:
-            return 0
-        self._metrics.requests.value += count
-        first = self.timed_request = request_ids[0]
-        if not before and count == 1 and first:
-            pending[first] = perf_counter()
-            return 1
-        pending.update(dict.fromkeys(request_ids))
-        pending[first] = perf_counter()
-        if len(pending) != before + count:
-            raise Invalid("a request id was used twice while its first request was still in flight")
-        if 0 in pending:
-            raise Invalid("request id 0 is reserved for pushes")
-        return max(0, min(count, STREAM_IN_FLIGHT_MAX - before))
-
-    def skip_timing(self) -> None:
-        """Omit `timed_request` from the latency metric, because it can wait for other clients."""
-        if self.timed_request in self._pending:
-            self._pending[self.timed_request] = None
+    def skip_timing(self, request_id: int) -> None:
+        """Omit a request from the latency metric, because it can wait for other clients."""
+        self._arrivals_s.pop(request_id, None)
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
         """Queue a response for the next flush. After the connection has closed, it is discarded."""
-        arrived_s = self._pending.pop(request_id, False)
-        if arrived_s is not None:
-            if arrived_s is False:
-                return
-            self._metrics.latency.observe(perf_counter() - arrived_s)
+        job = self._pending.pop(request_id, None)
+        if job is None:
+            return
+        left = job.left = job.left - 1
+        if not left:
+            self._admission.finish(job)
+        elif left == 1 and job.size > SMALL_REQUEST_BYTES:  # The last one may be a long poll.
+            self._admission.memory.release(job, job.size - SMALL_REQUEST_BYTES)
+        if request_id in self._arrivals_s:
+            self._metrics.latency.observe(perf_counter() - self._arrivals_s.pop(request_id))
         if status >= ERROR_STATUS_MIN:
             self._metrics.error_counter(status).inc()
         self._responses.append((request_id, status, body))
@@ -237,6 +248,16 @@ class StreamConnection:
             if self.draining:
                 self._close_if_idle()
 
+    def flush_soon(self) -> None:
+        """Flush in the next event loop iteration."""
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._websocket.loop.call_soon(self._flush_now)
+
+    def _flush_now(self) -> None:
+        self._flush_scheduled = False
+        self.flush()
+
     def _send_responses(self) -> None:
         responses = self._responses
         if responses:
@@ -249,6 +270,7 @@ class StreamConnection:
     def drain(self) -> None:
         """Stop accepting requests, and close as soon as all accepted ones have their response."""
         self.draining = True
+        self.flow.withdraw_waiting()
         self._close_if_idle()
 
     def _close_if_idle(self) -> None:
@@ -273,6 +295,7 @@ class StreamConnection:
         unknown_outcome = Indeterminate(
             f"{reason}: the request may or may not have been executed"
         ).body()
+        self.flow.withdraw_waiting()
         for request_id in list(self._pending):
             self.respond(request_id, Indeterminate.status, unknown_outcome)
         self._send_responses()
@@ -280,7 +303,7 @@ class StreamConnection:
 
     def _discard_pending(self) -> None:
         """Forget all in-flight requests and queued responses, because the connection is closing."""
-        self._pending.clear()
+        self.flow.close()
         self._responses.clear()
 
     def abort(self) -> None:
@@ -303,6 +326,8 @@ class StreamConnection:
         self._websocket.send(message)
         if self._websocket.closed.done():
             self._discard_pending()
+        elif self.flow.unread_bytes or self._websocket.unsent_bytes:
+            self.flow.note_sent()
 
 
 _connections: WeakSet[StreamConnection] = WeakSet()

@@ -1,4 +1,4 @@
-"""Request dispatch for the queue and cache WebSockets: decoding, backpressure and batching.
+"""Request dispatch for the queue and cache WebSockets: decoding and batching.
 
 The requests of one connection run concurrently, in no guaranteed order. Responses that are
 available immediately are sent before the next message is read. All other responses that become
@@ -12,17 +12,17 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cache, partial
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
 from dss.api.common.permissions import Permission
 from dss.api.common.problem import add_home_url
-from dss.api.common.request_memory import REQUEST_MEMORY
 from dss.api.common.requests import field_error
 from dss.api.common.stream import StreamConnection
-from dss.base.errors import DssError, Forbidden, Invalid, Overloaded, Unauthenticated
-from dss.base.limits import STREAM_IN_FLIGHT_BYTES_MAX, STREAM_IN_FLIGHT_MAX
+from dss.api.common.stream_admission import Request
+from dss.base.errors import DssError, Forbidden, Invalid, Unauthenticated
+from dss.base.limits import SMALL_RESPONSE_BYTES
 from dss.core.machine import DECODE_ERRORS
 from dss.observe.logs import log_unexpected
 
@@ -36,17 +36,7 @@ It returns False if it has responded, or True if it will respond later through
 Op = tuple[Any, OpHandler]
 """One operation of the WebSocket protocol: the schema of its arguments, and its handler."""
 
-_decode_requests = msgspec.msgpack.Decoder(list[tuple[int, str, msgspec.Raw]]).decode
 _log = logging.getLogger("dss.http")
-
-_TOO_MANY: Final = (
-    f"more than {STREAM_IN_FLIGHT_MAX} requests in flight on this stream: wait for responses"
-)
-_TOO_LARGE: Final = (
-    f"more than {STREAM_IN_FLIGHT_BYTES_MAX} bytes of requests in flight on this stream: "
-    "wait for responses"
-)
-RETRY_MS: Final = 100
 
 
 class StreamDispatcher:
@@ -69,13 +59,10 @@ class StreamDispatcher:
             for op, (schema, handle) in self.ops().items()
         }
         self._loop = asyncio.get_running_loop()
-        self._sizes: dict[int, int] = {}
-        """The encoded size of each request that is waiting for its response, by request id."""
-        self._in_flight_bytes = 0
-        self._memory = connection.app.get(REQUEST_MEMORY)
-        self._flush_scheduled = False
-        self._tasks: dict[asyncio.Task[None], Sequence[int] | None] = {}
-        """The running tasks. Those that a disconnect should cancel map to their request ids."""
+        self._deferred: set[int] = set()
+        """The ids of the requests that have started, and have no response yet."""
+        self._tasks: dict[asyncio.Task[None], bool] = {}
+        """The running tasks. Those that a disconnect should cancel map to True."""
 
     def ops(self) -> Mapping[str, Op]:
         """Return the operations that this connection accepts, by name."""
@@ -84,40 +71,45 @@ class StreamDispatcher:
     def after_message(self) -> None:
         """Let subclasses act once all requests of an incoming message have been dispatched."""
 
-    def submit(self, payload: bytes) -> None:
-        """Decode a message, dispatch its requests and flush the immediate responses."""
-        try:
-            requests = _decode_requests(payload)
-        except DECODE_ERRORS as error:
-            raise Invalid(f"a message must be [[request_id, op, args], …]: {error}") from error
+    def submit(self, requests: Sequence[Request], payload: bytes | None) -> None:
+        """Dispatch the requests, and flush the immediate responses."""
         connection = self.connection
-        admitted = connection.take([request[0] for request in requests])
-        if requests and requests[0][1] in self.waiting_ops:
-            connection.skip_timing()
-        for request_id, op, raw in requests[:admitted]:
+        if requests[0][1] in self.waiting_ops:
+            connection.skip_timing(requests[0][0])
+        for request_id, op, raw in requests:
             try:
-                deferred = self._handle(request_id, op, raw)
+                if self._handle(request_id, op, raw):
+                    self._deferred.add(request_id)
             except Exception as exception:
                 connection.respond(request_id, *_error_response(exception, connection))
-                continue
-            if deferred:
-                size = self._sizes[request_id] = len(raw)
-                self._count(size)
-        if admitted < len(requests):
-            body = Overloaded(_TOO_MANY, retry_after_ms=RETRY_MS).body()
-            for request_id, _, _ in requests[admitted:]:
-                connection.respond(request_id, Overloaded.status, body)
         self.after_message()
         connection.flush()
+
+    def may_respond(self, request_id: int, size: int, op: str, args: Any) -> bool:
+        """Return True if a read may send its response of `size` bytes.
+
+        Otherwise the read's handler must not respond. It is called again, with `args`, once the
+        client has caught up.
+        """
+        if size <= SMALL_RESPONSE_BYTES:
+            return True
+
+        def repeat() -> None:
+            self._deferred.add(request_id)
+            try:
+                if not self._ops[op][1](request_id, args, 0):
+                    self._deferred.discard(request_id)
+            except Exception as exception:
+                self.fail([request_id], exception)
+            self.after_message()
+            self.connection.flush()
+
+        return self.connection.flow.reserve_response(request_id, size, repeat)
 
     def _handle(self, request_id: int, op: str, raw: msgspec.Raw) -> bool:
         entry = self._ops.get(op)
         if entry is None:
             raise Invalid(f"unknown op {op!r}; known: {', '.join(sorted(self._ops))}")
-        if self._in_flight_bytes > STREAM_IN_FLIGHT_BYTES_MAX:
-            raise Overloaded(_TOO_LARGE, retry_after_ms=RETRY_MS)
-        if self._memory is not None:
-            self._memory.check(len(raw))
         decoder, handle = entry
         try:
             args = decoder.decode(raw)
@@ -126,11 +118,6 @@ class StreamDispatcher:
         except DECODE_ERRORS as error:
             raise Invalid(f"the args of {op}: {error}") from error
         return handle(request_id, args, len(raw))
-
-    def _count(self, size: int) -> None:
-        self._in_flight_bytes += size
-        if self._memory is not None:
-            self._memory.used += size
 
     def _authorized(
         self, op: str, handle: OpHandler, request_id: int, args: Any, size: int
@@ -149,29 +136,21 @@ class StreamDispatcher:
         All such responses of one event loop iteration are sent together. The last pending response
         is sent immediately.
         """
-        self._count(-self._sizes.pop(request_id, 0))
+        self._deferred.discard(request_id)
         self.connection.respond(request_id, status, body)
-        if self._flush_scheduled:
-            return
-        if not self._sizes:  # no other response can join this one
-            self._flush()
-        else:
-            self._flush_scheduled = True
-            self._loop.call_soon(self._flush)
-
-    def _flush(self) -> None:
-        self._flush_scheduled = False
-        self.connection.flush()
+        if self._deferred:
+            self.connection.flush_soon()
+        else:  # no other response can join this one
+            self.connection.flush()
 
     def end(self) -> None:
         """Handle the client's disconnect: cancel the tasks that only wait, such as long polls.
 
         Writes run to completion.
         """
-        for task, request_ids in list(self._tasks.items()):
-            if request_ids is not None:
+        for task, only_waits in list(self._tasks.items()):
+            if only_waits:
                 task.cancel()
-                self._count(-sum(self._sizes.pop(request_id, 0) for request_id in request_ids))
 
     # --- deferred responses -------------------------------------------------------------------
 
@@ -179,12 +158,13 @@ class StreamDispatcher:
         self,
         request_id: int,
         future: asyncio.Future[Value],
-        render: Callable[[Value], tuple[int, Any]],
+        render: Callable[[Value], tuple[int, Any] | None],
     ) -> bool:
         """Respond with `render(result)`, or with the error, once `future` completes.
 
         This method uses a callback instead of a task. It always returns True, so that an
-        operation's handler can return that value to signal that the response comes later.
+        operation's handler can return that value to signal that the response comes later. `render`
+        returns None if `may_respond` has postponed the request.
         """
         future.add_done_callback(partial(self._on_done, request_id, render))
         return True
@@ -192,16 +172,17 @@ class StreamDispatcher:
     def _on_done(
         self,
         request_id: int,
-        render: Callable[[Value], tuple[int, Any]],
+        render: Callable[[Value], tuple[int, Any] | None],
         future: asyncio.Future[Value],
     ) -> None:
         if future.cancelled():  # the event loop is shutting down
             return
         try:
-            status, body = render(future.result())
+            response = render(future.result())
         except Exception as exception:
-            status, body = _error_response(exception, self.connection)
-        self.finish(request_id, status, body)
+            response = _error_response(exception, self.connection)
+        if response is not None:
+            self.finish(request_id, *response)
 
     def spawn(
         self,
@@ -216,7 +197,7 @@ class StreamDispatcher:
             cancel_on_disconnect: True for work that is useless once the client has disconnected.
         """
         task = self._loop.create_task(self._run_and_report_error(request_ids, work))
-        self._tasks[task] = request_ids if cancel_on_disconnect else None
+        self._tasks[task] = cancel_on_disconnect
         task.add_done_callback(self._tasks.pop)
         return task
 
@@ -232,7 +213,7 @@ class StreamDispatcher:
         """Respond with an error to those of `request_ids` that are still pending."""
         status, body = _error_response(exception, self.connection)
         for request_id in request_ids:
-            if request_id in self._sizes:
+            if request_id in self._deferred:
                 self.finish(request_id, status, body)
 
 

@@ -13,6 +13,7 @@ from typing import Final
 from aiohttp import web
 
 from dss.base.installation import INSTALLATION_HEADER
+from dss.base.overload import ADMISSION_HEADER
 from dss.base.websocket import accept_key
 
 _VERSION: Final = "13"
@@ -29,6 +30,7 @@ async def upgrade(request: web.Request, installation: str = "") -> web.StreamRes
         "Upgrade": "websocket",
         "Connection": "Upgrade",
         "Sec-WebSocket-Accept": _accept(request),
+        ADMISSION_HEADER: "1",
     }
     if installation:
         headers[INSTALLATION_HEADER] = installation

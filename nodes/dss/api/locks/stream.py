@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
 
 from dss.api.common import permissions
 from dss.api.common.stream import StreamConnection
+from dss.api.common.stream_admission import Request
 from dss.api.locks import scopes as lock_scopes
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.core.locks.commands import CLIENT_CODEC
@@ -29,13 +31,12 @@ class LockStream:
 
     __slots__ = (
         "_connection", "_decode", "_ended", "_hinted", "_messages", "_service", "_waits", "flush",
-        "take",
     )  # fmt: skip
 
     def __init__(self, service: LockService, connection: StreamConnection) -> None:
         self._service = service
         self._connection = connection
-        self.take, self.flush = connection.take, connection.flush
+        self.flush = connection.flush
         self._waits: dict[int, Waiting] = {}
         self._ended = False
         self._messages = 0
@@ -44,11 +45,12 @@ class LockStream:
         is_scoped = connection.caller.scope is not None
         self._decode = self._decode_and_authorize if is_scoped else CLIENT_CODEC.decode_args
 
-    def submit(self, payload: bytes) -> None:
-        """Pass one message from the client to the lock service."""
-        self._service.submit_stream(self, payload, self._decode, self._connection.identity[2])
-        if self._connection.timed_request in self._waits:
-            self._connection.skip_timing()
+    def submit(self, requests: Sequence[Request], payload: bytes | None) -> None:
+        """Pass the client's requests to the lock service."""
+        process = self._connection.identity[2]
+        self._service.submit_stream(self, requests, payload, self._decode, process)
+        if requests[0][0] in self._waits:
+            self._connection.skip_timing(requests[0][0])
         self._messages += 1
         if not self._messages % HINT_EVERY_MESSAGES and self._connection.wants_hints:
             self._hint_leader()

@@ -55,7 +55,7 @@ from dss.api.queues.stream_schemas import (
 from dss.api.queues.stream_sends import SendBatches, SendRequest
 from dss.api.queues.stream_settlements import BatchKey, SettlementBatches
 from dss.base.errors import Invalid, TooLarge
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, STREAM_OUTBOX_BYTES_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, SMALL_RESPONSE_BYTES
 from dss.core.machine import Result
 from dss.services.queues.receive.consumers import Client
 from dss.services.queues.service import QueueService
@@ -68,11 +68,9 @@ SPREAD_CHECKS: Final = 20
 """Until this many checks, any leader of a queue will do: a brief client is not worth moving."""
 HINT_CHECK_S: Final = 0.05
 """How often a node checks whether a connection needs a hint. A check per request costs too much."""
-UNREAD_BYTES_MAX: Final = STREAM_OUTBOX_BYTES_MAX // 4
-"""Receives wait while a client has more than this to read. With one more response of the largest
-size, the client stays below the limit at which it would be disconnected.
-"""
-UNREAD_POLL_S: Final = 0.002
+UNREAD_POLL_S: Final = 0.005
+_LISTINGS: Final = ("peek", "dead.list")
+"""The reads whose responses contain message bodies."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -135,8 +133,6 @@ class QueueStream(StreamDispatcher):
         """The task of each receive request that is long polling, by request id."""
         self._hint_checks = 0
         self._hint_due_s: dict[str, float] = {}
-        self._unflushed_bytes = 0
-        """The size of the responses to receives that have not been written to the socket yet."""
         self._unread_lock = asyncio.Lock()
 
     def ops(self) -> Mapping[str, Op]:
@@ -217,7 +213,17 @@ class QueueStream(StreamDispatcher):
             raise field_error(str(error), f"the args of {op}") from error
         caller = self.connection.caller
         work = operation.run(self._service, queue, converted, render_stream_body, caller)
-        return self._respond_later(request_id, work)
+        if op not in _LISTINGS:
+            return self._respond_later(request_id, work)
+
+        async def respond() -> None:
+            status, page = await work
+            body = _encode(page)
+            if self.may_respond(request_id, len(body), op, {**args, "queue": queue}):
+                self.finish(request_id, status, msgspec.Raw(body))
+
+        self.spawn([request_id], respond())
+        return True
 
     def _respond_later(self, request_id: int, work: Awaitable[Result]) -> bool:
         async def respond() -> None:
@@ -382,25 +388,18 @@ class QueueStream(StreamDispatcher):
             raise
         return taken
 
-    @property
-    def _is_congested(self) -> bool:
-        return self._unflushed_bytes + self.connection.unread_bytes > UNREAD_BYTES_MAX
-
     async def _wait_for_client(self) -> None:
         """Wait while the client has much to read. The heartbeat detects a client that has hung."""
-        if self._is_congested:
+        if self.connection.is_congested:
             async with self._unread_lock:  # Only one task polls the socket's buffer.
-                while self._is_congested:  # noqa: ASYNC110
+                while self.connection.is_congested:  # noqa: ASYNC110
                     await asyncio.sleep(UNREAD_POLL_S)
 
     def _finish_receive(self, request: _Request, taken: Sequence[Leased]) -> None:
         body = _encode(self._render_received(taken))
-        self._unflushed_bytes += len(body)
+        if len(body) > SMALL_RESPONSE_BYTES:
+            self.connection.flow.add_unread(len(body))
         self.finish(request.request_id, 200, msgspec.Raw(body))
-
-    def _flush(self) -> None:
-        self._unflushed_bytes = 0
-        super()._flush()
 
 
 def stream_route(service: QueueService) -> Route:

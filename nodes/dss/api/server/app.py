@@ -29,13 +29,13 @@ from dss.api.common.callers import AUDIT_LOG, TOKEN, caller_of
 from dss.api.common.permissions import ANY_TOKEN
 from dss.api.common.plaintext import PlaintextClients
 from dss.api.common.problem import CLUSTER, add_home_url, problem_response, result_response
-from dss.api.common.request_memory import REQUEST_MEMORY, RequestMemory
-from dss.api.common.routes import Handler, Route
-from dss.api.common.stream import INSTALLATION_ID, STREAM_METRICS, drain_streams
+from dss.api.common.routes import CLIENT_PREFIXES, Handler, Route
+from dss.api.common.stream import ADMISSION, INSTALLATION_ID, STREAM_METRICS, drain_streams
 from dss.api.server import console, console_proxy
 from dss.api.server.connections import Site
 from dss.api.server.disk_watchdog import DISK_HEADER
 from dss.api.server.hosts import HostAllowlist
+from dss.api.server.http_admission import admitted
 from dss.base.errors import (
     DssError,
     Forbidden,
@@ -55,6 +55,7 @@ from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
 from dss.observe.metrics import Histogram, Registry
 from dss.observe.resources import Resources
 from dss.observe.traffic import Traffic
+from dss.services.admission.control import AdmissionControl
 from dss.transport.tls import Tls
 
 SHUTDOWN_S: Final = 2.0
@@ -84,9 +85,6 @@ ROLE_OF_PREFIX: Final = {
     "store": "cache",
 }
 """The node role (lock, queue or cache) that serves each first path segment after /v1/."""
-
-CLIENT_PREFIXES: Final = ("/v1/sessions", "/v1/locks", "/v1/queues", "/v1/cache")
-"""The routes whose requests count as client traffic, unlike probes and cluster administration."""
 
 DOCS_HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
@@ -161,7 +159,7 @@ def build_app(
     traffic: Traffic | None = None,
     tls: Tls | None = None,
     disk: DiskMonitor | None = None,
-    memory: RequestMemory | None = None,
+    admission: AdmissionControl | None = None,
     installation: Callable[[], str] = str,
 ) -> web.Application:
     """Build a node's HTTP application.
@@ -175,7 +173,7 @@ def build_app(
         traffic: keeps the recent history of the client requests.
         tls: verifies the nodes to which console requests are forwarded. None if TLS is off.
         disk: refuses client requests while the disk is stalled. None on a cache node.
-        memory: limits the size of the client requests in flight. Only a cache node has it.
+        admission: decides when the requests of clients start.
         installation: returns the node's installation id, or "" while it has none.
     """
     shutdown = shutdown or ShutdownFlag()
@@ -188,15 +186,14 @@ def build_app(
     app[INSTALLATION_ID] = installation
     app[CLUSTER] = cluster
     app[AUDIT_LOG] = AuditLog()
-    if memory is not None:
-        app[REQUEST_MEMORY] = memory
+    admission = app[ADMISSION] = admission or AdmissionControl()
     app.on_cleanup.append(_flush_audit_log)
     for route in all_routes:
         is_for_clients = route.path.startswith(CLIENT_PREFIXES)
         handler = route.handler
         if is_for_clients:
             handler = _unless_stalled(handler, disk) if disk else handler
-            handler = memory.limit(handler) if memory and route.request else handler
+            handler = admitted(admission, route, handler)
         # A client finds out from /v1/cluster that its endpoint has a new installation.
         if route.path.startswith(GUARDED_PREFIX) and route.path != "/v1/cluster":
             handler = _unless_foreign(handler, config.node_id, installation)

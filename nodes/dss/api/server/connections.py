@@ -30,6 +30,7 @@ from aiohttp.http import HttpProcessingError
 
 from dss.api.common.plaintext import PlaintextClients
 from dss.api.common.problem import problem_response
+from dss.api.server.http_screen import Screen
 from dss.base.errors import DssError
 from dss.base.limits import (
     CONNECTION_BYTES,
@@ -48,11 +49,20 @@ from dss.transport.accept import (
     EVICTION_GRACE_S,
     TcpListener,
     connections_max,
+    has_hung_up,
     listen,
 )
 
 _LOG_INTERVAL_S: Final = 1.0
 """Malformed requests are logged at most once per this interval, with their count."""
+_READ_BUFFER_BYTES: Final = 32 * KIB
+"""aiohttp stops reading a request body once twice this much is waiting for its handler."""
+_KEEP_EVERY: Final = 4
+"""One in this many refused new connections stays open. Setting it up costs more than a request, but
+its further refusals cost much less than those of new connections.
+"""
+_STALL_S: Final = 1.0
+"""After a longer stall, the node gets this long to read the heads that have arrived meanwhile."""
 _SMALL_BYTES_MAX: Final = 16 * KIB
 """Reads and responses up to this size fit into the buffers that every TLS connection has."""
 _LASTING: Final = re.compile(r"(:(stream|events|claim|wait)|[/:]acquire|/upgrade|/receive)($|\?)")
@@ -94,6 +104,10 @@ class Connections:
         resources: Resources | None = None,
     ) -> None:
         self.listener: TcpListener | None = None
+        self.screen = Screen()
+        self._refusals = 0
+        self._is_next_idle = False
+        """True if the connection that is being accepted has had its first response."""
         self._plaintext = plaintext
         self._server = server
         self._resources = resources or Resources(2**62)
@@ -150,12 +164,32 @@ class Connections:
             self._server,
             loop=self._loop,
             access_log=None,
+            read_bufsize=_READ_BUFFER_BYTES,
             keepalive_timeout=self._keep_alive_s,
         )
         connection.tracker = self
         self._open.add(connection)
-        self.mark_awaiting_head(connection)
+        connection.idle, self._is_next_idle = self._is_next_idle, False
+        (self.mark_idle if connection.idle else self.mark_awaiting_head)(connection)
         return connection
+
+    def refuses(self, accepted: socket.socket) -> bool:
+        """Shed a new connection's request if possible. Return True to close the connection."""
+        if not self.screen.services:
+            return False
+        with contextlib.suppress(OSError):
+            if has_hung_up(accepted):
+                return True
+            data = accepted.recv(_SMALL_BYTES_MAX, socket.MSG_PEEK)
+            closes = self._refusals % _KEEP_EVERY > 0 or b"close" in data.lower()
+            if self._plaintext is None and (refusal := self.screen.refusal(data, closes=closes)):
+                self._refusals += 1
+                self._is_next_idle = not closes
+                with contextlib.suppress(OSError):
+                    accepted.recv(len(data))  # Closing with unread data would reset the connection.
+                    accepted.send(refusal)
+                return closes
+        return False
 
     def reserve_capacity(self) -> float:
         """Return 0 if another connection can be accepted, or else the seconds to wait.
@@ -186,7 +220,7 @@ class Connections:
         self._forget(connection)
         now = self._awaiting_head[connection] = self._loop.time()
         if self._timer is None:
-            self._timer = self._loop.call_at(now + HEAD_MS_MAX / 1_000, self._close_overdue)
+            self._close_overdue_at(now + HEAD_MS_MAX / 1_000)
 
     def mark_idle(self, connection: _Connection) -> None:
         """Record that a connection is idle, or that its buffers have grown while it was idle."""
@@ -222,12 +256,18 @@ class Connections:
             )  # fmt: skip
             self._malformed_count, self._malformed_logged_at = 0, now
 
-    def _close_overdue(self) -> None:
+    def _close_overdue_at(self, due_s: float) -> None:
+        self._timer = self._loop.call_at(due_s, self._close_overdue, due_s)
+
+    def _close_overdue(self, due_s: float) -> None:
         self._timer = None
+        if self._loop.time() - due_s > _STALL_S:
+            self._close_overdue_at(self._loop.time() + _STALL_S)
+            return
         cutoff = self._loop.time() - HEAD_MS_MAX / 1_000
         for connection, since in list(self._awaiting_head.items()):
             if since > cutoff:
-                self._timer = self._loop.call_at(since + HEAD_MS_MAX / 1_000, self._close_overdue)
+                self._close_overdue_at(since + HEAD_MS_MAX / 1_000)
                 return
             self._close(connection)
 
@@ -241,6 +281,7 @@ class Connections:
         if connection.tls_transport is not None:
             # An orderly shutdown would keep the buffers until the client confirms it.
             connection.tls_transport.abort()
+        connection.is_dropped = True
         connection.force_close()
         if self.listener is not None:
             self.listener.abandon(connection)
@@ -252,6 +293,7 @@ class _Connection(web.RequestHandler):
     __slots__ = (
         "descriptor",
         "idle",
+        "is_dropped",
         "largest_read",
         "largest_response",
         "tls_transport",
@@ -268,6 +310,7 @@ class _Connection(web.RequestHandler):
     def __init__(self, server: web.Server, **options: Any) -> None:
         super().__init__(server, **options)
         self.idle = False
+        self.is_dropped = False
         self.descriptor = -1
         self.unread_body = None
         self.tls_transport: asyncio.Transport | None = None
@@ -279,13 +322,28 @@ class _Connection(web.RequestHandler):
         if (sock := transport.get_extra_info("socket")) is not None:
             self.descriptor = sock.fileno()
         super().connection_made(transport)
+        if self.is_dropped:  # before it had a transport to close
+            self.force_close()
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self.tracker.remove(self)
         self.tls_transport = None
         super().connection_lost(exc)
 
+    def _refuse_early(self, data: bytes) -> bool:
+        # aiohttp has a pending waiter only while it has no pipelined request to respond to.
+        waiter, transport = getattr(self, "_waiter", None), self.transport
+        if waiter is None or waiter.done() or not self.idle or self.unread_body is not None:
+            return False
+        if transport is None or transport.get_write_buffer_size():
+            return False
+        if (refusal := self.tracker.screen.refusal(data, closes=False)) is not None:
+            transport.write(refusal)
+        return refusal is not None
+
     def data_received(self, data: bytes) -> None:
+        if self.tracker.screen.services and self._refuse_early(data):
+            return
         if self.idle and (self.unread_body is None or self.unread_body.is_eof()):
             self.idle = False
             self.tracker.mark_awaiting_head(self)
@@ -367,6 +425,7 @@ class Site(web.BaseSite):
             None if tls is None else lambda: tls.certificates.http_server,
         )
         connections.listener = self._server
+        self._server.refuses = connections.refuses
         self._connections = connections
 
     @property

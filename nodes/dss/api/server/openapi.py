@@ -22,6 +22,7 @@ from dss.api.common.auth import GUARDED_PREFIX
 from dss.api.common.permissions import ANY_TOKEN
 from dss.api.common.problem import JSON_TYPE, PROBLEM_TYPE
 from dss.api.common.routes import Route
+from dss.api.server.http_admission import is_controlled
 from dss.api.server.reference import cache, cluster, locks, queues
 from dss.api.server.reference.catalog import routes_by_role
 from dss.api.server.reference.json_schemas import Schema, body_schemas, parameter_schema
@@ -208,6 +209,8 @@ def _error_statuses(route: Route, roles: list[str], tokens: bool) -> set[int]:
         errors |= {400, 422}
     if route.request is not None:
         errors |= {413, 422}
+    if is_controlled(route):
+        errors.add(429)
     if len(roles) == 1:
         errors.add(421)
     if tokens and route.path.startswith(GUARDED_PREFIX):

@@ -149,6 +149,7 @@ class FastAcquire(_FastCommand):
         stream = self._locks.channel.stream
         if (
             stream.opened is None
+            or self._locks.channel.throttle.is_active
             or request.wait_s > waits.WAIT_MS_MAX / 1_000
             or not self._register(request, caller, holds)
         ):

@@ -71,11 +71,14 @@ class Locks:
         crowded, renewed_at = False, -1
         while True:
             try:
+                if fast is None and self.channel.throttle.is_active:
+                    await self.channel.throttle.wait(clock_s())
                 session = request.own if fast is None else fast.session
                 if session is None and not crowded:
                     session = self.pool.known_session(request.ttl_ms, owner)
                 if session is None:
-                    session = await self.pool.shared_session(request.ttl_ms, with_slot=crowded)
+                    with self.channel.stream.withholding():
+                        session = await self.pool.shared_session(request.ttl_ms, with_slot=crowded)
             except RETRYABLE as error:
                 delay_s = BACKOFF.delay_s(error=error)
                 if clock_s() + delay_s > until_s:
@@ -264,7 +267,7 @@ class Locks:
         try:
             await release.attempt()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE) as error:
-            self.owners.detach(held.owner)
+            self.owners.detach(held.owner, asyncio.current_task())
             self.pool.run_in_background(self._finish(release, held))
             if loss is not None and not isinstance(error, asyncio.CancelledError):
                 raise loss from error
@@ -279,7 +282,7 @@ class Locks:
     def release_in_background(self, held: Held, fast: FastRelease) -> None:
         """Finish a release whose caller was cancelled on the fast path."""
         self.owners.leaves(held)
-        self.owners.detach(held.owner)
+        self.owners.detach(held.owner, asyncio.current_task())
         release = _Release(held.session, held.owner, held.tokens, held)
         release.adopt(fast)
         self.pool.run_in_background(self._finish(release, held))

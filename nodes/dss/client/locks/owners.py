@@ -98,12 +98,15 @@ class Owners:
             if (held.owner, name) in self.taken:
                 self.taken[held.owner, name] = None
 
-    def detach(self, owner: str) -> None:
+    def detach(self, owner: str, likely_caller: object = None) -> None:
         """Retire the name `owner`: its task or thread gets a new one for later lock requests.
 
         Call this when a lock release is being retried in the background. The nodes may still list
         that lock under the old name, so reusing the name could make them report a false deadlock.
         """
+        if likely_caller is not None and self._of_caller.get(likely_caller) == owner:
+            del self._of_caller[likely_caller]  # Under overload, the search below is too slow.
+            return
         for reference in self._of_caller.keyrefs():  # a copy, because other threads add callers
             caller = reference()
             if caller is not None and self._of_caller.get(caller) == owner:

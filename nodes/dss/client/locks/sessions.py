@@ -8,9 +8,11 @@ import random
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from dss.base.errors import DssError, Indeterminate
+from dss.base.errors import DssError, Indeterminate, Overloaded
+from dss.base.overload import SHED_REASON
 from dss.base.redaction import scrubbed
 from dss.base.session_ids import short_id
+from dss.base.tasks import TaskSet
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.locks.channel import BACKOFF, LockChannel
@@ -42,6 +44,10 @@ RELEASE_OPS: Final = ("release", "downgrade")
 """The commands that can unblock other callers. A session limits how many of its commands are in
 flight, and when commands have to queue for that limit, these are sent first.
 """
+
+
+class _ShedError(Exception):
+    """An overloaded node has refused a command's only attempt."""
 
 
 class Holder(Protocol):
@@ -96,6 +102,7 @@ class Session:
         """The held locks, as (name, token), to check with the nodes, because a notification of
         their loss may have been missed when the connection changed.
         """
+        self._renewals = TaskSet()
         self._keepalive_due = asyncio.Event()
         self._task = asyncio.create_task(self._keep_alive(), name=f"dss-keepalive-{ttl_ms}")
 
@@ -133,30 +140,65 @@ class Session:
             Indeterminate: the outcome is still unknown 5 s after `until_s`.
             NoQuorum, Unavailable, Overloaded: the last attempt had no effect.
         """
-        window = self._window
+        started_s = clock_s() if first is None else first.started_s
+        while True:
+            if first is None and self._channel.throttle.is_active and op not in RELEASE_OPS:
+                try:
+                    # A numbered command holds up later ones, so it counts as the newest.
+                    await self._channel.throttle.wait(started_s + (1 if "seq" in args else 0))
+                except Overloaded:
+                    if (started_s := clock_s()) >= until_s:
+                        raise
+                    continue
+            try:
+                return await self._execute(op, args, until_s, ask_again, first)
+            except _ShedError:
+                # No node has recorded the number, and keeping it would hold up later commands.
+                self._window.done(args.pop("seq"))
+                first = None
+
+    async def _execute(
+        self,
+        op: str,
+        args: dict[str, Any],
+        until_s: float,
+        ask_again: Callable[[], None] | None,
+        first: FirstAttempt | None,
+    ) -> Any:
+        window, channel = self._window, self._channel
+        is_first = "seq" not in args or first is not None
         if "seq" not in args:
             is_release = op in RELEASE_OPS
             seq = window.take(is_release, ask_again)
             if not seq:
                 queued_s = clock_s()
-                seq = await window.wait_for_number(is_release, ask_again, until_s)
+                try:
+                    with channel.stream.withholding():
+                        seq = await window.wait_for_number(is_release, ask_again, until_s)
+                except asyncio.CancelledError:
+                    if not self.lost:  # The queue for numbers is longer than its callers wait.
+                        channel.throttle.suspect_overload()
+                    raise
                 until_s += clock_s() - queued_s
             args["seq"], args["session"], args["ack"] = seq, self.id, window.floor
         elif first is not None and ask_again is not None:
             window.add_wait(args["seq"], ask_again)
 
         def should_retry(error: DssError, _: float, retry_at_s: float) -> bool:
+            nonlocal is_first
+            if is_first and error.extra.get("reason") == SHED_REASON:
+                raise _ShedError
+            is_first = False
             args["ack"] = window.floor  # each retry lets the nodes drop more stored results
             extra_s = RESOLVE_S if isinstance(error, Indeterminate) else 0.0
             return not self.lost and retry_at_s <= until_s + extra_s
 
-        channel = self._channel
         try:
             if "campaign" in args:
                 _, body = await channel.call_campaign(args, should_retry, first)
             else:
                 _, body = await channel.call_unchecked(op, args, should_retry, (), None, first)
-        except (*RETRYABLE, Indeterminate):
+        except (*RETRYABLE, Indeterminate, _ShedError):
             raise
         except Exception:  # the command is not retried, even if it could not be sent
             window.done(args["seq"])
@@ -187,6 +229,7 @@ class Session:
             return
         self.lost = True
         self._task.cancel()
+        self._renewals.cancel()
         self._window.close()
         holders, self.holders = list(self.holders.values()), {}
         for holder in holders:
@@ -221,19 +264,29 @@ class Session:
             await self._sleep(wait_s)
             sent_s = clock_s()
             wait_s = min(interval_s, BACKOFF.delay_s())
-            try:
-                async with asyncio.timeout(interval_s):
-                    await self._channel.keep_alive(self.id, silent_s)
-            except (*RETRYABLE, Indeterminate, TimeoutError):
+            # A slow keepalive is repeated but not abandoned, because its response still counts.
+            renewal = self._renewals.spawn(self._renew(silent_s))
+            await asyncio.wait([renewal], timeout=interval_s)
+            if not renewal.done() or not renewal.result():
                 continue
-            except DssError as error:
-                self.lose(error.message)
-                return
-            self.safe_until_s = sent_s + self.ttl_ms / 1_000 * (1 - DRIFT)
             with contextlib.suppress(DssError, TimeoutError):
                 async with asyncio.timeout(interval_s):
                     await self._verify_holds()
             wait_s = max(0.0, sent_s + interval_s - clock_s())
+
+    async def _renew(self, silent_s: float) -> bool:
+        """Send one keepalive, and return True if it has extended the session."""
+        sent_s, ttl_s = clock_s(), self.ttl_ms / 1_000
+        try:
+            async with asyncio.timeout(ttl_s):
+                await self._channel.keep_alive(self.id, silent_s)
+        except (*RETRYABLE, Indeterminate, TimeoutError):
+            return False
+        except DssError as error:
+            self.lose(error.message)
+            return False
+        self.safe_until_s = max(self.safe_until_s, sent_s + ttl_s * (1 - DRIFT))
+        return True
 
     async def _sleep(self, wait_s: float) -> None:
         """Sleep until the next keepalive is due, or until `hurry` requests an early one.

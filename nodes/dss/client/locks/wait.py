@@ -337,10 +337,19 @@ class LockWait:
         if self._granted is not None:
             await self._on_surplus_grant(self._granted)
 
+    async def _drop_unsent(self) -> bool:
+        """Cancel the requests that no node has accepted. Return True if others remain."""
+        unsent = [task for task, args in self._open.items() if "seq" not in args]
+        for task in unsent:
+            task.cancel()
+            del self._open[task]
+        await asyncio.gather(*unsent, return_exceptions=True)
+        return bool(self._open)
+
     async def _end(self, cancel: dict[str, Any]) -> None:
         if self._interrupted_args is not None and not self._session.lost:
             self._start_request(self._interrupted_args, clock_s())
-        while self._open and not self._session.lost:
+        while not self._session.lost and await self._drop_unsent():
             with contextlib.suppress(DssError):
                 await self._channel.call_once("cancel", cancel)
             done, _ = await asyncio.wait(

@@ -15,9 +15,11 @@ import asyncio
 import math
 from collections.abc import Callable, Container, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from dss.base.errors import DssError, Indeterminate, NoQuorum, Unavailable
+from dss.base.overload import MEMORY_REASON, is_shed
 from dss.base.redaction import scrub
 from dss.base.tasks import TaskSet
 from dss.client.affinity import Affinity, in_direct_call, to_io_thread
@@ -26,10 +28,12 @@ from dss.client.errors import RETRYABLE, error_of
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler, Response, Transport
 from dss.client.transport.detours import REFUSALS, Detour, Detours
+from dss.client.transport.http import HttpTransport
 from dss.client.transport.node_streams import NodeStreams
 from dss.client.transport.operations import OPERATIONS
 from dss.client.transport.retries import RETRY_S, Retries, ShouldRetry
 from dss.client.transport.stream import Stream
+from dss.client.transport.throttle import EXEMPT_OPS, Throttle
 
 HTTP_FALLBACK_S: Final = 5.0
 """How long the channel falls back to HTTP before it tries to open a WebSocket again."""
@@ -88,6 +92,11 @@ class FirstAttempt(NamedTuple):
         return self.outcome
 
 
+def _is_throttled(op: str, transport: Transport, retries: Retries | None) -> bool:
+    """Return True for a new first attempt. Retries have their own backoff and time limits."""
+    return retries is None and op not in EXEMPT_OPS and not isinstance(transport, FirstAttempt)
+
+
 class Channel:
     """Sends requests to the nodes of one role (lock, queue or cache), and retries them.
 
@@ -105,6 +114,11 @@ class Channel:
         self.direct: DirectTransport | None = None
         self.detours: Detours | None = None
         self.spares: NodeStreams | None = None
+        self.throttle = Throttle()
+        self._bulk_throttle = Throttle(MEMORY_REASON)
+        """It limits only the calls that were refused for their size, so small ones continue."""
+        if isinstance(http, HttpTransport):
+            http.on_congested = self.throttle.suspect_overload
         self._role = role
         self._http = http
         self._affinity = affinity
@@ -174,7 +188,7 @@ class Channel:
             with suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
                     return await self.call_unchecked(
-                        op, args, should_retry, accept, on_late_response, first
+                        op, args, should_retry, accept, on_late_response, first, deadline_s
                     )
         raise CallTimeoutError
 
@@ -188,6 +202,8 @@ class Channel:
         """Make one attempt in the calling thread, if possible. See `DirectTransport.request`."""
         stream = self.interceptor.stream_for(op, args)
         if stream is None or self.direct is None:
+            return None
+        if self.throttle.is_active and op not in EXEMPT_OPS:
             return None
         if self.detours and self.detours.routes and self.detours.remembered(op, args):
             return None
@@ -205,11 +221,13 @@ class Channel:
         accept: Container[int] = (),
         on_late_response: LateResponseHandler | None = None,
         first: FirstAttempt | None = None,
+        deadline_s: float = math.inf,
     ) -> Response:
         """Send a request like `call`, without checking that this is the client's event loop.
 
         Args:
             first: the request's first attempt, if it has already been made.
+            deadline_s: when the caller's timeout cancels this call.
         """
         transport: Transport
         if first is None:
@@ -217,19 +235,36 @@ class Channel:
             transport = self._http if self._http_until_s and self._uses_http() else self.interceptor
         else:
             started_s, transport = first.started_s, first
-        retries, detours, attempt_s = None, self.detours, started_s
+        retries, detours, attempt_s, throttle = None, self.detours, started_s, self.throttle
         try:
             while True:
                 if detours and detours.routes:
                     transport = self._rerouted(transport, op, args, attempt_s)
+                is_throttled = throttle.is_active and _is_throttled(op, transport, retries)
+                # A lock session waits before it numbers a command, which would hold up later ones.
+                if is_throttled and "seq" not in args:
+                    await throttle.wait(started_s, deadline_s)
                 try:
-                    response = await transport.request(op, args, on_late_response)
+                    if is_throttled:
+                        attempt = partial(transport.request, op, args, on_late_response)
+                        response = await throttle.send(attempt)
+                    else:
+                        response = await transport.request(op, args, on_late_response)
                     if retries is not None:
                         response = retries.adjusted(response)
                         if self.spares and response[0] < 400:
                             self.spares.note_success(transport, args)
                     if response[0] < 400 or response[0] in accept:
                         return response
+                    if (
+                        retries is None
+                        and op not in EXEMPT_OPS
+                        and (limit := self._activated_by(response))
+                    ):
+                        throttle = limit
+                        if "seq" not in args:
+                            transport = self._http if self._uses_http() else self.interceptor
+                            continue
                     raise error_of(*response)
                 except (Indeterminate, *RETRYABLE) as error:
                     if other := self._alternative(transport, error, attempt_s):
@@ -251,6 +286,14 @@ class Channel:
         except BaseException as error:
             scrub(error)
             raise
+
+    def _activated_by(self, response: Response) -> Throttle | None:
+        """Activate and return the throttle for a refusal by a node's admission control, if any."""
+        for throttle in (self.throttle, self._bulk_throttle):
+            if is_shed(response, throttle.reason):
+                throttle.activate()
+                return throttle
+        return None
 
     def check_caller(self) -> None:
         """Raise Closed unless the caller runs on the client's event loop."""
@@ -312,6 +355,8 @@ class Channel:
     async def close(self) -> None:
         """Wait briefly for the background tasks, then fail pending requests and disconnect."""
         await self._background_tasks.wait(RETRY_S)
+        self.throttle.close()
+        self._bulk_throttle.close()
         await self.stream.close()
         if self.spares:
             await self.spares.close()

@@ -15,9 +15,18 @@ from aiohttp.connector import Connection
 from yarl import URL
 
 from dss.base import error_text
-from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavailable, WrongRole
+from dss.base.errors import (
+    DssError,
+    Indeterminate,
+    Invalid,
+    NoQuorum,
+    Overloaded,
+    Unavailable,
+    WrongRole,
+)
 from dss.base.installation import WrongInstallation
 from dss.base.trust import system_context
+from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed, describe_error, error_of, unreachable
 from dss.client.transport import health
 from dss.client.transport.base import LateResponseHandler, Response
@@ -26,10 +35,15 @@ from dss.client.transport.hedging import note_connected
 from dss.client.transport.http_codecs import JSON, Parts, Reply
 from dss.client.transport.http_watch import HttpWatch
 from dss.client.transport.operations import OPERATIONS
+from dss.client.transport.throttle import SLOW_S
 
 RESPONSE_TIMEOUT_S: Final = 10.0
 """How long a response may stall, or take to begin after the upload and the request's `wait_ms`."""
 CONNECT_S: Final = 2.0
+CONGESTED_REQUESTS: Final = 16
+"""A slow response beside this many other requests is a sign of overload. The client must not wait
+for a refusal, because opening a connection for each further request can take all of a node's CPU.
+"""
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _system_context: Final = functools.cache(system_context)
 
@@ -96,6 +110,8 @@ class HttpTransport:
         self._failed = False
         """True if the last request failed, so the node list is refreshed before the next one."""
         self._node_id = ""
+        self._in_flight = 0
+        self.on_congested: Callable[[], None] = lambda: None
 
     def to_node(self, node_id: str) -> HttpTransport:
         """Return a transport that sends its requests to this node only."""
@@ -120,7 +136,15 @@ class HttpTransport:
             raise Invalid(
                 f"{operation.method} {path}: the request cannot be encoded: {error}"
             ) from error
-        reply = await self._send(operation.method, path, parts, (op, args))
+        sent_s = clock_s()
+        self._in_flight += 1
+        try:
+            reply = await self._send(operation.method, path, parts, (op, args))
+        finally:
+            self._in_flight -= 1
+        is_slow = clock_s() - sent_s > SLOW_S + health.wait_s(self._role, op, args)
+        if is_slow and self._in_flight >= CONGESTED_REQUESTS:
+            self.on_congested()
         return reply.status, operation.codec.decode(reply) if reply.status < 300 else _document(
             reply
         )
@@ -156,6 +180,8 @@ class HttpTransport:
                 continue
             if reply.status < 300 or _is_negative_result(reply, method, path):
                 self._nodes.prefer(role, url)
+                return reply
+            if reply.status == Overloaded.status and "reason" in (_document(reply) or ()):
                 return reply
             if reply.status == 404 and _document(reply) is None:
                 reasons[url] = "HTTP 404 from a server that is not a DSS node"

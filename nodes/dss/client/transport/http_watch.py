@@ -34,6 +34,9 @@ class HttpWatch:
         self._nodes = nodes
         self._abandoned: dict[str, int] = {}
         """How many attempts of each operation were abandoned at a proxy since one was quick."""
+        self._served: tuple[str, object] | None = None
+        self._served_s = 0.0
+        """The URL and the queue of the latest request that a node has served, and its time."""
 
     async def run(
         self,
@@ -69,6 +72,9 @@ class HttpWatch:
                 stop()
         if not isinstance(pending, asyncio.Task):
             self._abandoned.pop(request[0], None)
+        if reply.status < 500:
+            self._served = url, request[1].get("queue")
+            self._served_s = clock_s()
         return reply
 
     async def _wait_for_fault(self, url: str, request: health.Request) -> None:
@@ -96,6 +102,11 @@ class HttpWatch:
                     other.cancel()
                 self._abandoned[op] = abandoned + 1
                 return
+            is_recent = clock_s() - self._served_s < health.SUSPECT_S
+            if is_recent and self._served == (url, args.get("queue")):
+                # The node is only busy, and a probe for each late request would multiply its load.
+                await asyncio.sleep(health.TICK_S)
+                continue
             if await self._is_faulty(url, path, is_retryable):
                 nodes.health[role].avoid(url)
                 return

@@ -14,6 +14,7 @@ import msgspec
 
 from dss.base.errors import Indeterminate, Invalid, TooLarge
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
+from dss.base.overload import BACKLOG_OP
 from dss.base.websocket import PROGRESS
 from dss.client.clock import clock_s
 from dss.client.transport import health
@@ -76,6 +77,8 @@ class Link:
         self._timer: asyncio.TimerHandle | None = None
         self._ticked_s = clock_s()
         self._read_s = end.last_read_s
+        self._unsent = 0
+        self._abandoned: set[int] = set()
         self._awaited_pong = b""
         """After a freeze, the payload of the pong that proves the connection alive. Other input
         proves nothing, because it may have arrived long ago.
@@ -134,6 +137,15 @@ class Link:
                 self._check()
 
         self.end.loop.call_later(within_s, check, self.end.last_read_s)
+
+    def report_backlog(self, unsent: int) -> None:
+        """Tell the node how many requests wait in the client, and which ones it need not start."""
+        if not self.usable_until_s or not self.opened.has_admission:
+            return
+        abandoned = {each for each, request in self.sent.items() if request[1].done()}
+        if (new := abandoned - self._abandoned) or unsent != self._unsent:
+            self._send((BACKLOG_OP, {"unsent": unsent, "abandoned": list(new)}))
+        self._unsent, self._abandoned = unsent, abandoned
 
     def is_suspect(self) -> bool:
         """Return True if the node is unresponsive, counting the input since the last tick."""

@@ -18,6 +18,7 @@ import msgspec
 from dss.base.compact_encoding import sent_ids
 from dss.base.errors import DssError, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, COMPACT_BATCH_ITEMS_MIN
+from dss.base.overload import is_shed
 from dss.client.clock import clock_s
 from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.stream import Stream
@@ -107,7 +108,8 @@ class SendBatcher:
         for send, response in zip(sends, _split_response(status, body, len(sends)), strict=True):
             if send[1].done():
                 continue
-            if 400 <= response[0] < 500:  # the send had no effect, and may succeed on its own
+            # The send had no effect, and may succeed on its own.
+            if 400 <= response[0] < 500 and not is_shed(response):
                 refused.append(send)
             else:
                 send[1].set_result(response)

@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 import aiohttp
@@ -23,6 +24,7 @@ from dss.base.limits import (
     STREAM_IN_FLIGHT_MAX,
     STREAM_MESSAGE_BYTES_MAX,
 )
+from dss.base.overload import URGENT_OPS
 from dss.base.redaction import scrubbed
 from dss.base.trust import client_context
 from dss.base.websocket import GOING_AWAY, WebSocketConnection
@@ -108,6 +110,11 @@ class Stream:
         self._last_id = 0
         self._waiting: deque[InFlight] = deque()
         self._sent: dict[int, InFlight] = {}
+        self._checked_id = 0
+        """The queued requests up to this id have been checked for urgent ones."""
+        self._cancelled = 0
+        """How many queued requests were cancelled since the queue was last empty."""
+        self._withheld = 0
         self._flush_scheduled = False
         """True if sending the queued requests is scheduled for the next event loop iteration."""
         self._send_at_once = False
@@ -233,6 +240,15 @@ class Stream:
             self._start_connecting()
         return future
 
+    @contextmanager
+    def withholding(self) -> Iterator[None]:
+        """Count a call that must wait for earlier requests in the backlog that the node learns."""
+        self._withheld += 1
+        try:
+            yield
+        finally:
+            self._withheld -= 1
+
     def move_when_idle(self, endpoints: Sequence[str]) -> None:
         """Switch to the first working node of `endpoints`, once no request is in flight."""
         self._move_to = endpoints
@@ -303,7 +319,7 @@ class Stream:
                 self._fail_waiting(error)
 
     def _attach(self, link: Link) -> None:
-        self.link, self._end, self._sent = link, link.end, link.sent
+        self.link, self._end, self._sent, self._checked_id = link, link.end, link.sent, 0
         self.opened, self.endpoint = link.opened, link.endpoint
         link.end.closed.add_done_callback(lambda closed: self._on_closed(link, closed.result()))
         self.installation.on_reset.add(link.end.abort)
@@ -321,6 +337,9 @@ class Stream:
         for callback in self.on_tick:
             callback()
         link, task = self.link, self._replacing
+        if link is not None:
+            self._cancelled = self._cancelled if self._waiting else 0
+            link.report_backlog(len(self._waiting) + self._cancelled + self._withheld)
         if link is not None and link.watchdog.is_suspect:
             if task is None or task.done():
                 self._replacing = asyncio.create_task(self._replace(link), name="dss-failover")
@@ -398,15 +417,31 @@ class Stream:
         if not end.is_open or clock_s() >= link.usable_until_s:
             return
         while self._waiting and end.unsent_bytes <= UNSENT_BYTES_MAX:
-            batch = self._take_batch()
+            batch = self._take_batch(STREAM_IN_FLIGHT_MAX - 1)  # One is reserved for the probe.
             if batch is None:
-                return
+                break
             end.send(batch)
+        if self._waiting:
+            self._expedite(link)
 
-    def _take_batch(self) -> bytes | None:
+    def _expedite(self, link: Link) -> None:
+        """Let the urgent requests, such as keepalives, overtake those that must stay queued."""
+        waiting, unchecked = self._waiting, []
+        while waiting and waiting[-1][0] > self._checked_id:
+            unchecked.append(waiting.pop())
+        self._checked_id = self._last_id
+        urgent = [each for each in unchecked if each[3] in URGENT_OPS]
+        waiting.extend(each for each in reversed(unchecked) if each[3] not in URGENT_OPS)
+        waiting.extendleft(urgent)
+        if link.opened.has_admission and link.end.unsent_bytes <= 2 * UNSENT_BYTES_MAX:
+            live = sum(not each[1].done() for each in urgent)
+            if batch := self._take_batch(min(len(self._sent) + live, 2 * STREAM_IN_FLIGHT_MAX - 2)):
+                link.end.send(batch)
+
+    def _take_batch(self, in_flight_max: int) -> bytes | None:
         """Dequeue as many requests as the limits allow and encode them as one message, if any."""
         waiting, sent = self._waiting, self._sent
-        capacity = STREAM_IN_FLIGHT_MAX - len(sent) - 1  # One is reserved for the probe.
+        capacity = in_flight_max - len(sent)
         size = HEADER_BYTES
         pieces: list[bytes] = []
         while waiting and len(pieces) < capacity:
@@ -418,6 +453,7 @@ class Stream:
             waiting.popleft()
             if future.done():  # the caller was cancelled before the request was sent
                 size -= len(item)
+                self._cancelled += 1
                 continue
             sent[request_id] = entry
             pieces.append(item)

@@ -17,6 +17,7 @@ from yarl import URL
 
 from dss.base.installation import INSTALLATION_HEADER
 from dss.base.limits import STREAM_OUTBOX_BYTES_MAX
+from dss.base.overload import ADMISSION_HEADER
 from dss.base.websocket import WebSocketConnection, accept_key
 
 CLOSE_S: Final = 1.0
@@ -63,6 +64,11 @@ class Opened:
     def installation(self) -> str:
         """The installation id that the node reported in the handshake, or ""."""
         return self._response.headers.get(INSTALLATION_HEADER, "")
+
+    @property
+    def has_admission(self) -> bool:
+        """True if the node sent ADMISSION_HEADER."""
+        return ADMISSION_HEADER in self._response.headers
 
     def release(self) -> None:
         self.end.abort()

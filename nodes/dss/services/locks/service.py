@@ -14,13 +14,10 @@ from typing import Any, Final, Protocol, get_args
 
 import msgspec
 
-from dss.base.errors import DssError, Invalid, Overloaded
+from dss.base.errors import DssError, Invalid
 from dss.base.ids import LOCK_GROUP
 from dss.base.levels import HOLDERS_LEVEL
-from dss.base.limits import (
-    BATCH_ITEMS_MAX,
-    STREAM_IN_FLIGHT_MAX,
-)
+from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.tasks import TaskSet
 from dss.core.locks.commands import (
     CLIENT_CODEC,
@@ -37,7 +34,7 @@ from dss.core.locks.commands import (
     Write,
 )
 from dss.core.machine import Result, join_items, strip_array_header
-from dss.engine.ports import Consensus, Sink, StreamSink
+from dss.engine.ports import Consensus, Sink
 from dss.observe.metrics import Registry
 from dss.services.locks.disconnects import DisconnectCleanup, Waiting
 from dss.services.locks.events import LockEvents, Watcher
@@ -54,7 +51,7 @@ _WAITING: Final = frozenset(get_args(Waiting))
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class LockSink(StreamSink, Watcher, Subscriber, Protocol):
+class LockSink(Watcher, Subscriber, Protocol):
     """A client's WebSocket connection, as the lock service uses it. See api/locks/stream.py."""
 
     def track_wait(self, request_id: int, command: Waiting) -> None:
@@ -172,29 +169,25 @@ class LockService:
     def submit_stream(
         self,
         sink: LockSink,
-        payload: bytes,
+        requests: Sequence[tuple[int, str, msgspec.Raw]],
+        payload: bytes | None = None,
         decode: Callable[[str, msgspec.Raw], Any] = CLIENT_CODEC.decode_args,
         process: str = "",
     ) -> None:
-        """Process one WebSocket message: a msgpack array of `[request_id, op, args]` requests.
+        """Execute a stream's requests, each of which is `(request_id, op, args)`.
 
         If every request is a valid write, the client's bytes are proposed without re-encoding.
 
         Args:
+            payload: the encoded requests, if they are a whole message.
             decode: returns the command for an op and its args, or raises DssError to refuse it.
             process: the client's `host:pid`, to record in its new sessions.
-
-        Raises:
-            Invalid: the message is malformed or has unusable request ids. The caller must close the
-                stream.
         """
-        triples = CLIENT_CODEC.split(payload)
-        admitted = sink.take([triple[0] for triple in triples])
-        untouched = admitted == len(triples)
+        untouched = True
         request_ids: list[int] = []
         commands: list[Write] = []
         reads: list[tuple[int, Read]] = []
-        for request_id, op, args in triples if untouched else triples[:admitted]:
+        for request_id, op, args in requests:
             try:
                 command = decode(op, args)
             except DssError as error:
@@ -224,9 +217,8 @@ class LockService:
             request_ids.append(request_id)
             commands.append(command)
         if untouched:
-            _, items = strip_array_header(payload)
+            _, items = strip_array_header(payload or _encode(requests))
         else:
-            _reject_overloaded(sink, triples[admitted:])
             sink.flush()
             encode = CLIENT_CODEC.encode_item
             items = b"".join(map(encode, request_ids, commands))
@@ -296,17 +288,6 @@ def _keyed(command: Write | Break, key: str) -> Keyed:
     digest = blake2b(request, digest_size=16).digest()
     [(_, op, args)] = KEYED_CODEC.split(join_items(1, [item]))
     return Keyed(key, digest, op, args)
-
-
-def _reject_overloaded(sink: Sink, triples: Sequence[tuple[int, str, msgspec.Raw]]) -> None:
-    if not triples:
-        return
-    body = Overloaded(
-        f"more than {STREAM_IN_FLIGHT_MAX} requests in flight on this stream: wait for responses",
-        retry_after_ms=100,
-    ).body()
-    for request_id, _, _ in triples:
-        sink.respond(request_id, Overloaded.status, body)
 
 
 def _validated(command: Any) -> Any:

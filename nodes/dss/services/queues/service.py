@@ -14,6 +14,7 @@ from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Delivered, QueueSettings
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.resources import Resources
+from dss.services.admission.control import AdmissionControl
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admin.busiest_keys import BusiestKeys
 from dss.services.queues.admin.dead_letters import Group, Letters
@@ -29,7 +30,6 @@ from dss.services.queues.payloads import PayloadLoader
 from dss.services.queues.polls import Polls
 from dss.services.queues.receive.consumers import NO_CLIENT, Client, Consumers
 from dss.services.queues.receive.downlinks import Downlinks
-from dss.services.queues.receive.receive_budget import ReceiveBudget
 from dss.services.queues.receive.receiver import Receiver, ReceiveRequest
 from dss.services.queues.receive.settlements import Settlements
 from dss.services.queues.registry import PRESERVED_SETTINGS, Registry
@@ -41,7 +41,7 @@ from dss.services.queues.replicas.reconcile import Reconciler
 from dss.services.queues.scheduler import Scheduler
 from dss.services.queues.send.admission import Admission
 from dss.services.queues.send.queue_limits import QueueLimits
-from dss.services.queues.send.send_window import SendWindow
+from dss.services.queues.send.request_limits import limit_requests
 from dss.services.queues.send.sender import Sender
 from dss.services.queues.types import AnyMessage, Counts, Leased, Outcome, count_succeeded
 from dss.transport.ports import Transport
@@ -63,6 +63,7 @@ class QueueService:
         config: NodeConfig,
         resources: Resources,
         seeds: Seeds | None = None,
+        requests: AdmissionControl | None = None,
     ) -> None:
         partitions = self.partitions = Partitions(
             consensus, transport, view, config, self._became_ready, self._release_orphaned, seeds
@@ -102,20 +103,22 @@ class QueueService:
         self._view = view
         self.unix_ms = consensus.unix_ms
         self.restorer = Restorer(partitions, view, self._registry, self._maintenance, self.unix_ms)
-        budget = ReceiveBudget(resources, lambda: self.capacity.largest_copy)
+        requests = self.requests = requests or AdmissionControl()
+        limit_requests(requests, self.capacity, lambda: len(view.queue_nodes))
         self.payloads = PayloadLoader(consensus, partitions.machines)
         self._receiver = Receiver(
             transport,
             partitions,
             self.polls,
             self._scheduler,
-            budget,
+            requests.memory,
             self.payloads,
             config.node_id,
         )
-        window = SendWindow(self.capacity, lambda: len(view.queue_nodes))
         self._limits = QueueLimits(transport, partitions)
-        self._sender = Sender(partitions, self._registry, self._scheduler, window, self._limits)
+        self._sender = Sender(
+            partitions, self._registry, self._scheduler, requests.writes, self._limits
+        )
         self._peeker = Peeker(transport, self.partitions, self.payloads)
         self.busiest_keys = BusiestKeys(transport, partitions, self.payloads)
         self.moves = Moves(

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import msgspec
 import pytest
 from cache_streams import Setting, run_with_cache_streams
+from packed_commands import requests_of
 from raw_stream import RawStream
 from waiting import until
 
@@ -130,13 +130,13 @@ def test_hit__is_served_synchronously_by_submit(tmp_path: Path) -> None:
         assert service.lookup("hot") is not None
         connection = FakeConnection()
         stream = CacheStream(service, connection)  # type: ignore[arg-type]
-        payload = msgpack([[1, "get", {"key": "hot"}], [2, "get_many", {"keys": ["hot"]}]])
-        stream.submit(payload)
+        requests = requests_of([[1, "get", {"key": "hot"}], [2, "get_many", {"keys": ["hot"]}]])
+        stream.submit(requests, None)
         [frame] = connection.frames  # nothing has run but submit
         assert [(number, status) for number, status, _ in frame] == [(1, 200), (2, 200)]
         assert frame[0][2].value == b"1"
         await one.one("set", key="hot", value=b"2")  # invalidates the copy
-        stream.submit(msgpack([[3, "get", {"key": "hot"}]]))
+        stream.submit(requests_of([[3, "get", {"key": "hot"}]]), None)
         await until(lambda: len(connection.frames) > 1)
         assert connection.frames[1][0][2].value == b"2"
 
@@ -147,13 +147,9 @@ class FakeConnection:
     """The part of a StreamConnection that StreamDispatcher uses."""
 
     def __init__(self) -> None:
-        self.app = {}
         self.caller = Caller(None, "127.0.0.1", AuditLog())
         self.pending: list[Any] = []
         self.frames: list[list[Any]] = []
-
-    def take(self, request_ids: list[int]) -> int:
-        return len(request_ids)
 
     def respond(self, *response: Any) -> None:
         self.pending.append(response)
@@ -162,10 +158,6 @@ class FakeConnection:
         if self.pending:
             self.frames.append(self.pending)
             self.pending = []
-
-
-def msgpack(value: Any) -> bytes:
-    return msgspec.msgpack.encode(value)
 
 
 def test_many_requests_of_one_message__few_frames(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from dss.api.common.stream import (
     evict_streams,
     session_handler,
 )
-from dss.base.errors import Invalid, NoQuorum
+from dss.base.errors import NoQuorum
 from dss.base.websocket import BINARY, frame
 
 PATH = "/v1/x:stream"
@@ -42,14 +42,11 @@ class Echo:
         self.connection = connection
         self.ended = 0
 
-    def submit(self, payload: bytes) -> None:
+    def submit(self, requests: Any, payload: bytes | None) -> None:
         connection = self.connection
-        for request_id, op, args in msgspec.msgpack.decode(payload):
-            connection.take([request_id])
+        for request_id, op, args in requests:
             if op == "bug":
                 raise RuntimeError("a bug")
-            if op == "wrong":
-                raise Invalid("not the protocol")
             if op != "never":
                 connection.respond(request_id, 200, args)
             if op == "unsaid":
@@ -130,9 +127,19 @@ async def test_bug_in_a_service__closes_its_connection_with_1011_and_no_other(
 
 
 @scenario
+async def test_message_that_is_not_the_protocol__1007(setting: Setting) -> None:
+    nested = b"\x91\x93\x01\xa1x" + 1_000_000 * b"\x91" + b"\x00"
+    for payload in (b"", b"\xc1", pack({}), pack([1]), pack([[1, "x"]]), pack([]) + b"x", nested):
+        async with setting.http.ws_connect(PATH) as ws:
+            await ws.send_bytes(payload)
+            assert await next_responses(ws) == 1007
+
+
+@scenario
 async def test_message_after_a_refused_one__is_not_processed(setting: Setting) -> None:
     async with setting.http.ws_connect(PATH) as ws:
-        await ws.send_bytes(pack([[1, "never", None], [2, "wrong", None]]))
+        await ws.send_bytes(pack([[1, "never", None]]))
+        await ws.send_bytes(pack([[1, "echo", None]]))
         await ws.send_bytes(pack([[3, "echo", None]]))
         assert await next_responses(ws) == 1007
     await until(lambda: setting.sessions[0].ended)

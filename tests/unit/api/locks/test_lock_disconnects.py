@@ -8,7 +8,7 @@ from fake_transport import FakeTransport
 from lock_fakes import FakeConsensus, ListSink
 from lock_server import keyed, post, server, session_of
 from machine_world import sid
-from packed_commands import acquire, create, pack
+from packed_commands import acquire, create, requests_of
 from waiting import run, until
 
 from dss.api.locks import routes as api
@@ -154,12 +154,12 @@ def test_stream_breaks_before_its_grant__it_is_released_unless_it_has_a_seq(seq)
         consensus = FakeConsensus()
         service = LockService(consensus, FakeTransport(), read_timeout_ms=50)
         holder, stream = ListSink(), LockStream(service, ListSink())
-        service.submit_stream(holder, pack([create(1, 1), acquire(2, 1), create(3, 2)]))
-        stream.submit(pack([acquire(4, 2, wait_ms=30_000, seq=seq)]))
+        service.submit_stream(holder, requests_of([create(1, 1), acquire(2, 1), create(3, 2)]))
+        stream.submit(requests_of([acquire(4, 2, wait_ms=30_000, seq=seq)]), None)
         stream.end()
         token = holder.responses[2][1]["token"]
         release = {"session": sid(1), "name": "a", "token": token}
-        service.submit_stream(holder, pack([[5, "release", release]]))
+        service.submit_stream(holder, requests_of([[5, "release", release]]))
         assert consensus.lock_machine.held == 1
         await asyncio.sleep(0.15)
         assert consensus.lock_machine.held == seq

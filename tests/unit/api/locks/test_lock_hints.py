@@ -3,7 +3,7 @@
 import pytest
 from fake_transport import FakeTransport
 from lock_fakes import FakeConsensus, ListSink
-from packed_commands import pack
+from packed_commands import requests_of
 from waiting import run
 
 from dss.api.locks.stream import HINT_EVERY_MESSAGES, LockStream
@@ -26,7 +26,7 @@ def test_leaders_seen_by_lock_1__each_other_node_is_hinted_once(wants_hints, lea
         for leader in leaders:
             consensus.leader = leader
             for _ in range(HINT_EVERY_MESSAGES):
-                stream.submit(pack([]))
+                stream.submit(requests_of([[1, "unknown", {}]]), None)
         assert sink.pushed == [{"event": "leader_hint", "leader": leader} for leader in hinted]
 
     run(scenario())

@@ -24,6 +24,7 @@ from packed_commands import acquire, pack
 from waiting import until
 
 from dss.api.common import stream as stream_module
+from dss.api.common import stream_admission
 from dss.api.common.auth import Guard
 from dss.api.common.stream import close_streams
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
@@ -200,7 +201,7 @@ async def test_stream_id_reused_while_in_flight__closed_with_1007(consensus, htt
 
 
 def test_stream_beyond_the_in_flight_limit__429_per_item_until_requests_complete(monkeypatch):
-    monkeypatch.setattr(stream_module, "STREAM_IN_FLIGHT_MAX", 4)
+    monkeypatch.setattr(stream_admission, "STREAM_IN_FLIGHT_MAX", 4)
 
     @scenario
     async def run(consensus, http, app):
@@ -223,12 +224,13 @@ def test_stream_client_that_does_not_read__cut_off_while_others_are_served(monke
     @scenario
     async def run(consensus, http, app):
         _, writer = await handshake(http)
-        payload = pack([[n, "acquire", {"session": "s", "name": "a"}] for n in range(1, 2_000)])
-        frame = b"\x82\xfe" + len(payload).to_bytes(2, "big") + bytes(4) + payload
 
         async def talk_without_listening():
-            for _ in range(400):  # 300 KB of responses each: overflows the socket buffers
-                writer.write(frame)
+            # 300 KB of responses each: overflows the socket buffers
+            for first in range(1, 800_000, 2_000):
+                args = {"session": "s", "name": "a"}
+                payload = pack([[first + n, "acquire", args] for n in range(1_800)])
+                writer.write(b"\x82\xfe" + len(payload).to_bytes(2, "big") + bytes(4) + payload)
                 await writer.drain()
 
         with pytest.raises(ConnectionError):

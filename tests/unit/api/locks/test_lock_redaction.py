@@ -3,13 +3,12 @@
 import asyncio
 from hashlib import sha256
 
-import msgspec
 import pytest
 from fake_transport import FakeTransport
 from lock_fakes import FakeConsensus, ListSink
 from lock_server import get, post, server, session_of
 from machine_world import World, sid
-from packed_commands import acquire, create, pack
+from packed_commands import acquire, create, requests_of
 from waiting import until
 
 from dss.api.common.auth import Guard
@@ -89,11 +88,15 @@ def test_stream__deadlocks_and_descriptions_show_short_ids():
         service = LockService(FakeConsensus(), FakeTransport(), read_timeout_ms=50)
         sink = ListSink()
         stream = LockStream(service, sink)
-        stream.submit(pack([create(1, 1), create(2, 2), acquire(3, 1), acquire(4, 2, "b")]))
-        stream.submit(pack([acquire(5, 1, "b", wait_ms=5_000), acquire(6, 2, wait_ms=5_000)]))
+        stream.submit(
+            requests_of([create(1, 1), create(2, 2), acquire(3, 1), acquire(4, 2, "b")]), None
+        )
+        stream.submit(
+            requests_of([acquire(5, 1, "b", wait_ms=5_000), acquire(6, 2, wait_ms=5_000)]), None
+        )
         assert sink.responses[6][1]["code"] == "deadlock"
         assert sid(1) not in str(sink.responses[6])
-        stream.submit(pack([[7, "get", {"name": "a"}], [8, "explain", {"name": "b"}]]))
+        stream.submit(requests_of([[7, "get", {"name": "a"}], [8, "explain", {"name": "b"}]]), None)
         await asyncio.sleep(0.01)
         assert sink.responses[7][1]["holders"][0]["session"] == sid(1)[:8]
         assert sid(2) not in str(sink.responses[8])
@@ -161,9 +164,9 @@ def test_many_reads_in_one_message__yield_to_the_event_loop(monkeypatch):
 
     async def scenario():
         service, sink = LockService(FakeConsensus(), FakeTransport()), ListSink()
-        service.submit_stream(sink, pack([create(1, 1), acquire(2, 1)]))
+        service.submit_stream(sink, requests_of([create(1, 1), acquire(2, 1)]))
         reads = [[rid, "verify", {"name": "a", "token": 1}] for rid in range(10, 30)]
-        service.submit_stream(sink, msgspec.msgpack.encode([*reads, [30, "list", {}]]))
+        service.submit_stream(sink, requests_of([*reads, [30, "list", {}]]))
         iterations = 0
         while 30 not in sink.responses:
             iterations += 1

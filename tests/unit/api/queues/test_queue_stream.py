@@ -13,7 +13,6 @@ from queue_servers import LONG_MS, Setting, run_with_queue_servers
 from raw_stream import RawStream
 from waiting import until
 
-from dss.api.common import stream_dispatch
 from dss.api.common.auth import Guard
 from dss.api.common.stream import drain_streams
 from dss.api.queues.stream import PATH
@@ -24,6 +23,7 @@ from dss.base.limits import BODY_BYTES_MAX, STREAM_IN_FLIGHT_MAX
 from dss.client import Message, connect
 from dss.config.nodes import TokenSpec
 from dss.core.queues.commands import QueueSettings
+from dss.services.admission import memory
 from dss.services.queues.types import SentRange
 
 
@@ -363,12 +363,12 @@ def test_too_many_requests_in_flight__the_rest_is_429() -> None:
 def test_too_many_bytes_in_flight__429_until_they_complete(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(stream_dispatch, "STREAM_IN_FLIGHT_BYTES_MAX", 1_000)
+    monkeypatch.setattr(memory, "STREAM_IN_FLIGHT_BYTES_MAX", 100_000)
 
     async def scenario(setting: Setting) -> None:
         stream = await setting.stream()
         await stream.one("queue.put", queue="q")
-        big = ("send", {"queue": "q", "body_bytes": b"x" * 900})
+        big = ("send", {"queue": "q", "body_bytes": b"x" * 90_000})
         for _ in range(3):
             responses = await stream.request_many(*[big] * 4)
             assert [status for status, _ in responses] == [201, 201, 429, 429]

@@ -86,6 +86,25 @@ def post(size: int, extra: bytes = b"") -> bytes:
 GET = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
+def test_node_stalls_while_it_accepts__every_request_gets_its_response(monkeypatch) -> None:
+    monkeypatch.setattr(connections, "HEAD_MS_MAX", 300)
+    create = connections.Connections.create_protocol
+
+    async def scenario(port: int) -> None:
+        loop = asyncio.get_running_loop()
+        clock = loop.time
+
+        def create_and_stall(self):
+            protocol = create(self)
+            loop.time = lambda: clock() + 5
+            return protocol
+
+        monkeypatch.setattr(connections.Connections, "create_protocol", create_and_stall)
+        assert b"200 OK" in await say(port, post(0, b"Connection: close\r\n"))
+
+    run_with_node(scenario)
+
+
 def test_request_head_never_arrives__connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "HEAD_MS_MAX", 300)
 

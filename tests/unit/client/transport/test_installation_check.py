@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import aiohttp
 import fake_node
-import msgspec
 import pytest
 from waiting import run
 
@@ -64,10 +63,9 @@ class Node:
         return result_response(200, {})
 
     def _session(self, connection):
-        def submit(payload):
-            for request_id, op, _ in msgspec.msgpack.decode(payload):
+        def submit(requests, payload):
+            for request_id, op, _ in requests:
                 self.writes += op == "send"
-                connection.take([request_id])
                 connection.respond(request_id, 200, {})
             connection.flush()
 

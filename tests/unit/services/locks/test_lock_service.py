@@ -5,7 +5,7 @@ import pytest
 from fake_transport import FakeTransport
 from lock_fakes import FakeConsensus, ListSink
 from machine_world import sid
-from packed_commands import acquire, create, pack
+from packed_commands import acquire, create, pack, requests_of
 from waiting import until
 
 from dss.base.errors import Invalid, NoQuorum
@@ -34,8 +34,8 @@ def service(consensus=None, transport=None):
 
 def test_message_of_valid_writes__is_proposed_without_reencoding():
     consensus, sink = FakeConsensus(), ListSink()
-    payload = pack([create(5, 1), acquire(9, 1)])
-    service(consensus).submit_stream(sink, payload)
+    items = [create(5, 1), acquire(9, 1)]
+    service(consensus).submit_stream(sink, requests_of(items), payload := pack(items))
     assert consensus.submitted == [payload[1:]]
     assert sink.responses[5] == (201, {"session": sid(1), "ttl_ms": 10_000})
     assert sink.responses[9][1]["token"] == 1
@@ -53,7 +53,7 @@ def test_invalid_items__are_rejected_individually_and_the_valid_ones_proposed():
         [6, "acquire", "not a map"],
         acquire(7, 1),
     ]
-    service(consensus).submit_stream(sink, pack(items))
+    service(consensus).submit_stream(sink, requests_of(items))
     responses = sink.responses
     assert [responses[rid][0] for rid in range(1, 8)] == [201, 422, 422, 422, 422, 422, 200]
     assert "wait_ms" in responses[2][1]["message"]
@@ -65,7 +65,7 @@ def test_invalid_items__are_rejected_individually_and_the_valid_ones_proposed():
 
 def test_message_of_only_invalid_items__nothing_is_submitted():
     consensus, sink = FakeConsensus(), ListSink()
-    service(consensus).submit_stream(sink, pack([[1, "nonsense", {}]]))
+    service(consensus).submit_stream(sink, requests_of([[1, "nonsense", {}]]))
     assert consensus.submitted == []
     assert sink.responses[1][0] == 422
 
@@ -73,37 +73,22 @@ def test_message_of_only_invalid_items__nothing_is_submitted():
 def test_session_created_without_an_id__gets_one_of_128_bits():
     consensus, sink = FakeConsensus(), ListSink()
     message = [[1, "session.create", {}], [2, "session.create", {"ttl_ms": 500}]]
-    service(consensus).submit_stream(sink, pack(message))
+    service(consensus).submit_stream(sink, requests_of(message))
     first, second = sink.responses[1][1], sink.responses[2][1]
     assert len(bytes.fromhex(first["session"])) == 16
     assert first["session"] != second["session"]
     assert second["ttl_ms"] == 500
 
 
-@pytest.mark.parametrize(
-    "payload", [b"", b"\xc1", pack({}), pack([1]), pack([[1, "acquire"]]), pack([]) + b"x"]
-)
-def test_payload_that_is_not_the_protocol__invalid(payload):
-    with pytest.raises(Invalid):
-        service().submit_stream(ListSink(), payload)
-
-
-def test_beyond_the_in_flight_limit__429_for_the_excess_only():
-    consensus, sink = FakeConsensus(), ListSink(capacity=2)
-    service(consensus).submit_stream(sink, pack([create(1, 1), create(2, 2), create(3, 3)]))
-    assert [sink.responses[rid][0] for rid in (1, 2, 3)] == [201, 201, 429]
-    assert sink.responses[3][1]["retry_after_ms"] > 0
-
-
 def test_waiting_acquire__completes_when_the_lock_is_released_elsewhere():
     consensus = FakeConsensus()
     locks = service(consensus)
     first, second = ListSink(), ListSink()
-    locks.submit_stream(first, pack([create(1, 1), acquire(2, 1)]))
-    locks.submit_stream(second, pack([create(1, 2), acquire(2, 2, wait_ms=5_000)]))
+    locks.submit_stream(first, requests_of([create(1, 1), acquire(2, 1)]))
+    locks.submit_stream(second, requests_of([create(1, 2), acquire(2, 2, wait_ms=5_000)]))
     assert 2 not in second.responses
     args = {"session": sid(1), "name": "a", "token": first.responses[2][1]["token"]}
-    locks.submit_stream(first, pack([[3, "release", args]]))
+    locks.submit_stream(first, requests_of([[3, "release", args]]))
     assert second.responses[2][1]["token"] == 2
 
 
@@ -111,7 +96,7 @@ def test_reads_in_a_message__one_round_for_all_of_them():
     async def scenario():
         consensus, sink = FakeConsensus(), ListSink()
         locks = service(consensus)
-        locks.submit_stream(sink, pack([create(1, 1), acquire(2, 1)]))
+        locks.submit_stream(sink, requests_of([create(1, 1), acquire(2, 1)]))
         message = [
             [3, "get", {"name": "a"}],
             [4, "list", {}],
@@ -119,7 +104,7 @@ def test_reads_in_a_message__one_round_for_all_of_them():
             [6, "session.get", {"session": sid(2)}],
             [7, "session.keepalive", {"session": sid(1)}],
         ]
-        locks.submit_stream(sink, pack(message))
+        locks.submit_stream(sink, requests_of(message))
         await asyncio.sleep(0.01)
         responses = sink.responses
         assert responses[3][1]["state"] == "held"
@@ -176,7 +161,7 @@ def test_query_that_an_older_leader_lacks__fails_without_the_rest_of_its_batch(n
         handlers[READ.name] = serve_like_level_3
         sink = ListSink()
         requests = [[1, "get", {"name": "a"}], [2, *newer], [3, "list", {}]]
-        at_follower.submit_stream(sink, pack(requests))
+        at_follower.submit_stream(sink, requests_of(requests))
         await until(lambda: len(sink.responses) == 3)
         assert sink.responses[1][1]["state"] == "free"
         assert (sink.responses[2][0], sink.responses[2][1]["code"]) == (409, "feature_level")
@@ -213,7 +198,9 @@ def test_read_without_a_leader__no_quorum_within_the_timeout(leader):
                 await locks.read(GetLock("a"))
         assert raised.value.retry_after_ms == 100
         sink = ListSink()
-        locks.submit_stream(sink, pack([[1, "get", {"name": "a"}], [2, "get", {"name": "b"}]]))
+        locks.submit_stream(
+            sink, requests_of([[1, "get", {"name": "a"}], [2, "get", {"name": "b"}]])
+        )
         await asyncio.sleep(0.2)
         assert [sink.responses[rid][0] for rid in (1, 2)] == [503, 503]
 
@@ -223,7 +210,7 @@ def test_read_without_a_leader__no_quorum_within_the_timeout(leader):
 def test_stop__cancels_reads_in_flight():
     async def scenario():
         locks = LockService(FakeConsensus(leader=None), FakeTransport(), read_timeout_ms=60_000)
-        locks.submit_stream(ListSink(), pack([[1, "get", {"name": "a"}]]))
+        locks.submit_stream(ListSink(), requests_of([[1, "get", {"name": "a"}]]))
         await asyncio.sleep(0)
         await locks.stop()
         assert len(asyncio.all_tasks()) == 1
@@ -278,7 +265,9 @@ def test_metrics__count_what_was_applied():
     locks = service(consensus)
     register_metrics(registry, locks)
     sink = ListSink()
-    locks.submit_stream(sink, pack([create(1, 1), create(2, 2), acquire(3, 1), acquire(4, 2)]))
+    locks.submit_stream(
+        sink, requests_of([create(1, 1), create(2, 2), acquire(3, 1), acquire(4, 2)])
+    )
     text = registry.render().decode()
     assert "dss_lock_grants_total 1.0" in text
     assert "dss_lock_timeouts_total 1.0" in text
@@ -293,7 +282,7 @@ def test_metrics__count_what_was_applied():
 def waiting(consensus, sink, locks, **more):
     """Make session 1 hold `a` and session 2 wait for it, as request 4."""
     items = [create(1, 1), acquire(2, 1), create(3, 2), acquire(4, 2, wait_ms=30_000, **more)]
-    locks.submit_stream(sink, pack(items))
+    locks.submit_stream(sink, requests_of(items))
     assert consensus.lock_machine.waiting == 1
 
 
@@ -334,7 +323,7 @@ def test_stream_breaks__the_wait_ends_unless_another_node_took_it_over(comes_bac
         unanswered = sink.tracked_waits
         waiting(consensus, sink, locks, seq=1)
         if comes_back:  # before this node notices that the stream is broken
-            locks.submit_stream(ListSink(), pack([acquire(1, 2, wait_ms=30_000, seq=1)]))
+            locks.submit_stream(ListSink(), requests_of([acquire(1, 2, wait_ms=30_000, seq=1)]))
             assert sink.responses[4][1]["code"] == "superseded"
         consensus.now_ms = 500
         locks.stream_ended(sink, unanswered)

@@ -27,6 +27,7 @@ from dss.base.tasks import TaskSet
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Delivered, Receive
+from dss.services.admission.memory import TransferMemory
 from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
 from dss.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
@@ -39,7 +40,6 @@ from dss.services.queues.receive.downlinks import (
     next_window,
 )
 from dss.services.queues.receive.receipt_secrets import receipt_secrets
-from dss.services.queues.receive.receive_budget import ReceiveBudget
 from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.scheduler import Scheduler
 from dss.services.queues.types import Leased, expand_batches, unknown_queue
@@ -121,7 +121,7 @@ class Receiver:
         partitions: Partitions,
         polls: Polls,
         scheduler: Scheduler,
-        budget: ReceiveBudget,
+        budget: TransferMemory,
         payloads: PayloadLoader,
         node_id: str,
     ) -> None:

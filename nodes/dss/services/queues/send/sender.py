@@ -33,12 +33,12 @@ from dss.core.queues.commands import (
 )
 from dss.core.queues.flow import needs_one_partition
 from dss.core.queues.sizes import messages_memory
+from dss.services.admission.writes import WriteWindow
 from dss.services.queues.registry import Registry
 from dss.services.queues.replicas.partitions import Partitions, gather_results
 from dss.services.queues.replicas.reconcile import configure
 from dss.services.queues.scheduler import AnySend, Scheduler
 from dss.services.queues.send.queue_limits import QueueLimits
-from dss.services.queues.send.send_window import SendWindow
 from dss.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
 
 STICKY_MESSAGES: Final = 100
@@ -108,7 +108,7 @@ class Sender:
         partitions: Partitions,
         registry: Registry,
         scheduler: Scheduler,
-        window: SendWindow,
+        window: WriteWindow,
         limits: QueueLimits,
     ) -> None:
         self._limits = limits

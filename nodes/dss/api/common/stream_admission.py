@@ -1,0 +1,240 @@
+"""Passes the requests of one WebSocket through the node's admission control."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from typing import Annotated, Any, Final, Protocol
+
+import msgspec
+
+from dss.base.errors import Invalid, Overloaded
+from dss.base.limits import KIB, SMALL_REQUEST_BYTES, STREAM_IN_FLIGHT_MAX
+from dss.base.overload import BACKLOG_OP, CANCEL_OP, URGENT_OPS
+from dss.base.websocket import WebSocketConnection
+from dss.core.machine import DECODE_ERRORS
+from dss.services.admission.control import ABANDONED, IN_FLIGHT, AdmissionControl
+from dss.services.admission.flows import Flow, Job
+from dss.services.admission.memory import LIGHT_BYTES
+
+Request = tuple[int, str, msgspec.Raw]
+"""A request's id, operation and encoded arguments."""
+
+JOB_REQUESTS_MAX: Final = 128
+"""A message with more requests, or with several that exceed LIGHT_BYTES, becomes several jobs."""
+
+
+class _Backlog(msgspec.Struct, forbid_unknown_fields=True):
+    unsent: Annotated[int, msgspec.Meta(ge=0)] = 0
+    abandoned: Annotated[set[int], msgspec.Meta(max_length=2 * STREAM_IN_FLIGHT_MAX)] = set()
+
+
+class Executor(Protocol):
+    """The connection that a `StreamFlow` belongs to."""
+
+    def execute(self, requests: Sequence[Request], payload: bytes | None) -> None: ...
+
+    def respond(self, request_id: int, status: int, body: Any) -> None: ...
+
+    def flush_soon(self) -> None: ...
+
+
+class StreamFlow(Flow):
+    """Turns a connection's messages into jobs.
+
+    Attributes:
+        pending: the job of each request that has no response yet, by request id.
+    """
+
+    def __init__(
+        self,
+        admission: AdmissionControl,
+        transport: asyncio.Transport,
+        websocket: WebSocketConnection,
+        connection: Executor,
+    ) -> None:
+        super().__init__(transport)
+        self.pending: dict[int, Job] = {}
+        self._admission = admission
+        self._memory = admission.memory
+        self._websocket = websocket
+        self._connection = connection
+        websocket.on_partial = self._on_partial
+
+    def submit(self, requests: list[Request], payload: bytes) -> None:
+        """Start, queue or refuse each request. Raise Invalid if an id is 0 or already in flight."""
+        pending, count = self.pending, len(requests)
+        job = Job(self, count, len(payload), self._on_decision)
+        if count == 1:
+            jobs, is_plain = {requests[0][0]: job}, requests[0][1] != BACKLOG_OP
+        else:
+            jobs = {request[0]: job for request in requests}
+            is_plain = count <= JOB_REQUESTS_MAX and len(payload) <= LIGHT_BYTES
+        if len(jobs) != count or (pending and not pending.keys().isdisjoint(jobs)):
+            raise Invalid("a request id was used twice while its first request was still in flight")
+        if 0 in jobs:
+            raise Invalid("request id 0 is reserved for pushes")
+        free = STREAM_IN_FLIGHT_MAX - len(pending)
+        if is_plain and count <= free and self._admission.try_start(job):
+            pending.update(jobs)
+            self._connection.execute(requests, payload)
+        else:
+            self._submit_in_parts(requests, free)
+
+    def _submit_in_parts(self, requests: list[Request], free: int) -> None:
+        admission = self._admission
+        urgent: list[Request] = []
+        ordinary: list[Request] = []
+        cancels: list[Request] = []
+        excess: list[Request] = []
+        for request in requests:
+            is_urgent = request[1] in URGENT_OPS and len(request[2]) <= 2 * LIGHT_BYTES
+            if free > 0 or (is_urgent and free > -STREAM_IN_FLIGHT_MAX):
+                is_cancel = request[1] == CANCEL_OP and len(request[2]) <= KIB
+                (urgent if is_urgent else cancels if is_cancel else ordinary).append(request)
+                free -= 1
+            else:
+                excess.append(request)
+        if excess:
+            admission.start(job := self._register(excess))
+            self._on_decision(job, admission.refusal(IN_FLIGHT, len(excess)))
+        if urgent:
+            admission.start(job := self._register(urgent))
+            if len(requests) == 1 and urgent[0][1] == BACKLOG_OP:
+                self._on_backlog(urgent[0])
+            else:
+                self._on_decision(job, None)
+        self._offer(ordinary, len(requests), is_sheddable=True)
+        self._offer(cancels, len(requests), is_sheddable=False)
+
+    def _offer(self, requests: list[Request], message_count: int, *, is_sheddable: bool) -> None:
+        admission = self._admission
+        for part in _parts(requests):
+            job = self._register(part)
+            if admission.try_start(job):
+                self._on_decision(job, None)
+                continue
+            if len(part) < message_count:  # or the part would keep the whole message in memory
+                job.requests = [(request_id, op, raw.copy()) for request_id, op, raw in part]
+            job.is_sheddable = is_sheddable
+            admission.enqueue(job)
+
+    def _register(self, requests: list[Request]) -> Job:
+        size = sum([len(op) + len(raw) for _, op, raw in requests])
+        job = Job(self, len(requests), size, self._on_decision)
+        job.requests = requests
+        self.pending.update({request[0]: job for request in requests})
+        return job
+
+    def _on_decision(self, job: Job, refusal: Overloaded | None) -> None:
+        requests, job.requests = job.requests, ()
+        if refusal is None:
+            self._connection.execute(requests, None)
+        else:
+            self._refuse(requests, refusal)
+
+    def _refuse(self, requests: Sequence[Request], refusal: Overloaded) -> None:
+        body = msgspec.Raw(msgspec.msgpack.encode(refusal.body()))
+        for request in requests:
+            self._connection.respond(request[0], refusal.status, body)
+        self._connection.flush_soon()
+
+    def _on_backlog(self, request: Request) -> None:
+        """Record the client's backlog, and drop the waiting requests that it has abandoned."""
+        self._connection.flush_soon()
+        try:
+            report = msgspec.msgpack.decode(request[2], type=_Backlog)
+        except DECODE_ERRORS as cause:
+            error = Invalid(f"the args of {BACKLOG_OP}: {cause!s:.200}")
+            self._connection.respond(request[0], error.status, error.body())
+            return
+        self._connection.respond(request[0], 200, {})
+        self.reported_backlog = report.unsent
+        dropped = []
+        for job in list(self.jobs) if report.abandoned else ():
+            if job.is_sheddable:
+                dropped += [each for each in job.requests if each[0] in report.abandoned]
+                job.requests = [each for each in job.requests if each[0] not in report.abandoned]
+                if not job.requests:
+                    self.jobs.remove(job)
+        if dropped:
+            self._refuse(dropped, self._admission.refusal(ABANDONED, len(dropped)))
+
+    def reserve_response(self, request_id: int, size: int, repeat: Callable[[], None]) -> bool:
+        """Return True if a read's response of `size` bytes may be sent now.
+
+        Otherwise the caller must discard the response, so that it takes no memory meanwhile.
+        `repeat` is called once there is memory for it, and must execute the read again.
+        """
+        job = self.pending.get(request_id)
+        if job is None:
+            return True
+        if job.response_bytes or self._memory.may_respond(self, size):
+            self.add_unread(size)
+            return True
+
+        def on_decision(_: Job, refusal: Overloaded | None) -> None:
+            if refusal is None:
+                repeat()
+
+        again = Job(self, 1, job.size // job.left, on_decision)
+        again.response_bytes, again.is_sheddable = size, False
+        self._forget(request_id)
+        self.pending[request_id] = again
+        self._admission.enqueue(again)
+        return False
+
+    def add_unread(self, size: int) -> None:
+        """Count a response that the next flush sends."""
+        self._memory.set_unread(self, self.unread_bytes + size)
+
+    def note_sent(self) -> None:
+        """Count what the socket has not taken."""
+        self._memory.set_unread(self, self.measure_unread())
+
+    def withdraw_waiting(self) -> None:
+        """Forget the requests that have not started, without a response."""
+        waiting = set(self.jobs)
+        self.jobs.clear()
+        for request_id in [each for each, job in self.pending.items() if job in waiting]:
+            self._forget(request_id)
+
+    def close(self) -> None:
+        """Forget all requests, because the connection is closing."""
+        if waiting := sum(job.left for job in self.jobs):
+            self._admission.refusal(ABANDONED, waiting)
+        self.jobs.clear()
+        for request_id in list(self.pending):
+            self._forget(request_id)
+        self._memory.end_upload(self)
+
+    def _forget(self, request_id: int) -> None:
+        job = self.pending.pop(request_id)
+        job.left -= 1
+        if not job.left:
+            self._admission.finish(job)
+
+    def _on_partial(self, size: int) -> None:
+        if not self._memory.note_upload(self, size) and not self.transport.is_closing():
+            self.transport.pause_reading()
+
+    def resume_upload(self) -> None:
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
+
+    def keep_alive(self) -> None:
+        self._websocket.last_read_s = now_s = self._websocket.loop.time()
+        self._websocket.report_progress(now_s)
+
+
+def _parts(requests: list[Request]) -> Iterator[list[Request]]:
+    """Split requests into jobs, in order. A large request is a job of its own."""
+    start = total = 0
+    for at, (_, _, raw) in enumerate(requests):
+        size = LIGHT_BYTES if len(raw) > SMALL_REQUEST_BYTES else len(raw)
+        if at > start and (total + size > LIGHT_BYTES or at - start == JOB_REQUESTS_MAX):
+            yield requests[start:at]
+            start, total = at, 0
+        total += size
+    if requests:
+        yield requests[start:]

@@ -1,0 +1,74 @@
+"""Sheds HTTP requests before aiohttp parses them, which costs as much as executing a small one.
+
+The screen acts only while a node sheds load, and only on bytes that are exactly one plain request.
+Everything else takes the usual path (http_admission.py).
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from dss.api.common.problem import problem_response
+from dss.base.limits import SMALL_REQUEST_BYTES
+from dss.base.overload import SHED_REASON
+from dss.services.admission.control import AdmissionControl
+
+URGENT_PATH: Final = re.compile(
+    r"/v1/(sessions/.*|cache:stats|\w+:(stream|events)|(locks|queues)/[^/]+/"
+    r"(release|downgrade|confirm|cancel|break|ack|nack|reject|extend|stats))"
+)
+"""Matches the paths and routes whose requests never wait. See `URGENT_OPS`."""
+_REQUEST_LINE: Final = re.compile(
+    rb"(?:GET|PUT|POST) (?:/nodes/[\w-]+)?(/v1/(\w++)[!->@-~]*+)\S*+ HTTP/1\.1\r\n"
+)
+_CONTENT_LENGTH: Final = re.compile(rb"\ncontent-length: *(\d{1,9})\r")
+_SPECIAL_HEADER: Final = re.compile(rb"\n(?:transfer-encoding|expect|upgrade)")
+
+
+class Screen:
+    """The screen of one port, which `dss serve` shares between its nodes.
+
+    Attributes:
+        services: the admission control of each overloaded path segment after /v1/, with the head
+            and the body of its refusal.
+    """
+
+    def __init__(self) -> None:
+        self.services: dict[bytes, tuple[AdmissionControl, bytes, bytes]] = {}
+
+    def add(self, route: str, admission: AdmissionControl) -> None:
+        """Screen the requests to a route's service, until `admission` stops shedding."""
+        segment = re.split("[/:]", route)[2].encode()
+        if segment not in self.services:
+            response = problem_response(admission.refusal(SHED_REASON, 0))
+            assert isinstance(response.body, bytes)
+            headers = {**response.headers, "Content-Length": len(response.body)}
+            lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+            head = f"HTTP/1.1 {response.status} {response.reason}\r\n{lines}".encode()
+            self.services[segment] = admission, head, response.body
+
+    def refusal(self, data: bytes, *, closes: bool) -> bytes | None:
+        """Return the response if `data` is shed. `closes` is True if the connection then ends."""
+        line = _REQUEST_LINE.match(data, 0, SMALL_REQUEST_BYTES)
+        if line is None or line[2] not in self.services:
+            return None
+        admission, head, body = self.services[line[2]]
+        if not admission.overload.is_shedding:
+            del self.services[line[2]]
+            return None
+        if URGENT_PATH.fullmatch(line[1].decode()) or not _is_one_request(data, closes):
+            return None
+        if not admission.sheds_arrival():
+            return None
+        return head + (b"Connection: close\r\n\r\n" if closes else b"\r\n") + body
+
+
+def _is_one_request(data: bytes, may_close: bool) -> bool:
+    end = data.find(b"\r\n\r\n", 0, SMALL_REQUEST_BYTES)
+    head = data[: end + 4].lower()
+    if end < 0 or _SPECIAL_HEADER.search(head) or (b"close" in head and not may_close):
+        return False
+    lengths = _CONTENT_LENGTH.findall(head)[:1]
+    is_unambiguous = head.count(b"content-length") == len(lengths)
+    return is_unambiguous and len(data) == len(head) + sum(map(int, lengths))

@@ -1,0 +1,187 @@
+"""Backs off from nodes that shed load, because even a refusal costs a node some CPU.
+
+A refusal activates a congestion window, like TCP's. Calls beyond the window wait in the client,
+where cancelling them is free. While their number keeps growing, the newest goes first, because the
+oldest is probably too late already (adaptive LIFO). Only then do waiting calls fail, so a finite
+burst completes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from bisect import insort
+from collections import deque
+from collections.abc import Awaitable, Callable
+from operator import itemgetter
+from typing import Final
+
+from dss.base.backoff import Backoff
+from dss.base.errors import Overloaded
+from dss.base.overload import CANCEL_OP, SHED_REASON, URGENT_OPS, is_shed
+from dss.client.clock import clock_s
+from dss.client.transport.base import Response
+from dss.client.transport.retries import RETRY_S
+
+EXEMPT_OPS: Final = URGENT_OPS | {CANCEL_OP, "receive", "wait", "session.create"}
+"""The operations that bypass the window. A client makes only a few of the last three at once."""
+WINDOW_INITIAL: Final = 2.0
+WINDOW_MAX: Final = 256.0
+"""It is too small to fill a lock session's sequence numbers, where calls would queue again."""
+GROWTH: Final = 0.125
+"""An accepted request adds this to the window, and a refused one subtracts 1."""
+TICK_S: Final = 0.25
+SLOW_S: Final = 0.4
+"""Until CALM_S after a refusal, a slower response does not widen the window."""
+ACCEPTED_S: Final = 1.0
+"""A request that was not refused within this time, such as a lock wait, leaves the window."""
+CALM_S: Final = 2.0
+"""The window ends when no call has waited or been refused for this long."""
+GROWING_S: Final = 1.0
+"""The backlog counts as growing for this long after each new peak."""
+BACKOFF: Final = Backoff(0.005, 0.25, jitter=True)
+"""How long the window stays closed after consecutive refusals at its minimum size."""
+
+
+def _error(reason: str) -> Overloaded:
+    return Overloaded(
+        "the nodes are overloaded; nothing was done. Send fewer requests, or add capacity",
+        retry_after_ms=round(1_000 * TICK_S),
+        reason=reason,
+    )
+
+
+class Throttle:
+    """The congestion window of one client for one service. Any thread may read `is_active`."""
+
+    def __init__(self, reason: str = SHED_REASON) -> None:
+        self.reason = reason
+        """The kind of refusal that narrows the window."""
+        self.is_active = False
+        self._window, self._growth = WINDOW_INITIAL, 1.0
+        self._sent: dict[object, float] = {}
+        self._waiting: deque[tuple[float, asyncio.Future[bool]]] = deque()
+        """The waiting calls, by their start. A future's result is False if its call is given up."""
+        self._held = 0
+        """The places of woken calls that have not run yet, and of refusals that are backing off."""
+        self._peak = self._refusals = 0
+        self._growing_until_s = self._limited_s = self._accepted_s = self._refused_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def activate(self) -> None:
+        """Start limiting the requests, after a refusal."""
+        self._limited_s = self._refused_s = clock_s()
+        if not self.is_active:
+            self.is_active, self._accepted_s = True, self._limited_s
+            self._window, self._growth, self._peak = WINDOW_INITIAL, 1.0, 0
+            self._tick()
+
+    def suspect_overload(self) -> None:
+        """Start limiting the requests, although no node has refused one."""
+        if not self.is_active:
+            self.activate()
+
+    def close(self) -> None:
+        """Let all waiting calls continue."""
+        self.is_active, self._window = False, math.inf
+        if self._timer is not None:
+            self._timer.cancel()
+        self._wake()
+
+    async def wait(self, started_s: float, deadline_s: float = math.inf) -> None:
+        """Wait until the window has a place, or raise Overloaded.
+
+        Args:
+            started_s: when the call began, on `clock_s()`.
+            deadline_s: when the call's own timeout cancels it.
+        """
+        if not self.is_active or self._has_place():
+            return
+        waiting, now_s = self._waiting, clock_s()
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if waiting and started_s < waiting[-1][0]:
+            insort(waiting, (started_s, future), key=itemgetter(0))
+        else:
+            waiting.append((started_s, future))
+        self._limited_s = now_s
+        # Counting the requests in flight keeps the sum constant for a fixed number of callers.
+        if len(waiting) + len(self._sent) + self._held > self._peak:
+            self._growing_until_s = now_s + GROWING_S
+            if waiting[0][1].done() or started_s - waiting[0][0] >= RETRY_S:
+                self._give_up_oldest()
+            self._peak = len(waiting) + len(self._sent) + self._held
+        try:
+            if not await future:
+                raise _error(self.reason)
+        except asyncio.CancelledError:
+            self._growing_until_s = clock_s() + GROWING_S
+            task = asyncio.current_task()
+            # Unlike a timeout, this error tells the caller that nothing was done.
+            if clock_s() >= deadline_s - 0.005 and task is not None and task.cancelling() == 1:
+                raise _error(self.reason) from None
+            raise
+        finally:
+            if future.done() and not future.cancelled() and future.result():
+                self._held -= 1
+
+    async def send(self, attempt: Callable[[], Awaitable[Response]]) -> Response:
+        """Make one attempt, and adapt the window to its outcome."""
+        self._sent[attempt] = clock_s()
+        try:
+            response = await attempt()
+            if is_shed(response, self.reason):
+                self._on_refused()
+            elif attempt in self._sent:
+                self._on_accepted(self._sent[attempt])
+            return response
+        finally:
+            self._sent.pop(attempt, None)
+            self._wake()
+
+    def _on_accepted(self, sent_s: float) -> None:
+        now_s = self._accepted_s = clock_s()
+        self._refusals, is_calm = 0, now_s - self._refused_s >= CALM_S
+        if self._waiting and (is_calm or now_s - sent_s < SLOW_S):
+            self._window = min(WINDOW_MAX, self._window + (1 if is_calm else self._growth))
+
+    def _on_refused(self) -> None:
+        self._window, self._growth = max(1.0, self._window - 1), GROWTH
+        if self._window == 1:
+            self._held += 1
+            asyncio.get_running_loop().call_later(BACKOFF.delay_s(self._refusals), self._reopen)
+            self._refusals += 1
+
+    def _reopen(self) -> None:
+        self._held -= 1
+        if self._refusals and (now_s := clock_s()) - self._accepted_s >= RETRY_S:
+            while self._waiting and now_s - self._waiting[0][0] >= RETRY_S:
+                self._give_up_oldest()
+        self._wake()
+
+    def _give_up_oldest(self) -> None:
+        _, future = self._waiting.popleft()
+        if not future.done():
+            future.set_result(False)
+
+    def _has_place(self) -> bool:
+        return len(self._sent) + self._held < self._window
+
+    def _wake(self) -> None:
+        waiting = self._waiting
+        while waiting and self._has_place():
+            _, future = waiting.pop() if clock_s() < self._growing_until_s else waiting.popleft()
+            if not future.done():
+                self._held += 1
+                future.set_result(True)
+        if not waiting:
+            self._peak = 0
+
+    def _tick(self) -> None:
+        now_s = clock_s()
+        for attempt in [each for each, at_s in self._sent.items() if now_s - at_s >= ACCEPTED_S]:
+            self._on_accepted(self._sent.pop(attempt))
+        self._wake()
+        if self._waiting or now_s - self._limited_s < CALM_S:
+            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        else:
+            self.is_active = False

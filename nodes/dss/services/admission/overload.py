@@ -1,0 +1,52 @@
+"""Tells sustained overload from a burst.
+
+A long queue alone is no reason to refuse anything: a burst, the end of a stall, and a fixed number
+of callers all cause one, and all their requests complete. Only under overload does it keep growing.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+INTERVAL_S: Final = 0.25
+PEAKS_MIN: Final = 4
+"""The backlog must reach a new peak in this many intervals."""
+PEAK_STEP: Final = 0.05
+"""A new peak must exceed the previous one by this share of one interval's work."""
+GROWTH_INTERVALS: Final = 2
+"""Since the first peak, the backlog must have grown by the work of this many intervals."""
+GROWTH_MIN: Final = 100
+"""It must also have grown by more than the size of a typical connection pool."""
+CALM_INTERVALS: Final = 8
+"""Peaks are forgotten, and shedding ends, after this many intervals without a peak or a refusal."""
+
+
+class OverloadDetector:
+    """Decides whether the node sheds load. Its owner calls `observe` every INTERVAL_S."""
+
+    def __init__(self) -> None:
+        self.is_shedding = False
+        self._dropped = self._first = self._peak = self._peaks = self._calm = 0
+
+    def observe(self, backlog: int, started: int, dropped: int, intervals: float) -> None:
+        """Record the waiting work, and the work that was started and dropped meanwhile.
+
+        Args:
+            started: the work per INTERVAL_S.
+            intervals: how many intervals have passed, which is more than one on a busy node.
+        """
+        self._calm += 1
+        self._dropped += dropped
+        level = backlog + self._dropped
+        if self.is_shedding:
+            self._calm = 0 if dropped else self._calm
+        elif not backlog:
+            self._calm = CALM_INTERVALS
+        elif level > self._peak + PEAK_STEP * started:
+            self._first, self._peak, self._calm = self._first or level, level, 0
+            self._peaks += min(2, round(intervals))  # A stall must not count for long.
+            has_grown = level - self._first >= max(GROWTH_MIN, GROWTH_INTERVALS * started)
+            self.is_shedding = self._peaks >= PEAKS_MIN and has_grown
+        if self._calm >= CALM_INTERVALS:
+            self.is_shedding = False
+            self._dropped = self._first = self._peak = self._peaks = 0

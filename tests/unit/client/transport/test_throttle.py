@@ -1,0 +1,70 @@
+"""A client's backoff from a node that sheds every request beyond ten at once."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+from instant_timers import instant
+
+from dss.base.errors import Overloaded
+from dss.client.clock import clock_s
+from dss.client.transport.channel import Channel
+
+SERVICE_S = 0.2
+
+
+class Node:
+    def __init__(self, places=10):
+        self.places, self.refused = places, 0
+        self.channel = Channel("cache", self, Mock(), Mock(is_direct_call=lambda: False))
+
+    async def request(self, op, args, on_late_response):
+        if not self.places:
+            self.refused += 1
+            await asyncio.sleep(0.01)
+            return 429, {"code": "overloaded", "reason": "queue_delay", "retry_after_ms": 500}
+        self.places -= 1
+        await asyncio.sleep(SERVICE_S)
+        self.places += 1
+        return 200, {}
+
+    async def call(self, delay_s=0.0, **options):
+        """Return the call's latency, or None if it raises Overloaded."""
+        await asyncio.sleep(delay_s)
+        began_s = clock_s()
+        try:
+            await self.channel.call("set", {}, **options)
+        except Overloaded:
+            return None
+        return clock_s() - began_s
+
+
+@pytest.mark.slow
+@instant
+async def test_burst_that_outlasts_the_retry_limit__completes_with_few_refusals():
+    node = Node()
+    calls = [node.call() for _ in range(1_000)] + [node.call(second) for second in range(15)]
+    assert None not in await asyncio.gather(*calls)
+    assert node.refused < 1_300
+    await asyncio.sleep(3)
+    assert not node.channel.throttle.is_active
+
+
+@pytest.mark.slow
+@instant
+async def test_three_times_the_capacity__new_calls_stay_fast_and_old_ones_fail():
+    node = Node()
+    latencies = await asyncio.gather(*(node.call(number / 150) for number in range(3_000)))
+    assert sum(each is not None and each < 1 for each in latencies) > 800
+    assert latencies.count(None) > 1_000
+    assert node.refused < 300
+
+
+@instant
+async def test_node_refuses_everything__every_call_ends_with_overloaded():
+    node = Node(places=0)
+    calls = [node.call() for _ in range(50)] + [node.call(1.5, timeout_s=0.002)]
+    assert set(await asyncio.gather(*calls)) == {None}
+    assert node.refused < 150
