@@ -19,6 +19,7 @@ from dss.core.queues.views import STATES
 from dss.observe.metrics import ProcessMonitor, Registry
 from dss.observe.traffic import StreamMetrics
 from dss.services import member_metrics
+from dss.services.admission.control import AdmissionControl
 from dss.services.cache import metrics as cache_metrics
 from dss.services.locks.service import register_metrics as register_lock_metrics
 from dss.services.queues import metrics as queue_metrics
@@ -82,6 +83,7 @@ def _register_common(registry: Registry, mock: Any) -> None:
     ProcessMonitor(registry, version="", node_id="", role="")
     latency_histogram(registry, "", "", 200)
     StreamMetrics(registry)
+    AdmissionControl(registry=registry)
     node_status.register_metrics(registry, list)
     member_metrics.register(registry, mock, mock, mock)
 

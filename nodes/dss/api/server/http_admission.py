@@ -19,6 +19,7 @@ from dss.services.admission.memory import LIGHT_BYTES
 class _Exchange(Flow):
     """One request. HTTP has one at a time per connection, so the request is also the flow."""
 
+    retries = False
     _wakeup: asyncio.Future[Overloaded | None]
 
     def on_decision(self, job: Job | None, refusal: Overloaded | None) -> None:

@@ -39,7 +39,7 @@ CALM_S: Final = 2.0
 """The window ends when no call has waited or been refused for this long."""
 GROWING_S: Final = 1.0
 """The backlog counts as growing for this long after each new peak."""
-BACKOFF: Final = Backoff(0.005, 0.25, jitter=True)
+BACKOFF: Final = Backoff(0.15, 0.5, jitter=True)
 """How long the window stays closed after consecutive refusals at its minimum size."""
 
 
@@ -164,7 +164,7 @@ class Throttle:
             future.set_result(False)
 
     def _has_place(self) -> bool:
-        return len(self._sent) + self._held < self._window
+        return len(self._sent) + self._held + 1 <= self._window
 
     def _wake(self) -> None:
         waiting = self._waiting

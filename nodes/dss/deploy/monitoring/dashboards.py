@@ -188,6 +188,8 @@ OVERVIEW: Final = Dashboard(
                    "that the node is not ready, and 504 that a write's outcome is unknown.",
                    Query(_rate(f"{_HTTP}_count{_FAILED}", "status"), "HTTP {{status}}"),
                    Query(_rate(f"dss_stream_errors_total{_NODE}", "status"), "streams {{status}}"),
+                   Query(_rate(f"dss_admission_refused_total{_NODE}", "reason") + " > 0",
+                         "refused: {{reason}}"),
                    unit="reqps", empty="No errors"),
             _graph("Latency, p99", "HTTP routes include the wait of acquires and long polls. The "
                    "figure for streams omits the requests that can wait.",

@@ -48,6 +48,10 @@ SAMPLE_COST: Final = 16
 """The length of a loop iteration is measured once per this much work."""
 QUANTUM: Final = 8
 """The cost that each connection may start per round."""
+HTTP_BURST_S: Final = 5.0
+"""A burst of new HTTP connections arrives as gradually as overload. It causes shedding only once a
+caller has given up, or has waited this long.
+"""
 RETRY_MS: Final = 100
 SHED_RETRY_MS: Final = (250, 750)
 
@@ -309,16 +313,28 @@ class AdmissionControl:
         self._window = window if is_saturated else max(window, self._window)
         quota = max(QUOTA_MIN, round(per_s * ITERATION_S))
         self._quota = quota if is_saturated else max(quota, self._quota)
-        backlog = sum(
-            flow.reported_backlog + sum(job.cost for job in flow.jobs) for flow in self._ready
-        )
-        intervals = (now_s - self._interval_s) / INTERVAL_S
-        self.overload.observe(backlog, round(per_s * INTERVAL_S), self._dropped, intervals)
+        self._observe_backlog(now_s, round(per_s * INTERVAL_S))
         self._interval_s, self._started, self._dropped, self._has_drained = now_s, 0, 0, False
         self._calm_intervals += 1
         self._shed(now_s - ADMISSION_WAIT_MS_MAX / 1_000)
         self._closed.inc(self.memory.close_stalled())
         self.memory.resume_uploads(1)
+
+    def _observe_backlog(self, now_s: float, started: int) -> None:
+        backlog = retried = 0
+        is_late = False
+        for flow in self._ready:
+            own = flow.reported_backlog + sum(job.cost for job in flow.jobs)
+            backlog += own
+            if flow.retries:
+                retried += own
+            elif flow.jobs:
+                is_late |= (
+                    flow.transport.is_closing() or now_s - flow.jobs[0].queued_s > HTTP_BURST_S
+                )
+        intervals = (now_s - self._interval_s) / INTERVAL_S
+        may_shed = is_late or 2 * retried > backlog
+        self.overload.observe(backlog, started, self._dropped, intervals, may_shed)
 
     def _register(self, registry: Registry) -> None:
         memory = self.memory

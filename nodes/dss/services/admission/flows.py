@@ -20,6 +20,8 @@ OVERHEAD_BYTES: Final = 256
 class Flow:
     """One connection's waiting jobs and memory. Each protocol overrides the hooks that it needs."""
 
+    retries = True
+    """False if the client may not retry, so that a refusal would fail a call."""
     deficit = 0
     """The cost that the flow may still start in this round (deficit round robin)."""
     reported_backlog = 0

@@ -12,7 +12,7 @@ and make no progress.
 
 from __future__ import annotations
 
-import time
+import asyncio
 from collections.abc import Callable
 from typing import Final
 
@@ -131,7 +131,9 @@ class TransferMemory:
         return own + size <= LIGHT_BYTES or (own <= UNREAD_BYTES_MAX and not self._is_full())
 
     def _is_full(self) -> bool:
-        return self.response_bytes > 0 and self.response_bytes >= self.responses_max()
+        return (
+            self.response_bytes > UNREAD_BYTES_MAX and self.response_bytes >= self.responses_max()
+        )
 
     def reserve(self, flow: Flow, size: int) -> None:
         """Count a response that is being built. A negative size ends the reservation."""
@@ -150,16 +152,24 @@ class TransferMemory:
 
     def allowance(self) -> int:
         """Return how many bytes of messages the next receive may lease."""
-        return max(LIGHT_BYTES, min(RECEIVE_BYTES_MAX, self.free_for_receives() // RECEIVE_DIVISOR))
+        free = self.responses_max() - self._used_or_charged()
+        return max(LIGHT_BYTES, min(RECEIVE_BYTES_MAX, free // RECEIVE_DIVISOR))
 
-    def free_for_receives(self) -> int:
-        """Return the memory for responses that is neither used nor charged. It can be negative."""
-        if (now_s := time.monotonic()) >= self._charged_until_s:
-            self._charged, self._charged_until_s = 0, now_s + CHARGE_S
-        return self.responses_max() - self.response_bytes - self._charged
+    def is_exhausted(self) -> bool:
+        """Return True if a receive must not lease even one large message at the moment."""
+        if self.response_bytes + self._charged <= RECEIVE_BYTES_MAX:
+            return False
+        return self._used_or_charged() > max(RECEIVE_BYTES_MAX, self.responses_max())
+
+    def _used_or_charged(self) -> int:
+        if self._charged and asyncio.get_running_loop().time() >= self._charged_until_s:
+            self._charged = 0
+        return self.response_bytes + self._charged
 
     def charge(self, size: int) -> None:
         """Record that a receive is leasing about `size` bytes, for a client or for another node."""
+        if not self._charged:
+            self._charged_until_s = asyncio.get_running_loop().time() + CHARGE_S
         self._charged += size
 
     # --- periodic work ------------------------------------------------------------------------

@@ -28,12 +28,15 @@ class OverloadDetector:
         self.is_shedding = False
         self._dropped = self._first = self._peak = self._peaks = self._calm = 0
 
-    def observe(self, backlog: int, started: int, dropped: int, intervals: float) -> None:
+    def observe(
+        self, backlog: int, started: int, dropped: int, intervals: float, may_shed: bool
+    ) -> None:
         """Record the waiting work, and the work that was started and dropped meanwhile.
 
         Args:
             started: the work per INTERVAL_S.
             intervals: how many intervals have passed, which is more than one on a busy node.
+            may_shed: False if shedding must not begin unless callers have given up.
         """
         self._calm += 1
         self._dropped += dropped
@@ -46,7 +49,8 @@ class OverloadDetector:
             self._first, self._peak, self._calm = self._first or level, level, 0
             self._peaks += min(2, round(intervals))  # A stall must not count for long.
             has_grown = level - self._first >= max(GROWTH_MIN, GROWTH_INTERVALS * started)
-            self.is_shedding = self._peaks >= PEAKS_MIN and has_grown
+            is_justified = may_shed or self._dropped > 0
+            self.is_shedding = self._peaks >= PEAKS_MIN and has_grown and is_justified
         if self._calm >= CALM_INTERVALS:
             self.is_shedding = False
             self._dropped = self._first = self._peak = self._peaks = 0

@@ -136,6 +136,13 @@ async def test_burst_beside_steady_load__nothing_is_refused(node):
 
 
 @simulated
+async def test_gradual_burst_of_clients_that_do_not_retry__nothing_is_refused(node):
+    for flow in node.flows:
+        flow.retries = False
+    assert None not in await node.offer(node.rng.uniform(2, 3), 3)
+
+
+@simulated
 async def test_fixed_number_of_callers__nothing_is_refused(node):
     callers = node.rng.choice([100, 500, 3_000])
 

@@ -27,7 +27,7 @@ from dss.base.tasks import TaskSet
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Delivered, Receive
-from dss.services.admission.memory import TransferMemory
+from dss.services.admission.memory import CHARGE_S, LIGHT_BYTES, TransferMemory
 from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
 from dss.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
@@ -227,7 +227,7 @@ class Receiver:
         pending = []
         for partition, share in shares:
             mean_size = self._partitions.machines[partition].mean_size(queue)
-            self._budget.charge(min(bytes_max, share * mean_size))
+            self._budget.charge(max(mean_size, min(bytes_max, share * mean_size)))
             mark, secret = getrandbits(62), next(self._secrets) if request.with_secret else 0
             command = Receive(
                 queue, share, request.visibility_ms, bytes_max, mark, secret, request.provisional
@@ -237,6 +237,8 @@ class Receiver:
 
     async def _receive_local(self, request: ReceiveRequest) -> list[Leased]:
         """Lease messages from the partitions that this node leads."""
+        while self._budget.is_exhausted() and self._has_large(request.queue):  # noqa: ASYNC110
+            await asyncio.sleep(CHARGE_S)
         pending = self._propose_receives(request)
         if not pending:
             return []
@@ -248,6 +250,10 @@ class Receiver:
             results = asyncio.gather(*(future for _, future in pending))
             leased = merge(await self._await_or_release(request.queue, results, merge))
         return leased if is_complete(leased) else await self._read_payloads(request, leased)
+
+    def _has_large(self, queue: str) -> bool:
+        machines, partitions = self._partitions.machines, self._scheduler.available(queue)
+        return any(machines[each].mean_size(queue) > LIGHT_BYTES for each in partitions)
 
     async def _read_payloads(self, request: ReceiveRequest, leased: list[Leased]) -> list[Leased]:
         """Complete messages whose payloads are in files. Release them if that is interrupted."""

@@ -327,6 +327,21 @@ def test_node_is_short_of_memory__a_receive_gets_less_but_never_nothing(short_of
     run_with_limit(scenario, memory_mib=512)
 
 
+def test_node_is_short_of_memory__many_receives_of_large_messages_take_turns():
+    async def scenario(world, services):
+        for group in world.queue_groups():
+            world.lead(group, "queue-1")
+        for _ in range(20):
+            await services[0].send("jobs", [Message(bytes(1_000_000))])
+        services[0].capacity.resources.resident = 500 * MIB
+        receives = [asyncio.create_task(services[0].receive("jobs", 1, 0, None)) for _ in range(20)]
+        done, _ = await asyncio.wait(receives, timeout=0.1)
+        assert 0 < len(done) < 20
+        assert all(await asyncio.gather(*receives))
+
+    run_with_limit(scenario, memory_mib=512)
+
+
 def test_max_bytes__counts_bodies_headers_and_keys_of_one_queue():
     async def scenario(world, services):
         one = services[0]
