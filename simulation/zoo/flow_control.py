@@ -267,7 +267,7 @@ def throttled_queue_polls() -> Patch:
 
 def throttled_messages_count_as_ready() -> Patch:
     """Planted bug: announce throttled messages, so that consumers keep proposing empty receives."""
-    return mock.patch.object(Flow, "deliverable", lambda self, *_: self._index.ready)
+    return mock.patch.object(Flow, "deliverable", lambda self, *_: self.index.ready)
 
 
 BUGS: Final[tuple[Callable[[], Patch], ...]] = (
