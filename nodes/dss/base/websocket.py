@@ -275,6 +275,7 @@ class WebSocketConnection(FrameParser):
     Attributes:
         loop: the event loop that owns the connection.
         last_read_s: when bytes last arrived, on the event loop's clock.
+        left_bytes: the size of the write buffer after the last write.
         on_partial: called after each read with the size so far of an incomplete message.
         closed: resolves to the peer's close code, or ABNORMAL_CLOSURE, when the connection ends.
     """
@@ -289,6 +290,7 @@ class WebSocketConnection(FrameParser):
         "_unread_bytes_max",
         "closed",
         "last_read_s",
+        "left_bytes",
         "loop",
         "on_partial",
     )
@@ -310,6 +312,7 @@ class WebSocketConnection(FrameParser):
         self._unread_bytes_max = unread_bytes_max
         self._heartbeat_s = heartbeat_s
         self._close_s = close_s
+        self.left_bytes = 0
         self.on_partial: Callable[[int], None] = _ignore
         self.loop = loop = asyncio.get_running_loop()
         self.last_read_s = self._last_ping_s = loop.time()
@@ -386,7 +389,8 @@ class WebSocketConnection(FrameParser):
         data = frame(opcode, payload, self._masks() if self._masks else None)
         self._progress.written += len(data)
         transport.write(data)
-        if transport.get_write_buffer_size() > self._unread_bytes_max:
+        self.left_bytes = transport.get_write_buffer_size()
+        if self.left_bytes > self._unread_bytes_max:
             self.abort()
 
     # --- closing and heartbeats ---------------------------------------------------------------

@@ -65,7 +65,7 @@ from dss.api.common.routes import Route
 from dss.api.common.stream import StreamConnection, session_handler
 from dss.api.common.stream_dispatch import Op, StreamDispatcher
 from dss.base.clock import boottime_ms
-from dss.base.limits import SMALL_RESPONSE_BYTES
+from dss.base.limits import KIB
 from dss.core.mesi.effects import FOREVER_MS, CacheResult
 from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import TAGS
@@ -74,6 +74,8 @@ from dss.services.cache.errors import require_success
 from dss.services.cache.service import CacheService
 
 PATH: Final = "/v1/cache:stream"
+_HIT_BYTES_MAX: Final = 8 * KIB
+"""A hit of up to this size needs no reservation, because it is sent before the next job starts."""
 _ITEM_BYTES: Final = 100
 """The typical size of one result of `get_many`, without its value."""
 
@@ -144,7 +146,7 @@ class CacheStream(StreamDispatcher):
         line = service.lookup(key)
         if line is not None and TAGS not in line.content_type:
             size, ttl_left_ms = len(line.value), 0
-            if size > SMALL_RESPONSE_BYTES and not self.may_respond(request_id, size, "get", args):
+            if size > _HIT_BYTES_MAX and not self.may_respond(request_id, size, "get", args):
                 return True
             if line.expires_ms < FOREVER_MS:
                 self._now_ms = self._now_ms or boottime_ms()

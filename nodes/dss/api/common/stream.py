@@ -54,6 +54,7 @@ from dss.base.limits import (
     STREAM_MESSAGE_BYTES_MAX,
     STREAM_OUTBOX_BYTES_MAX,
 )
+from dss.base.overload import BACKLOG_OP
 from dss.base.websocket import GOING_AWAY, INVALID_DATA, Pongs, WebSocketConnection
 from dss.core.machine import DECODE_ERRORS
 from dss.observe.logs import log_unexpected
@@ -186,13 +187,21 @@ class StreamConnection:
         except DECODE_ERRORS as error:
             self.close(INVALID_DATA, f"a message must be [[request_id, op, args], …]: {error}")
             return
-        if requests:
-            self._metrics.requests.value += len(requests)
-            self._arrivals_s[requests[0][0]] = perf_counter()
-            try:
-                self.flow.submit(requests, payload)
-            except Invalid as error:
-                self.close(INVALID_DATA, error.message)
+        if not requests:
+            return
+        first, op, _ = requests[0]
+        self._metrics.requests.value += len(requests)
+        self._arrivals_s[first] = perf_counter()
+        is_alone = len(requests) == 1 and not self._pending and len(payload) <= SMALL_REQUEST_BYTES
+        if is_alone and self._admission.free_passes and first and op != BACKLOG_OP:
+            self._admission.free_passes -= 1
+            self._pending[first] = self.flow.free_pass
+            self.execute(requests, payload)
+            return
+        try:
+            self.flow.submit(requests, payload)
+        except Invalid as error:
+            self.close(INVALID_DATA, error.message)
 
     def execute(self, requests: Sequence[Request], payload: bytes | None) -> None:
         """Pass admitted requests to the session."""
@@ -326,7 +335,7 @@ class StreamConnection:
         self._websocket.send(message)
         if self._websocket.closed.done():
             self._discard_pending()
-        elif self.flow.unread_bytes or self._websocket.unsent_bytes:
+        elif self.flow.unread_bytes or self._websocket.left_bytes:
             self.flow.note_sent()
 
 

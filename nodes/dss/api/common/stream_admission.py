@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from typing import Annotated, Any, Final, Protocol
+from typing import Annotated, Any, Final, NoReturn, Protocol
 
 import msgspec
 
@@ -44,6 +44,7 @@ class StreamFlow(Flow):
 
     Attributes:
         pending: the job of each request that has no response yet, by request id.
+        free_pass: stands for the job of the requests that need none. It never finishes.
     """
 
     def __init__(
@@ -55,6 +56,8 @@ class StreamFlow(Flow):
     ) -> None:
         super().__init__(transport)
         self.pending: dict[int, Job] = {}
+        self.free_pass = Job(self, 0, 0, self._on_decision)
+        self.free_pass.left = -1
         self._admission = admission
         self._memory = admission.memory
         self._websocket = websocket
@@ -65,21 +68,29 @@ class StreamFlow(Flow):
         """Start, queue or refuse each request. Raise Invalid if an id is 0 or already in flight."""
         pending, count = self.pending, len(requests)
         job = Job(self, count, len(payload), self._on_decision)
+        before = len(pending)
+        for request in requests:
+            pending.setdefault(request[0], job)
+        if len(pending) != before + count or 0 in pending:
+            self._reject_ids(job)
         if count == 1:
-            jobs, is_plain = {requests[0][0]: job}, requests[0][1] != BACKLOG_OP
+            is_plain = requests[0][1] != BACKLOG_OP
         else:
-            jobs = {request[0]: job for request in requests}
             is_plain = count <= JOB_REQUESTS_MAX and len(payload) <= LIGHT_BYTES
-        if len(jobs) != count or (pending and not pending.keys().isdisjoint(jobs)):
-            raise Invalid("a request id was used twice while its first request was still in flight")
-        if 0 in jobs:
-            raise Invalid("request id 0 is reserved for pushes")
-        free = STREAM_IN_FLIGHT_MAX - len(pending)
-        if is_plain and count <= free and self._admission.try_start(job):
-            pending.update(jobs)
+        if is_plain and before + count <= STREAM_IN_FLIGHT_MAX and self._admission.try_start(job):
             self._connection.execute(requests, payload)
-        else:
-            self._submit_in_parts(requests, free)
+            return
+        for request in requests:
+            del pending[request[0]]
+        self._submit_in_parts(requests, STREAM_IN_FLIGHT_MAX - before)
+
+    def _reject_ids(self, job: Job) -> NoReturn:
+        request_ids = [each for each, owner in self.pending.items() if owner is job]
+        for request_id in request_ids:
+            del self.pending[request_id]
+        if 0 in request_ids:
+            raise Invalid("request id 0 is reserved for pushes")
+        raise Invalid("a request id was used twice while its first request was still in flight")
 
     def _submit_in_parts(self, requests: list[Request], free: int) -> None:
         admission = self._admission
@@ -186,7 +197,9 @@ class StreamFlow(Flow):
 
     def add_unread(self, size: int) -> None:
         """Count a response that the next flush sends."""
-        self._memory.set_unread(self, self.unread_bytes + size)
+        if self.pending:  # or the connection has closed
+            self.unread_bytes += size
+            self._memory.response_bytes += size
 
     def note_sent(self) -> None:
         """Count what the socket has not taken."""
@@ -207,6 +220,7 @@ class StreamFlow(Flow):
         for request_id in list(self.pending):
             self._forget(request_id)
         self._memory.end_upload(self)
+        self._memory.set_unread(self, 0)
 
     def _forget(self, request_id: int) -> None:
         job = self.pending.pop(request_id)

@@ -23,7 +23,12 @@ from functools import partial
 from typing import Final
 
 from dss.base.errors import Overloaded
-from dss.base.limits import ADMISSION_WAIT_MS_MAX, REQUESTS_BYTES_MAX, SHED_WAIT_MS
+from dss.base.limits import (
+    ADMISSION_WAIT_MS_MAX,
+    REQUESTS_BYTES_MAX,
+    SHED_WAIT_MS,
+    SMALL_REQUEST_BYTES,
+)
 from dss.base.overload import MEMORY_REASON, SHED_REASON
 from dss.observe.metrics import Registry
 from dss.services.admission.flows import Flow, Job
@@ -36,7 +41,7 @@ TICK_S: Final = 0.01
 STALLED_TICKS: Final = 10
 WINDOW_MIN: Final = 32
 WINDOW_INITIAL: Final = 256
-WINDOW_MAX: Final = 8_192
+WINDOW_MAX: Final = 4_096
 """The window is a sum of `Job.cost`. It follows the node's throughput while requests wait."""
 ITERATION_S: Final = 0.03
 QUOTA_MIN: Final = 8
@@ -44,8 +49,9 @@ QUOTA_INITIAL: Final = 128
 """The quota is the cost that may start in one loop iteration: about ITERATION_S of work. It also
 limits the jobs that finish immediately, so that the node keeps reading its sockets.
 """
-SAMPLE_COST: Final = 16
-"""The length of a loop iteration is measured once per this much work."""
+SAMPLE_JOBS: Final = 16
+"""The length of a loop iteration is measured once per this many jobs."""
+FREE_PASSES: Final = 128
 QUANTUM: Final = 8
 """The cost that each connection may start per round."""
 HTTP_BURST_S: Final = 5.0
@@ -71,6 +77,10 @@ class AdmissionControl:
     Args:
         bytes_max: the memory for requests, from which the other memory limits follow.
         cpu_s: returns the CPU time of the process.
+
+    Attributes:
+        free_passes: how many small requests may start without a job, if each is the only one of its
+            connection. The caller subtracts them. It is 0 unless the node keeps up.
     """
 
     def __init__(
@@ -82,6 +92,7 @@ class AdmissionControl:
         self.memory = TransferMemory(bytes_max, self._watch)
         self.writes = WriteWindow(self.memory, partial(self.refusal, MEMORY_REASON, 1))
         self.overload = OverloadDetector()
+        self.free_passes = 0
         self._cpu_s = cpu_s
         self._ready: deque[Flow] = deque()
         self._blocked: list[Flow] = []
@@ -91,7 +102,7 @@ class AdmissionControl:
         self._executing = 0
         self._generation = 1
         """Only the jobs that were started in this generation count as executing."""
-        self._iteration_cost = self._started = self._dropped = 0
+        self._iteration_cost = self._iteration_jobs = self._started = self._dropped = 0
         self._expected = self._screened = 0
         """How many arrivals `sheds_arrival` has passed and refused in this loop iteration."""
         self._stalled_ticks, self._calm_intervals = 0, CALM_INTERVALS
@@ -110,10 +121,12 @@ class AdmissionControl:
             or self._executing >= self._window
             or self._iteration_cost >= self._quota
             or (flow.unread_bytes and memory.is_congested(flow))
-            or (memory.request_bytes and not memory.fits(job))
+            or (flow.request_bytes + job.size > SMALL_REQUEST_BYTES and not memory.fits(job))
         ):
             return False
-        self.start(job)
+        flow.request_bytes += job.size
+        memory.request_bytes += job.size
+        self._count_start(job)
         return True
 
     def start(self, job: Job) -> None:
@@ -185,7 +198,8 @@ class AdmissionControl:
         job.generation = self._generation
         self._executing += job.cost
         self._iteration_cost += job.cost
-        if self._iteration_cost >= SAMPLE_COST or self._iteration_cost >= self._quota:
+        self._iteration_jobs += 1
+        if self._iteration_jobs >= SAMPLE_JOBS or self._iteration_cost >= self._quota:
             self._schedule()
 
     def _schedule(self) -> None:
@@ -205,8 +219,9 @@ class AdmissionControl:
             self._watch()
         # Even cheap refusals must not take all the CPU.
         self._quota = max(self._quota, min(self._window, self._screened // 3))
+        self.free_passes = 0 if self._is_watching else FREE_PASSES
         self._started += self._iteration_cost
-        self._iteration_cost = self._expected = self._screened = 0
+        self._iteration_cost = self._iteration_jobs = self._expected = self._screened = 0
         while ready and self._has_capacity():
             flow = ready.popleft()
             flow.deficit = min(flow.deficit, 0) + QUANTUM if ready else QUANTUM
@@ -261,6 +276,7 @@ class AdmissionControl:
     def _watch(self) -> None:
         if not self._is_watching:
             self._is_watching, self._started, self._dropped = True, 0, 0
+            self.free_passes = 0
             self._interval_s = asyncio.get_running_loop().time()
             self._set_timer()
 
@@ -307,11 +323,13 @@ class AdmissionControl:
 
     def _end_interval(self, now_s: float) -> None:
         per_s = self._started / (now_s - self._interval_s)
-        window = max(WINDOW_MIN, min(WINDOW_MAX, round(per_s * TARGET_S)))
+        # Larger batches are more efficient, and latency comes first only under overload.
+        scale = 1 if self.overload.is_shedding else 2
+        window = scale * max(WINDOW_MIN, min(WINDOW_MAX, round(per_s * TARGET_S)))
         # Throughput shows the node's capacity only while requests are waiting.
         is_saturated = self.overload.is_shedding or (self._ready and not self._has_drained)
         self._window = window if is_saturated else max(window, self._window)
-        quota = max(QUOTA_MIN, round(per_s * ITERATION_S))
+        quota = scale * max(QUOTA_MIN, round(per_s * ITERATION_S))
         self._quota = quota if is_saturated else max(quota, self._quota)
         self._observe_backlog(now_s, round(per_s * INTERVAL_S))
         self._interval_s, self._started, self._dropped, self._has_drained = now_s, 0, 0, False

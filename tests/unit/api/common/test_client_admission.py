@@ -28,6 +28,7 @@ GET = b"GET /v1/locks/a HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 def saturate(admission, *, sheds=False):
     """Let no ordinary request start, until the returned function is called."""
+    admission.free_passes = 0
     admission.try_start = admission._has_capacity = lambda *_: False
     admission.overload.is_shedding, admission.overload.observe = sheds, lambda *_: None
 
