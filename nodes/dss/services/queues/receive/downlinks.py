@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from time import monotonic
 from typing import Final, cast
 
@@ -46,14 +46,12 @@ STALL_S: Final = 15.0
 LEASE_STEPS: Final = 6
 """A transfer may use up at most one of this many parts of a lease."""
 
-_Deliveries = list[tuple[int, int, int]]
+_Deliveries = Iterable[tuple[int, int, int]]
 """The partition, sequence number and receipt number of some messages."""
 _Key = tuple[str, str, str, bool]
 """A client's host, id and name, which outlast its connections, and whether it prefetches."""
 _secret: Final = itemgetter(slice(1 - len(str(SECRET_MIN)), None))
 """Returns the last digits of a receipt, which all messages of one receive command share."""
-_body: Final = attrgetter("delivered.body")
-_delivery: Final = attrgetter("partition", "delivered.sequence", "delivered.receipt_number")
 
 
 class _Transfer:
@@ -63,19 +61,16 @@ class _Transfer:
         after: the `end` of the connection's previous transfer, which may not be written yet.
     """
 
-    def __init__(self, client: Client, size: int, after: int) -> None:
+    def __init__(self, client: Client, sock: object, size: int, after: int) -> None:
         self.size = size
         self.total_s = self.busy_s = self.idle_s = 0.0
         """The transfer's duration, the same without long pauses, and the current pause."""
         self.has_ended = False
         """True once the response has arrived as far as this node can tell, or never will."""
         self._transport, self._pongs = cast(asyncio.Transport, client.connection), client.pongs
-        self._socket = self._transport.get_extra_info("socket")
-        if client.protocol == "http":
-            # Otherwise the node could close the connection while the kernel still holds megabytes.
-            limit_send_queue(self._socket, WINDOW_BYTES_MIN)
+        self._socket = sock
         self._position = acknowledged_bytes(self._socket)
-        self.end = max(after, self._position + self._backlog()) + size
+        self.end = max(max(after, self._position) + size, self._position + self._backlog())
         """About the value of `acknowledged_bytes` at which the response has been delivered."""
         self._ping = self._reports = 0
 
@@ -101,8 +96,6 @@ class _Transfer:
     def _check_kernel(self) -> bool:
         before, position = self._position, acknowledged_bytes(self._socket)
         self._position, backlog = max(before, position), self._backlog()
-        if self.total_s <= TICK_S:  # The size may have been underestimated.
-            self.end = max(self.end, position + backlog)
         if position < before:  # The socket is closed.
             self.has_ended = True
         elif position < self.end and backlog:
@@ -122,18 +115,18 @@ class _Transfer:
 
 @dataclass(slots=True, eq=False)
 class _Response:
-    transfer: _Transfer
+    size: int
     client: Client
+    socket: object
     key: _Key
     queue: str
     deliveries: _Deliveries
     lease_ms: int
     extend_at_s: float
+    secrets: list[str]
     age_s: float = 0.0
-
-    def secrets(self) -> list[str]:
-        numbers = set(map(itemgetter(2), self.deliveries))
-        return [_secret(str(number)) for number in numbers if number >= SECRET_MIN]
+    transfer: _Transfer | None = None
+    """Created at the first tick, which most responses on a fast link never reach."""
 
 
 class Downlinks:
@@ -142,10 +135,10 @@ class Downlinks:
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions
         self._windows: dict[_Key, int] = {}
-        self._responses: set[_Response] = set()
+        self._responses: dict[_Response, None] = {}
         self._by_secret: dict[str, _Response] = {}
-        self._newest: dict[object, _Transfer] = {}
-        """The last tracked transfer of each connection."""
+        self._newest: dict[object, _Response] = {}
+        """The last large response of each connection."""
         self._tasks = TaskSet()
 
     def stop(self) -> None:
@@ -163,25 +156,39 @@ class Downlinks:
     ) -> None:
         """Start watching the response with `leased`, which the caller is about to write."""
         size, ahead = _size(leased, client.protocol), self._newest.get(client.connection)
-        if ahead is not None and ahead.has_ended:
-            ahead = None
-        if (size < TRACKED_BYTES_MIN and ahead is None) or not client.is_connected:
+        is_behind = ahead is not None and not (ahead.transfer and ahead.transfer.has_ended)
+        if (size < TRACKED_BYTES_MIN and not is_behind) or client.connection is None:
             return
-        transfer = _Transfer(client, size, ahead.end if ahead else 0)
-        if size >= TRACKED_BYTES_MIN:
-            self._newest[client.connection] = transfer
+        if client.connection.is_closing():
+            return
+        sock = client.connection.get_extra_info("socket")
+        if client.protocol == "http" and size > WINDOW_BYTES_MIN:
+            # Otherwise the node could close the connection while the kernel still holds megabytes.
+            limit_send_queue(sock, WINDOW_BYTES_MIN)
         key, deliveries = _key(client, provisional), deliveries_of(leased)
+        if size > FIRST_WINDOW_BYTES:  # The generator keeps the bodies alive until the first tick.
+            deliveries = list(deliveries)
+        has_one_secret = leased[0].partition == leased[-1].partition
+        numbers = {one.delivered.secret for one in (leased[:1] if has_one_secret else leased)}
+        secrets = [_secret(str(number)) for number in numbers if number >= SECRET_MIN]
         extend_at_s = monotonic() + lease_ms / LEASE_STEPS / 1_000
-        response = _Response(transfer, client, key, queue, deliveries, lease_ms, extend_at_s)
-        self._responses.add(response)
-        self._by_secret.update(dict.fromkeys(response.secrets(), response))
+        response = _Response(
+            size, client, sock, key, queue, deliveries, lease_ms, extend_at_s, secrets
+        )
+        if size >= TRACKED_BYTES_MIN:
+            self._newest[client.connection] = response
+        self._responses[response] = None
+        for secret in secrets:
+            self._by_secret[secret] = response
         if not self._tasks.is_running("watch"):
             self._tasks.spawn(self._watch(), "watch")
 
-    def confirm(self, receipts: Iterable[str]) -> None:
+    def confirm(self, receipts: Sequence[str]) -> None:
         """Record that a client has used these receipts, so their responses have arrived."""
-        if not self._by_secret:
+        if not (self._by_secret and receipts):
             return
+        if _secret(receipts[0]) == _secret(receipts[-1]):
+            receipts = receipts[:1]
         for secret in set(map(_secret, receipts)):
             if response := self._by_secret.get(secret):
                 self._finish(response, is_confirmed=True)
@@ -189,8 +196,15 @@ class Downlinks:
     async def _watch(self) -> None:
         while self._responses:
             await asyncio.sleep(TICK_S)
+            ends: dict[object, int] = {}
             for response in list(self._responses):
+                client = response.client
+                if response.transfer is None:
+                    after = ends.get(client.connection, 0)
+                    response.transfer = _Transfer(client, response.socket, response.size, after)
+                    response.deliveries = list(response.deliveries)
                 transfer = response.transfer
+                ends[client.connection] = transfer.end
                 response.age_s += TICK_S
                 if transfer.tick() and monotonic() >= response.extend_at_s:
                     self._extend(response)
@@ -206,13 +220,17 @@ class Downlinks:
 
     def _finish(self, response: _Response, *, is_confirmed: bool) -> None:
         """Stop tracking a response, and adapt its client's window."""
-        self._responses.remove(response)
-        for secret in response.secrets():
+        del self._responses[response]
+        for secret in response.secrets:
             self._by_secret.pop(secret, None)
-        if self._newest.get(response.client.connection) is response.transfer:
+        if self._newest.get(response.client.connection) is response:
             del self._newest[response.client.connection]
         key, transfer = response.key, response.transfer
-        if transfer.size < TRACKED_BYTES_MIN:
+        if response.size < TRACKED_BYTES_MIN:
+            return
+        if transfer is None:
+            if self._window(key) < RECEIVE_BYTES_MAX:
+                self._adapt(key, response.size, 0.0)
             return
         delivered = transfer.size if is_confirmed else transfer.delivered
         if not key[-1]:
@@ -239,7 +257,7 @@ def next_window(window: int, delivered: int, duration_s: float) -> int:
 
 
 def deliveries_of(leased: Iterable[Leased]) -> _Deliveries:
-    return list(map(_delivery, leased))
+    return ((one.partition, one.delivered.sequence, one.delivered.receipt_number) for one in leased)
 
 
 def extend_leases(partitions: Partitions, queue: str, messages: _Deliveries, lease_ms: int) -> None:
@@ -258,5 +276,5 @@ def _size(leased: Sequence[Leased], protocol: str) -> int:
     each = MESSAGE_BYTES + len(first.key or "")
     if first.headers:
         each += sum(map(len, first.headers)) + sum(map(len, first.headers.values()))
-    size = sum(map(len, map(_body, leased))) + each * len(leased)
+    size = sum([len(one.delivered.body) for one in leased]) + each * len(leased)
     return size * 4 // 3 if protocol == "http" else size  # base64
