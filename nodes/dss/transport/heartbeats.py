@@ -27,6 +27,11 @@ from dss.transport.ports import Peer
 from dss.transport.wire import Cast
 
 HEALTH: Final = "node.health"
+COMPACT_HEALTH: Final = "hb"
+OTHER_ROLES_S: Final = (0.75, 1.1)
+"""The least time between routine heartbeats to another role, for the lower and the higher node id.
+The latter normally responds to the former instead, which saves a TCP acknowledgement.
+"""
 SKEWED_HEARTBEATS_MIN: Final = 3
 """A clock counts as wrong after this many checks, because a delayed heartbeat looks the same."""
 LATE_S: Final = 0.25
@@ -121,12 +126,15 @@ class Heartbeats:
         self._senders: dict[str, _Sender] = {}
         self._silence: dict[str, tuple[int, int]] = {}
         """Each link's traffic so far, and the number of checks since that has changed."""
-        self._skewed_checks = self._rounds = 0
+        self._skewed_checks = 0
+        self._sent_s: dict[str, float] = {}
+        """The time of the last compact heartbeat to each peer of another role."""
         self._reported: list[str] = []
         self._were_late: deque[bool] = deque(maxlen=LATE_HEARTBEATS[1])
         self._due_s = math.inf
         self._timer: asyncio.TimerHandle | None = None
         links.on_cast(HEALTH, self._on_heartbeat)
+        links.on_cast(COMPACT_HEALTH, self._on_heartbeat)
         links.on_link(self._on_link)
 
     async def start(self) -> None:
@@ -192,9 +200,14 @@ class Heartbeats:
                 body = _encode(
                     (unix_ms, problems, disk and astuple(disk), vitals and astuple(vitals))
                 )
-                (links.piggyback if is_routine else links.send)(node_id, Cast(HEALTH, body))
-            elif not is_routine or self._rounds % 2:
-                links.cast(node_id, HEALTH, _encode((unix_ms, problems, None, None)))
+                (links.piggyback if is_routine else links.send)(node_id, Cast(COMPACT_HEALTH, body))
+            elif not is_routine or self._is_due(node_id):
+                self._sent_s[node_id] = links.loop.time()
+                links.cast(node_id, COMPACT_HEALTH, _encode((unix_ms, problems, None, None)))
+
+    def _is_due(self, node_id: str) -> bool:
+        interval_s = OTHER_ROLES_S[self._links.identity.node_id > node_id]
+        return self._links.loop.time() - self._sent_s.get(node_id, -math.inf) >= interval_s
 
     def _on_timer(self) -> None:
         now_s = self._links.loop.time()
@@ -203,7 +216,6 @@ class Heartbeats:
         self._timer = self._links.loop.call_later(NODE_HEARTBEAT_MS / 1_000, self._on_timer)
         self._close_silent_links()
         self._check_clock()
-        self._rounds += 1
         before, self._reported = self._reported, self._problems()
         self.send(self._links.up, is_routine=before == self._reported)
 
@@ -239,9 +251,12 @@ class Heartbeats:
         health = _decode(body)
         ahead_ms = health.unix_ms - self._unix_ms()
         self._senders[peer.node_id] = _Sender(health, self._links.loop.time(), ahead_ms)
+        if peer.node_id in self._sent_s and peer.node_id < self._links.identity.node_id:
+            self.send([peer.node_id])
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
         self._senders.pop(node_id, None)
         self._silence.pop(node_id, None)
+        self._sent_s.pop(node_id, None)
         if up and self._timer is not None:
             self.send([node_id])  # A peer of 0.2.0 notices silence only after a first heartbeat.

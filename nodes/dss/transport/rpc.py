@@ -30,6 +30,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 async def stall_timeout(transport: Transport, node: str, timeout_s: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but restart while delayed calls move to or from `node`."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def check() -> None:
         nonlocal timer

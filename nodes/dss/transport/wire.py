@@ -25,7 +25,7 @@ LENGTH: Final = struct.Struct("!I")
 CALLS: Final = -1
 """The stream of all calls, returns and casts. The stream of a Raft group has the group's id."""
 PAYLOADS: Final = -2
-URGENT_METHODS: Final = frozenset({"link.echo", "link.reach", "node.health", "node.leaving"})
+URGENT_METHODS: Final = frozenset({"hb", "link.echo", "link.reach", "node.health", "node.leaving"})
 """The calls and casts that may overtake other messages.
 
 The cache's ownership checks are not among them. Their delay is what makes a cache node send its

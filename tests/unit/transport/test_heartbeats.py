@@ -66,6 +66,32 @@ def test_silent_peer__its_calls_fail_and_its_report_is_dropped():
     run(scenario())
 
 
+def test_other_role__gets_changes_at_once_and_responds_to_them(monkeypatch):
+    monkeypatch.setattr("dss.transport.heartbeats.OTHER_ROLES_S", (60, 60))
+
+    async def scenario():
+        listed = specs("a", "b")
+        a, b = Node("a", listed, role="lock"), Node("b", listed, role="queue")
+        for node in (a, b):
+            await node.links.start()
+        await until(lambda: a.links.up and b.links.up)
+        for node in (a, b):
+            await node.announce()
+        b.problems = ["disk_full"]
+        await a.announce()
+        assert a.heartbeats.problems_of("b") == [], "no routine heartbeat was due"
+        a.problems = ["disk_slow"]
+        await a.announce()
+        assert [b.heartbeats.problems_of("a"), a.heartbeats.problems_of("b")] == [
+            a.problems,
+            b.problems,
+        ]
+        for node in (a, b):
+            await node.links.stop()
+
+    run(scenario())
+
+
 def test_peer_falls_silent_before_its_first_heartbeat__its_link_is_closed():
     async def scenario():
         async with connected("ab") as (a, _):
