@@ -324,7 +324,9 @@ class Connection(AsyncOnly):
             nodes = Nodes(http, self._endpoints)
 
             def channel_to(kind: type[C], role: str, path: str, **options: Any) -> C:
-                endpoints = nodes.locks if role == "lock" else partial(nodes.newest, role)
+                endpoints = (
+                    nodes.locks_to_connect if role == "lock" else partial(nodes.newest, role)
+                )
                 stream = Stream(endpoints, nodes=nodes, path=path, role=role, **options)
                 return kind(role, stream, HttpTransport(role, http, nodes), affinity)
 

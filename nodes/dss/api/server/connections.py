@@ -176,7 +176,7 @@ class Connections:
     def refuses(self, accepted: socket.socket) -> bool:
         """Shed a new connection's request if possible. Return True to close the connection."""
         if not self.screen.services:
-            return False
+            return has_hung_up(accepted) and _is_handshake(accepted)
         with contextlib.suppress(OSError):
             if has_hung_up(accepted):
                 return True
@@ -285,6 +285,14 @@ class Connections:
         connection.force_close()
         if self.listener is not None:
             self.listener.abandon(connection)
+
+
+def _is_handshake(accepted: socket.socket) -> bool:
+    """Return True for a WebSocket handshake, which is useless once its client has hung up."""
+    try:
+        return b":stream HTTP/" in accepted.recv(KIB, socket.MSG_PEEK).partition(b"\r")[0]
+    except OSError:
+        return False
 
 
 class _Connection(web.RequestHandler):

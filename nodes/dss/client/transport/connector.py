@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -13,6 +13,7 @@ import msgspec
 
 from dss.base.errors import DssError, WrongRole
 from dss.base.installation import WrongInstallation
+from dss.client.clock import clock_s
 from dss.client.errors import describe_error, error_of, unreachable
 from dss.client.transport import health
 from dss.client.transport.discovery import Nodes
@@ -48,6 +49,7 @@ class Connector:
         self._reasons: dict[str, str] = {}
         self._refusals: dict[str, NoWebSocket] = {}
         self._failures: Counter[str] = Counter()
+        self._mutexes: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._has_timed_out = False
         self._has_met_foreign = False
 
@@ -59,6 +61,12 @@ class Connector:
         return link
 
     async def _attempt(self, endpoint: str) -> Link | None:
+        if self._nodes.may_be_proxy(endpoint):
+            return await self._try(endpoint)
+        async with self._mutexes[endpoint]:  # A second handshake would only add to a node's load.
+            return await self._try(endpoint)
+
+    async def _try(self, endpoint: str) -> Link | None:
         if self._failures[endpoint] >= health.REFUSALS_MAX:
             return None
         try:
@@ -83,9 +91,12 @@ class Connector:
 
     async def _open(self, endpoint: str) -> Link | None:
         early: list[bytes] = []
-        url = self._url(endpoint)
+        url, began_s = self._url(endpoint), clock_s()
         opened = await open_websocket(self._nodes.http, url, self._headers, early.append)
         link = Link(self._role, endpoint, opened, early, self._next_id)
+        if clock_s() - began_s >= health.SUSPECT_S:
+            link.watchdog.on_slow_handshake()
+            self._failures[endpoint] = health.REFUSALS_MAX
         works = False
         try:
             passes = self._probe is None or await link.passes(self._probe)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 from collections.abc import Sequence
 from itertools import cycle, islice
 from typing import Any, Final
@@ -50,6 +51,8 @@ GRACE_S: Final = 0.25
 """How long discovery waits for the other nodes after the first has responded, so that a hung node
 causes only a short delay.
 """
+LATE_REFRESH_S: Final = (5.0, 20.0)
+"""The range of the random delay of the discovery that a reconnecting client has skipped."""
 
 
 class Nodes:
@@ -87,6 +90,7 @@ class Nodes:
         this URL to the one that the node advertises.
         """
         self._refreshing: asyncio.Task[None] | None = None
+        self._is_refresh_due = False
 
     def were_reached(self) -> bool:
         """Return True if any node has ever responded to discovery."""
@@ -178,6 +182,27 @@ class Nodes:
             urls.remove(url)
             urls.insert(0, url)
 
+    async def locks_to_connect(self) -> list[str]:
+        """Return the same as `locks`, but skip the discovery once if a lock node has just failed.
+
+        All of that node's clients reconnect at once. Their discovery requests would keep the other
+        nodes too busy for the keepalives. Leader hints later move the active clients.
+        """
+        health, urls = self.health["lock"], self.known("lock")
+        own = [url for url in urls if self._advertised.get(url) == "lock"]
+        others = [url for url in own if not health.avoided_s(url)]
+        if self._is_refresh_due or len(others) in (0, len(own)):
+            return await self.locks()
+        self._is_refresh_due = True
+        delay_s = random.uniform(*LATE_REFRESH_S)  # noqa: S311
+        asyncio.get_running_loop().call_later(delay_s, self._refresh_late)
+        return list(dict.fromkeys([*sorted(others, key=self.rank), *urls]))
+
+    def _refresh_late(self) -> None:
+        self._is_refresh_due = False
+        if not self.http.closed:
+            self._start_refresh()
+
     async def locks(self) -> list[str]:
         """Refresh the node list, and return the lock nodes with the Raft leader first."""
         urls = await self.newest("lock")
@@ -191,9 +216,12 @@ class Nodes:
 
     async def refresh(self) -> None:
         """Fetch the node list from the endpoints. Concurrent callers share one refresh."""
+        await asyncio.shield(self._start_refresh())
+
+    def _start_refresh(self) -> asyncio.Task[None]:
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.create_task(self._refresh(), name="dss-nodes")
-        await asyncio.shield(self._refreshing)
+        return self._refreshing
 
     @scrubbed
     async def _refresh(self) -> None:

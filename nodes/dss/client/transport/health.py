@@ -8,12 +8,12 @@ All services and transports follow the same steps:
    A lock node that responds with `no_quorum` is probed too, because it may be the only one.
 2. After SUSPECT_S without a response, the client tries other connections (hedging.py). A node that
    keeps responding late is busy, and gets ABANDON_S: the handshakes, probes and abandoned receives
-   of many clients would only add to its load. 3. The client leaves the node only if another
-   connection responds while the first still does not. It thus stays if the service has one node, if
-   all nodes are slow, or if its own network is down. 4. Idempotent requests are then retried. The
-   other requests in flight keep waiting until ABANDON_S, because abandoning a write makes its
-   outcome unknown. 5. `NodeHealth` lists the node last for AVOID_S, and the routers ignore hints
-   that name it.
+   of many clients would only add to its load.
+3. The client leaves the node only if another connection responds while the first still does not. It
+   thus stays if the service has one node, if all nodes are slow, or if its own network is down.
+4. Idempotent requests are then retried. The other requests in flight keep waiting until ABANDON_S,
+   because abandoning a write makes its outcome unknown.
+5. `NodeHealth` lists the node last for AVOID_S, and the routers ignore hints that name it.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class Watchdog:
         self._late_id = self._probe_id = 0
         self._other_works_s: float | None = None
         """When another connection was first known to work during this fault."""
-        self._refused_until_s = 0.0
+        self._refused_until_s = self._busy_until_s = 0.0
         self._overdue_id = 0
         self._late_ends_s = (-BUSY_S, -BUSY_S)
         """When the last two overdue requests completed."""
@@ -191,7 +191,7 @@ class Watchdog:
 
     @property
     def _is_busy(self) -> bool:
-        return self._now_s - self._late_ends_s[0] < BUSY_S
+        return self._now_s < max(self._late_ends_s[0] + BUSY_S, self._busy_until_s)
 
     @property
     def is_dead(self) -> bool:
@@ -220,6 +220,10 @@ class Watchdog:
         self._late_ends_s = (-BUSY_S, -BUSY_S)
         self._pinged_s = self._now_s - max(self.silent_s, SUSPECT_S)
         self._ping()
+
+    def on_slow_handshake(self) -> None:
+        """Count the node as busy for BUSY_S, as after a mass reconnect, whatever else happens."""
+        self._busy_until_s = self._now_s + BUSY_S
 
     def on_no_quorum(self, args: Any) -> None:
         """Probe the node for up to DEAD_S, because it has refused a request with `no_quorum`."""

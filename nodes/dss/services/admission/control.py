@@ -262,6 +262,8 @@ class AdmissionControl:
             jobs, kept, late = flow.jobs, [], []
             if not jobs or jobs[0].queued_s >= before_s or jobs[0].response_bytes:
                 continue
+            if len(self._ready) <= self._quota and sum(job.cost for job in jobs) <= QUANTUM:
+                continue  # The flow is within its fair share, and its turn is near.
             while jobs and jobs[0].queued_s < before_s:
                 if jobs[0].is_sheddable:
                     late.append(jobs.popleft())

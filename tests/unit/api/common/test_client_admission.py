@@ -7,6 +7,7 @@ import gzip
 import math
 import os
 import socket
+from unittest.mock import patch
 
 import pytest
 from cache_client import run_with_cache_clients
@@ -31,6 +32,14 @@ def saturate(admission, *, sheds=False):
     admission.free_passes = 0
     admission.try_start = admission._has_capacity = lambda *_: False
     admission.overload.is_shedding, admission.overload.observe = sheds, lambda *_: None
+
+    shed = admission._shed
+
+    def shed_all(before_s):
+        with patch("dss.services.admission.control.QUANTUM", 0):
+            shed(before_s)
+
+    admission._shed = shed_all
 
     def relieve():
         del admission.try_start, admission._has_capacity, admission.overload.observe

@@ -1,0 +1,51 @@
+"""A reconnecting client adds little load, because all clients of a node reconnect together."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+from instant_timers import instant
+
+from dss.client.transport import connector
+from dss.client.transport.discovery import LATE_REFRESH_S, Nodes
+
+URLS = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]
+
+
+async def discovered():
+    listed = [{"id": url, "role": "lock", "url": url} for url in URLS]
+    nodes = Nodes(Mock(closed=False), URLS)
+    nodes._get_all = AsyncMock(
+        return_value={url: {"node_id": url, "nodes": listed} for url in URLS}
+    )
+    await nodes.refresh()
+    nodes._get_all.reset_mock()
+    return nodes
+
+
+@instant
+async def test_lock_node_fails__its_clients_spread_and_postpone_their_discovery():
+    clients = [await discovered() for _ in range(40)]
+    for nodes in clients:
+        nodes.health["lock"].avoid(URLS[0])
+    assert {(await nodes.locks_to_connect())[0] for nodes in clients} == set(URLS[1:])
+    assert not any(nodes._get_all.called for nodes in clients)
+    await clients[0].locks_to_connect()
+    assert clients[0]._get_all.called
+    await asyncio.sleep(LATE_REFRESH_S[1] + 1)
+    assert all(nodes._get_all.called for nodes in clients)
+
+
+@instant
+async def test_nodes_are_too_busy_for_handshakes__a_search_sends_one_to_each(monkeypatch):
+    handshakes = []
+
+    async def hang(http, url, *_):
+        handshakes.append(url)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(connector, "open_websocket", hang)
+    search = connector.Connector(await discovered(), "lock", "", {}, int, None)
+    assert await search.connect(URLS * 3) is None
+    assert handshakes == URLS
