@@ -1,0 +1,49 @@
+"""The accounting and the reports of the load benchmarks."""
+
+import asyncio
+import itertools
+import shutil
+
+import pytest
+from waiting import run
+
+from benchmarks.load import manual, open_loop, targets
+from dss.client import Overloaded
+
+
+def test_open_loop__keeps_its_schedule_and_counts_only_successes_after_the_ramp():
+    numbers, all_started = itertools.count(), asyncio.Barrier(30)
+
+    async def request():
+        number = next(numbers)
+        await all_started.wait()
+        if number >= 15:
+            raise Overloaded("busy")
+
+    step = run(open_loop.offer(request, per_s=1_000, seconds=0.03, deadline_s=60))
+    assert (step.goodput_per_s, step.failures) == (250, {"Overloaded": 15})
+
+
+def test_open_loop__a_late_success_is_no_goodput():
+    async def request():
+        pass
+
+    step = run(open_loop.offer(request, per_s=1_000, seconds=0.003, deadline_s=0))
+    assert (step.goodput_per_s, step.p99_ms, step.failures) == (0, None, {"TimeoutError": 2})
+
+
+def test_scaling__is_the_median_of_the_rounds_ratios():
+    (goal,) = targets.evaluate({"scale-cache": {"reads": {"2": [10, 20, 40], "4": [17, 60, 40]}}})
+    assert (goal.measured, goal.mark) == (1.7, "~")
+
+
+@pytest.mark.parametrize("name", ["reference/performance.md", "operations/production.md"])
+def test_publishing__changes_only_the_table(name, tmp_path):
+    def prose():
+        return [line for line in page.read_text().splitlines() if not line.startswith("|")]
+
+    page = shutil.copy(manual.DOCS / name, tmp_path / "page.md")
+    before = prose()
+    manual.replace_table(page, [("a", "b"), ("1", "2")])
+    assert manual.MARKER + "| a | b |\n|---|---|\n| 1 | 2 |\n\n" in page.read_text()
+    assert prose() == before
