@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
 from typing import Annotated, Any, Final, NoReturn, Protocol
 
 import msgspec
@@ -96,13 +97,11 @@ class StreamFlow(Flow):
         admission = self._admission
         urgent: list[Request] = []
         ordinary: list[Request] = []
-        cancels: list[Request] = []
         excess: list[Request] = []
         for request in requests:
             is_urgent = request[1] in URGENT_OPS and len(request[2]) <= 2 * LIGHT_BYTES
-            if free > 0 or (is_urgent and free > -STREAM_IN_FLIGHT_MAX):
-                is_cancel = request[1] == CANCEL_OP and len(request[2]) <= KIB
-                (urgent if is_urgent else cancels if is_cancel else ordinary).append(request)
+            if free > 0 or ((is_urgent or _is_cancel(request)) and free > -STREAM_IN_FLIGHT_MAX):
+                (urgent if is_urgent else ordinary).append(request)
                 free -= 1
             else:
                 excess.append(request)
@@ -115,8 +114,8 @@ class StreamFlow(Flow):
                 self._on_backlog(urgent[0])
             else:
                 self._on_decision(job, None)
-        self._offer(ordinary, len(requests), is_sheddable=True)
-        self._offer(cancels, len(requests), is_sheddable=False)
+        for is_cancel, run in groupby(ordinary, _is_cancel):
+            self._offer(list(run), len(requests), is_sheddable=not is_cancel)
 
     def _offer(self, requests: list[Request], message_count: int, *, is_sheddable: bool) -> None:
         admission = self._admission
@@ -187,6 +186,8 @@ class StreamFlow(Flow):
         def on_decision(_: Job, refusal: Overloaded | None) -> None:
             if refusal is None:
                 repeat()
+            else:
+                self._refuse([(request_id, "", msgspec.Raw())], refusal)
 
         again = Job(self, 1, job.size // job.left, on_decision)
         again.response_bytes, again.is_sheddable = size, False
@@ -239,6 +240,10 @@ class StreamFlow(Flow):
     def keep_alive(self) -> None:
         self._websocket.last_read_s = now_s = self._websocket.loop.time()
         self._websocket.report_progress(now_s)
+
+
+def _is_cancel(request: Request) -> bool:
+    return request[1] == CANCEL_OP and len(request[2]) <= KIB
 
 
 def _parts(requests: list[Request]) -> Iterator[list[Request]]:

@@ -175,12 +175,14 @@ class Connections:
 
     def refuses(self, accepted: socket.socket) -> bool:
         """Shed a new connection's request if possible. Return True to close the connection."""
-        if not self.screen.services:
-            return has_hung_up(accepted) and _is_handshake(accepted)
+        is_abandoned = has_hung_up(accepted)
+        if not is_abandoned and not self.screen.services:
+            return False
         with contextlib.suppress(OSError):
-            if has_hung_up(accepted):
-                return True
             data = accepted.recv(_SMALL_BYTES_MAX, socket.MSG_PEEK)
+            if is_abandoned:
+                is_handshake = b":stream HTTP/" in data.partition(b"\r")[0]
+                return is_handshake or self.screen.service_of(data) is not None
             closes = self._refusals % _KEEP_EVERY > 0 or b"close" in data.lower()
             if self._plaintext is None and (refusal := self.screen.refusal(data, closes=closes)):
                 self._refusals += 1
@@ -285,14 +287,6 @@ class Connections:
         connection.force_close()
         if self.listener is not None:
             self.listener.abandon(connection)
-
-
-def _is_handshake(accepted: socket.socket) -> bool:
-    """Return True for a WebSocket handshake, which is useless once its client has hung up."""
-    try:
-        return b":stream HTTP/" in accepted.recv(KIB, socket.MSG_PEEK).partition(b"\r")[0]
-    except OSError:
-        return False
 
 
 class _Connection(web.RequestHandler):

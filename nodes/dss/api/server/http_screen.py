@@ -48,17 +48,22 @@ class Screen:
             head = f"HTTP/1.1 {response.status} {response.reason}\r\n{lines}".encode()
             self.services[segment] = admission, head, response.body
 
-    def refusal(self, data: bytes, *, closes: bool) -> bytes | None:
-        """Return the response if `data` is shed. `closes` is True if the connection then ends."""
+    def service_of(self, data: bytes) -> bytes | None:
+        """Return the key in `services`, if `data` begins an ordinary request that may be shed."""
         line = _REQUEST_LINE.match(data, 0, SMALL_REQUEST_BYTES)
         if line is None or line[2] not in self.services:
             return None
-        admission, head, body = self.services[line[2]]
-        if not admission.overload.is_shedding:
+        if not self.services[line[2]][0].overload.is_shedding:
             del self.services[line[2]]
             return None
-        if URGENT_PATH.fullmatch(line[1].decode()) or not _is_one_request(data, closes):
+        return None if URGENT_PATH.fullmatch(line[1].decode()) else line[2]
+
+    def refusal(self, data: bytes, *, closes: bool) -> bytes | None:
+        """Return the response if `data` is shed. `closes` is True if the connection then ends."""
+        service = self.service_of(data)
+        if service is None or not _is_one_request(data, closes):
             return None
+        admission, head, body = self.services[service]
         if not admission.sheds_arrival():
             return None
         return head + (b"Connection: close\r\n\r\n" if closes else b"\r\n") + body

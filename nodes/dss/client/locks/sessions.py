@@ -150,6 +150,9 @@ class Session:
                     if (started_s := clock_s()) >= until_s:
                         raise
                     continue
+                if "wait_ms" in args and "seq" not in args:
+                    left_ms = min(args["wait_ms"], 1_000 * (until_s - clock_s()))
+                    args["wait_ms"] = max(1, round(left_ms))
             try:
                 return await self._execute(op, args, until_s, ask_again, first)
             except _ShedError:

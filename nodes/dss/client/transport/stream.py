@@ -431,6 +431,10 @@ class Stream:
             unchecked.append(waiting.pop())
         self._checked_id = self._last_id
         urgent = [each for each in unchecked if each[3] in URGENT_OPS]
+        earlier = []
+        while urgent and waiting and waiting[0][3] in URGENT_OPS:
+            earlier.append(waiting.popleft())
+        urgent += reversed(earlier)  # Urgent requests keep their order among themselves.
         waiting.extend(each for each in reversed(unchecked) if each[3] not in URGENT_OPS)
         waiting.extendleft(urgent)
         if link.opened.has_admission and link.end.unsent_bytes <= 2 * UNSENT_BYTES_MAX:

@@ -65,7 +65,7 @@ IN_FLIGHT: Final = "in_flight"
 ABANDONED: Final = "abandoned"
 _CAUSES: Final = {
     SHED_REASON: "clients send requests faster than this node can execute them",
-    MEMORY_REASON: "clients send large requests faster than this node can store them",
+    MEMORY_REASON: "this node's memory for large requests or responses is full",
     IN_FLIGHT: "this stream has too many requests in flight",
     ABANDONED: "the client stopped waiting for this request",
 }
@@ -318,6 +318,10 @@ class AdmissionControl:
         for flow in blocked:
             if flow.jobs and self._is_blocked(flow):
                 self._blocked.append(flow)
+                is_overdue = now_s - flow.jobs[0].queued_s > ADMISSION_WAIT_MS_MAX / 1_000
+                if is_overdue and not flow.unread_bytes:  # Other clients hold the memory.
+                    job = flow.jobs.popleft()
+                    job.on_decision(job, self.refusal(MEMORY_REASON, job.left))
                 continue
             self._ready.append(flow)
             for job in flow.jobs:  # The wait for a slow link is no reason to refuse a job.
@@ -338,7 +342,7 @@ class AdmissionControl:
         self._calm_intervals += 1
         self._shed(now_s - ADMISSION_WAIT_MS_MAX / 1_000)
         self._closed.inc(self.memory.close_stalled())
-        self.memory.resume_uploads(1)
+        self.memory.resume_one_more()
 
     def _observe_backlog(self, now_s: float, started: int) -> None:
         backlog = retried = 0

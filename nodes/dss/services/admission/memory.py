@@ -91,13 +91,23 @@ class TransferMemory:
             del self._paused[flow]
             flow.resume_upload()
 
-    def resume_uploads(self, count_max: int | None = None) -> None:
+    def resume_uploads(self) -> None:
         """Let the uploads that have been paused longest run to their end."""
-        while self._paused and len(self._resumed) < (count_max or self._resumed_max):
-            flow = next(iter(self._paused))
-            del self._paused[flow]
-            self._resumed.add(flow)
-            flow.resume_upload()
+        while self._paused and len(self._resumed) < self._resumed_max:
+            self._resumed.add(self._resume_next())
+        while self._paused and self.upload_bytes <= self._uploads_max:
+            self._resume_next()
+
+    def resume_one_more(self) -> None:
+        """Keep a backlog, or slow uploads that hold little memory, from pausing others forever."""
+        if self._paused and sum(flow.upload_bytes for flow in self._resumed) < self._uploads_max:
+            self._resumed.add(self._resume_next())
+
+    def _resume_next(self) -> Flow:
+        flow = next(iter(self._paused))
+        del self._paused[flow]
+        flow.resume_upload()
+        return flow
 
     # --- requests -----------------------------------------------------------------------------
 
@@ -128,12 +138,14 @@ class TransferMemory:
     def may_respond(self, flow: Flow, size: int) -> bool:
         """Return True if the flow may get a response. The last one may exceed the limits."""
         own = flow.unread_bytes + flow.reserved_bytes
-        return own + size <= LIGHT_BYTES or (own <= UNREAD_BYTES_MAX and not self._is_full())
+        if own + size <= LIGHT_BYTES:
+            return True
+        # As much again is reserved for the clients that keep up, so that slow ones cannot take all.
+        return own <= UNREAD_BYTES_MAX and not self._is_full(1 if own else 2)
 
-    def _is_full(self) -> bool:
-        return (
-            self.response_bytes > UNREAD_BYTES_MAX and self.response_bytes >= self.responses_max()
-        )
+    def _is_full(self, factor: int = 1) -> bool:
+        used = self.response_bytes // factor
+        return used > UNREAD_BYTES_MAX and used >= self.responses_max()
 
     def reserve(self, flow: Flow, size: int) -> None:
         """Count a response that is being built. A negative size ends the reservation."""

@@ -231,7 +231,7 @@ def test_many_large_reads_beside_writes__all_succeed_in_bounded_memory(
     page, peaks, set_unread = os.urandom(400_000), [], TransferMemory.set_unread
 
     def recording(memory, *args):
-        memory.responses_max = lambda: 4 * MIB
+        memory.responses_max = lambda: 2 * MIB
         set_unread(memory, *args)
         peaks.append(memory.response_bytes)
 

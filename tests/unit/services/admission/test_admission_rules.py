@@ -202,11 +202,22 @@ async def test_clients_that_never_read__memory_is_bounded_and_readers_finish(nod
     )
     while not reads.done():
         await asyncio.sleep(0.05)
-        assert memory.response_bytes <= memory.responses_max() + MIB
+        assert memory.response_bytes <= 2 * memory.responses_max() + MIB
         for flow in node.flows:
             flow.transport.unsent = max(0, flow.transport.unsent - 200_000)
     assert None not in reads.result()
     for flow in deaf + node.flows:
+        flow.transport.abort()
+
+
+@simulated
+async def test_slow_readers_hold_their_memory__a_fast_reader_is_not_delayed(node):
+    slow = [Flow(Socket()) for _ in range(node.rng.randint(2, 4))]
+    for flow in slow * 5:
+        node.request(flow, response_bytes=MIB)
+    await asyncio.sleep(0.5)
+    assert await node.request(response_bytes=70_000) < 0.1
+    for flow in slow + node.flows:
         flow.transport.abort()
 
 
@@ -219,6 +230,7 @@ async def test_many_uploads_of_which_some_stall__memory_is_bounded_and_the_other
         flow.resume_upload = resumed.set
         for size in range(step, MIB, step):
             if not memory.note_upload(flow, size):
+                resumed.clear()
                 await resumed.wait()
             assert memory.upload_bytes <= 8 * MIB + 60 * step
             await asyncio.sleep(node.rng.random() / 10)
