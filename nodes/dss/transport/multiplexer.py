@@ -46,6 +46,8 @@ WINDOW_TTL_S: Final = 0.5
 """A window outlasts the gaps between bursts, but then shrinks, as the link may be slower now."""
 CREDITS_PER_WINDOW: Final = 8
 FRAGMENT_BYTES_MIN: Final = limits.KIB
+BACKLOG_S_MIN: Final = 0.1
+"""A shorter backlog, such as a burst on a fast link, prolongs no timeout."""
 SLOW_FRAME_S: Final = 0.25
 """A frame that takes this long to arrive holds up every stream, so it counts as their progress."""
 
@@ -81,12 +83,21 @@ class Multiplexer:
         """The streams with queued bytes, in the order of their next turns."""
         self._incoming: dict[int, bytearray] = {}
         self._overflowed: set[int] = set()
+        self._sending_since_s: dict[int, float] = {}
+        self._receiving_since_s: dict[int, float] = {}
         self._moved_s: dict[int, float] = {}
         self._frame_began_s, self._slow_frame_s = math.inf, -math.inf
 
     def stalled_s(self, stream: int) -> float:
         """Return the time since delayed bytes of a stream last moved, in either direction."""
         return self._now_s() - max(self._moved_s.get(stream, -math.inf), self._slow_frame_s)
+
+    def _record_progress(self, stream: int, since_s: dict[int, float], *, is_done: bool) -> None:
+        now_s = self._now_s()
+        if now_s - since_s.setdefault(stream, now_s) >= BACKLOG_S_MIN:
+            self._moved_s[stream] = now_s
+        if is_done:
+            del since_s[stream]
 
     # --- sending ---
 
@@ -149,7 +160,7 @@ class Multiplexer:
             self._outgoing[stream] = queued
         else:
             self._overflowed.discard(stream)
-        self._moved_s[stream] = self._now_s()
+        self._record_progress(stream, self._sending_since_s, is_done=not queued)
         self._write(frame)
 
     def _write(self, data: bytes) -> None:
@@ -201,10 +212,9 @@ class Multiplexer:
         return []
 
     def _reassemble(self, fragment: Fragment) -> list[Message]:
-        self._moved_s[fragment.stream] = self._now_s()
         self._incomplete_bytes += len(fragment.data)
         is_too_large = self._incomplete_bytes > 2 * limits.PEER_OUTBOX_BYTES_MAX
-        if is_too_large or len(self._moved_s) > limits.PEER_STREAMS_MAX:
+        if is_too_large or len(self._incoming) > limits.PEER_STREAMS_MAX:
             raise ValueError("too many incomplete messages")
         data = self._incoming.setdefault(fragment.stream, bytearray())
         data += fragment.data
@@ -214,4 +224,5 @@ class Multiplexer:
                 messages += decode_messages(body)
             del data[:end]
             self._incomplete_bytes -= end
+        self._record_progress(fragment.stream, self._receiving_since_s, is_done=not data)
         return messages

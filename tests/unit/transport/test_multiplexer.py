@@ -81,6 +81,14 @@ def test_fast_link_to_a_busy_or_distant_peer__keeps_up_with_a_steady_load(timing
     assert len(path.arrivals) > 450
 
 
+def test_bursts_on_a_fast_link__prolong_no_timeout():
+    path = Path(10**8, 0.001)
+    for _ in range(3):
+        path.send([append(1, 100_000)])
+        path.heartbeat_delay_s(1)
+    assert all(end.stalled_s(1) > 3 for end in path.ends)
+
+
 def test_small_entry__does_not_wait_for_another_group():
     path = Path(1_000_000, 0.07)
     path.send([append(1, 2_000_000), append(2, 100)])
