@@ -16,6 +16,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from dss.base.errors import Overloaded
 from dss.base.limits import (
     KIB,
     MIB,
@@ -25,6 +26,7 @@ from dss.base.limits import (
     STREAM_IN_FLIGHT_BYTES_MAX,
     UNREAD_BYTES_MAX,
 )
+from dss.base.overload import MEMORY_REASON
 from dss.services.admission.flows import OVERHEAD_BYTES, Flow, Job
 from dss.services.admission.overload import INTERVAL_S
 
@@ -172,6 +174,18 @@ class TransferMemory:
         if self.response_bytes + self._charged <= RECEIVE_BYTES_MAX:
             return False
         return self._used_or_charged() > max(RECEIVE_BYTES_MAX, self.responses_max())
+
+    async def wait_for_receive(self, is_large: Callable[[], bool]) -> None:
+        """Wait until a receive may lease. Raise Overloaded after STALLED_TRANSFER_MS."""
+        for _ in range(round(STALLED_TRANSFER_MS / 1_000 / CHARGE_S)):
+            if not (self.is_exhausted() and is_large()):
+                return
+            await asyncio.sleep(CHARGE_S)
+        raise Overloaded(
+            "this node's memory for large responses is full; nothing was received. Retry later",
+            retry_after_ms=round(1_000 * CHARGE_S),
+            reason=MEMORY_REASON,
+        )
 
     def _used_or_charged(self) -> int:
         if self._charged and asyncio.get_running_loop().time() >= self._charged_until_s:

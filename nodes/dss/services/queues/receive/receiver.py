@@ -27,7 +27,7 @@ from dss.base.tasks import TaskSet
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Delivered, Receive
-from dss.services.admission.memory import CHARGE_S, LIGHT_BYTES, TransferMemory
+from dss.services.admission.memory import LIGHT_BYTES, TransferMemory
 from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
 from dss.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
@@ -237,8 +237,8 @@ class Receiver:
 
     async def _receive_local(self, request: ReceiveRequest) -> list[Leased]:
         """Lease messages from the partitions that this node leads."""
-        while self._budget.is_exhausted() and self._has_large(request.queue):  # noqa: ASYNC110
-            await asyncio.sleep(CHARGE_S)
+        if self._budget.is_exhausted():
+            await self._budget.wait_for_receive(partial(self._has_large, request.queue))
         pending = self._propose_receives(request)
         if not pending:
             return []

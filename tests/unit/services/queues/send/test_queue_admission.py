@@ -337,7 +337,11 @@ def test_node_is_short_of_memory__many_receives_of_large_messages_take_turns():
         receives = [asyncio.create_task(services[0].receive("jobs", 1, 0, None)) for _ in range(20)]
         done, _ = await asyncio.wait(receives, timeout=0.1)
         assert 0 < len(done) < 20
-        assert all(await asyncio.gather(*receives))
+        services[0].requests.memory.response_bytes = 100 * MIB
+        results = await asyncio.gather(*receives, return_exceptions=True)
+        assert sum(isinstance(each, Overloaded) for each in results) == 20 - len(done)
+        services[0].requests.memory.response_bytes = 0
+        assert await services[0].receive("jobs", 1, 0, None)
 
     run_with_limit(scenario, memory_mib=512)
 
