@@ -549,7 +549,9 @@ class QueueMachine(Restores, Receives, Settlements):
         self._totals.overhead -= queue.overhead
         queue.define(queue.name, queue.incarnation, command.version, new)
         self._totals.overhead += queue.overhead
-        if old.dedup_window_ms != new.dedup_window_ms and queue.counters != _UNUSED:
+        may_skip = queue.counters == _UNUSED and self.level >= INSTALLATION_LEVEL
+        if old.dedup_window_ms != new.dedup_window_ms and not may_skip:
+            self._allocate(queue)
             # Expired dedup ids must not become valid again when the window grows.
             ids = queue.dedup_ids
             ids.expired_ms = max(ids.expired_ms, self._log_ms - old.dedup_window_ms)

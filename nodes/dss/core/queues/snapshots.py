@@ -83,7 +83,8 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
         """True if the queue must be allocated before it is loaded."""
         contents = self.messages.blocks or self.dead.blocks or self.ids or self.restores
         has_key_meter = self.settings.fair and self.flow is not None and self.flow.is_home
-        return bool(contents) or has_key_meter or self.counters != Counters()
+        was_used = self.ids_expired_ms >= 0 or self.counters != Counters()
+        return bool(contents) or has_key_meter or was_used
 
 
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
