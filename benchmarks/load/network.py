@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import struct
 from collections import defaultdict
 from contextlib import closing, suppress
 from functools import partial
@@ -20,8 +21,10 @@ LINK_BYTES_PER_S = 10e6 / 8
 ROUND_TRIP_S = 0.07
 MESSAGES = 6
 CHUNK_BYTES = 16_384
-HEADER_BYTES = 2 * 52
-"""The TCP and IP headers of one packet, and of its acknowledgement."""
+HEADER_BYTES = 52
+"""The TCP and IP headers of one packet."""
+TCP_COUNTERS = struct.Struct("120xQQII")
+"""The bytes and packets in each direction, in Linux's `struct tcp_info`."""
 BALANCE_S = 8.0
 """The time in which a new cluster's leaders are balanced, and its Raft groups become quiescent."""
 IDLE_S = 20.0
@@ -31,7 +34,7 @@ class Relay:
     """Carries the links between a testbed's nodes. It counts their bytes, and can slow them."""
 
     def __init__(self) -> None:
-        self.bytes = 0
+        self._writers: list[asyncio.StreamWriter] = []
         self.is_slow = False
         self._free_at_s: dict[tuple[str, str], float] = defaultdict(float)
         self._tasks = TaskSet()
@@ -51,6 +54,16 @@ class Relay:
                 (await asyncio.start_server(partial(self._accept, *link), sock=sock)).close
             )
 
+    @property
+    def bytes(self) -> int:
+        """The traffic of the open links, including packet headers and acknowledgements."""
+        total = 0
+        for sock in (w.get_extra_info("socket") for w in self._writers if not w.is_closing()):
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_COUNTERS.size)
+            sent, received, *packets = TCP_COUNTERS.unpack(info)
+            total += sent + received + HEADER_BYTES * sum(packets)
+        return total
+
     def _accept(
         self,
         dialer: str,
@@ -65,6 +78,7 @@ class Relay:
                 self._tasks.spawn(self._carry((dialer, target), reader, far_writer))
                 await self._carry((target, dialer), far_reader, writer)
 
+        self._writers.append(writer)
         self._tasks.spawn(connect())
 
     async def _carry(
@@ -82,7 +96,6 @@ class Relay:
         delivering = self._tasks.spawn(deliver())
         with closing(writer), suppress(OSError):
             while data := await reader.read(CHUNK_BYTES):
-                self.bytes += len(data) + HEADER_BYTES
                 if self.is_slow:
                     start_s = max(monotonic(), self._free_at_s[way])
                     self._free_at_s[way] = start_s + len(data) / LINK_BYTES_PER_S

@@ -268,11 +268,21 @@ class Run:
             assert cluster.now_ms < deadline_ms + excused_ms, f"after '{event}': {failures}"
             cluster.advance(100)
             excused_ms += 100 * any(map(self._waits_for_unknown_lease, cluster.processes.values()))
-            if excused_ms > 4_000 and not self._awaits_long_waits:
+            if self._waits_for_a_peer() or (excused_ms > 4_000 and not self._awaits_long_waits):
                 failures.clear()
                 raise LongWait
             assert excused_ms < 3 * limits.CACHE_LEASE_MS_MAX, "the wait for a lease does not end"
         return excused_ms
+
+    def _waits_for_a_peer(self) -> bool:
+        """Return True if only added nodes have the store, and they reach no earlier node."""
+        state = self._cluster.state
+        running = {
+            n: each.service for n, each in self._cluster.processes.items() if each.is_running
+        }
+        added = {n for n, each in running.items() if "may still serve" in (each.readiness() or "")}
+        links = product(running.keys() - added, (STORE, *added))
+        return bool(added) and not any(state.connected(*link) for link in links)
 
     def _waits_for_unknown_lease(self, process: Process) -> bool:
         if process.is_old or not process.is_running:

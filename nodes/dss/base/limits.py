@@ -280,6 +280,10 @@ PEER_WINDOW_BYTES_MAX: Final = 32 * MIB
 """The most bytes in flight to a peer, which is more than one Raft group sends."""
 PEER_STREAMS_MAX: Final = 4_096
 """A link has one stream per Raft group, and two more. Far more indicate a broken peer."""
+PEER_TRANSFER_MS_MAX: Final = 120_000
+"""How long a slow link may prolong the timeout of a request to a peer. The bytes that keep moving
+may belong to other requests.
+"""
 PEER_CALLS_MAX: Final = 65_536
 """How many calls to other nodes may await a response at the same time."""
 FORWARD_HOPS_MAX: Final = 2

@@ -208,7 +208,8 @@ class Forwarder:
     def _may_be_in_transit(self, out: _Outgoing) -> bool:
         """Return True while a slow link may be carrying the batch, its entry or its responses."""
         stalled_s = min(self._links.stalled_s(out.leader, each) for each in (CALLS, out.group))
-        return bool(out.waiting) and stalled_s < SWEEP_EVERY_S
+        is_overdue = self._host.now_ms() > out.deadline_ms + limits.PEER_TRANSFER_MS_MAX
+        return bool(out.waiting) and stalled_s < SWEEP_EVERY_S and not is_overdue
 
     def role_changed(self, group: int, leader: str | None) -> None:
         """Handle a leader change in `group`, and send waiting commands to the new leader, if any.

@@ -373,7 +373,7 @@ class PayloadReader:
     def expire_requests(self, now_ms: int) -> None:
         hooks = self._engine.hooks
         for key, request in list(self._requests.items()):
-            if (
+            if now_ms > request.deadline_ms + limits.PEER_TRANSFER_MS_MAX or (
                 request.deadline_ms <= now_ms
                 and hooks.payloads_stalled_ms(request.peer) >= PEER_TIMEOUT_MS
             ):

@@ -20,6 +20,8 @@ class _PendingCall(msgspec.Struct):
     node_id: str
     timer: asyncio.TimerHandle
     method: str
+    spare_ms: float = limits.PEER_TRANSFER_MS_MAX
+    """By how much the timeout may still be prolonged."""
 
 
 class PendingCalls:
@@ -90,7 +92,8 @@ class PendingCalls:
 
     def _timed_out(self, call_id: int, timeout_ms: int) -> None:
         call = self._pending[call_id]
-        left_ms = timeout_ms - 1_000 * self._stalled_s(call.node_id)
+        left_ms = min(call.spare_ms, timeout_ms - 1_000 * self._stalled_s(call.node_id))
+        call.spare_ms -= left_ms
         if left_ms >= 1 and call.method not in URGENT_METHODS and not call.future.done():
             call.timer = self._loop.call_later(left_ms / 1000, self._timed_out, call_id, timeout_ms)
             return
