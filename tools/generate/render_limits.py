@@ -52,7 +52,7 @@ _GROUPS: Final = {
         Row("STREAM_IN_FLIGHT_BYTES_MAX", "pending requests per stream"),
         Row("SHED_WAIT_MS", "wait of a request under overload"),
         Row("ADMISSION_WAIT_MS_MAX", "wait of a request during a burst"),
-        Row("STALLED_TRANSFER_MS", "stall of a transfer while memory is short"),
+        Row("STALLED_TRANSFER_MS", "stall that closes a connection while memory is short"),
         Row("STREAM_OUTBOX_BYTES_MAX", "unread responses per stream", note=True),
     ),
     "Connections": (

@@ -43,7 +43,7 @@ def test_import_and_export__keep_tags_and_newer_values_and_stop_at_a_full_file(
             send = await importer_for(service)
             await send(SavedValue("a", b"1", "x/y", 0, 0))
             await send(*[SavedValue(key, b"2", "x/y", 0, 0, ("tag",)) for key in "abcd"])
-            found = [one and (one.value, one.tags) for one in await export(service, "axbcd")]
+            found = [one and (one.value, one.tags) for one in await export(service, "axbcd", {})]
             assert found == [(b"1", ()), None, (b"2", ("tag",)), (b"2", ("tag",))]
 
     run(main())

@@ -64,7 +64,7 @@ def cache_node(tmp_path, monkeypatch):
             ending = asyncio.get_running_loop().create_task(node.run())
             try:
                 async with aiohttp.ClientSession(f"http://127.0.0.1:{cache.port}") as http:
-                    await until(lambda: node._services and node.readiness() is None)
+                    await until(lambda: node._started and node.readiness() is None)
                     await scenario(node, http, etc)
                     async with asyncio.timeout(60):
                         return await ending

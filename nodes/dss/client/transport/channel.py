@@ -37,6 +37,8 @@ from dss.client.transport.throttle import EXEMPT_OPS, Throttle
 
 HTTP_FALLBACK_S: Final = 5.0
 """How long the channel falls back to HTTP before it tries to open a WebSocket again."""
+UPLOAD_BYTES_MIN: Final = 131_072
+"""On a slow link, a lease could expire while its extension waits behind more bytes than this."""
 ROTATE_AFTER_S: Final = 1.0
 """A queue request that has failed for longer than an election takes is retried at other nodes."""
 
@@ -233,6 +235,8 @@ class Channel:
         if first is None:
             started_s = clock_s()
             transport = self._http if self._http_until_s and self._uses_http() else self.interceptor
+            if op == "extend" and self._is_behind_upload(args):
+                transport = self._http
         else:
             started_s, transport = first.started_s, first
         retries, detours, attempt_s, throttle = None, self.detours, started_s, self.throttle
@@ -303,6 +307,11 @@ class Channel:
         """Send a WebSocket-only request without retries. Return None if HTTP is in use instead."""
         self._affinity.check()
         return None if self._uses_http() else self.stream.submit(op, args)
+
+    def _is_behind_upload(self, args: dict[str, Any]) -> bool:
+        """Return True if an extension needs its own connection. Starts must stay in order."""
+        stream = None if args.get("started") else self.interceptor.stream_for("extend", args)
+        return stream is not None and stream.backlog_bytes > UPLOAD_BYTES_MIN
 
     def _uses_http(self) -> bool:
         """Return True while requests use HTTP because a WebSocket upgrade was recently refused."""

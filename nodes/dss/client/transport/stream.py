@@ -156,6 +156,11 @@ class Stream:
         """The number of requests that are queued or in flight."""
         return len(self._waiting) + len(self._sent)
 
+    @property
+    def backlog_bytes(self) -> int:
+        """The size of the requests that are queued or in flight."""
+        return sum(len(each[2]) for each in (*self._sent.values(), *self._waiting))
+
     def pending(self) -> list[health.Request]:
         """Return the requests that are queued or in flight."""
         return [(each[3], each[4]) for each in (*self._sent.values(), *self._waiting)]

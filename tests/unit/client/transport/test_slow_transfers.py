@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 from cache_cluster import cluster
 from cache_http import http
+from queue_servers import run_with_queue_servers
 from waiting import run
 
 from dss.api.common import stream as node_stream
@@ -86,3 +87,22 @@ def test_upload_and_download__keep_their_connection(tmp_path, monkeypatch, trans
             assert len(connections) == before
 
     run(scenario())
+
+
+def test_extension__overtakes_the_upload_of_its_own_client():
+    async def scenario(setting):
+        async with (
+            slow_relay(setting.runners[0].addresses[0][1]) as (url, _),
+            connect(url) as client,
+        ):
+            queue = client.queue("photos")
+            await queue.create()
+            await queue.send("held")
+            [held] = await queue.receive(wait=30)
+            upload = asyncio.create_task(queue.send(VALUE * 3))
+            await asyncio.sleep(0.1)
+            await queue.extend(held, visibility=60)
+            assert (await setting.get("photos/stats"))[1]["sent"] == 1
+            await upload
+
+    run_with_queue_servers(scenario)
