@@ -72,7 +72,7 @@ class Locks:
         while True:
             try:
                 if fast is None and self.channel.throttle.is_active:
-                    await self.channel.throttle.wait(clock_s())
+                    await self.channel.throttle.wait(clock_s(), due_s=until_s)
                 session = request.own if fast is None else fast.session
                 if session is None and not crowded:
                     session = self.pool.known_session(request.ttl_ms, owner)

@@ -19,6 +19,7 @@ from dss.client.locks.channel import BACKOFF, LockChannel
 from dss.client.locks.wait_slots import ClientSlots, SessionSlots
 from dss.client.locks.window import Window
 from dss.client.transport.channel import FirstAttempt
+from dss.client.transport.throttle import TICK_S
 
 KEEPALIVES_PER_TTL: Final = 3
 """How many keepalives a session sends per TTL, so that a lost one does not end the session."""
@@ -144,10 +145,12 @@ class Session:
         while True:
             if first is None and self._channel.throttle.is_active and op not in RELEASE_OPS:
                 try:
-                    # A numbered command holds up later ones, so it counts as the newest.
-                    await self._channel.throttle.wait(started_s + (1 if "seq" in args else 0))
+                    if "seq" in args:  # It holds up later commands, so it counts as the newest.
+                        await self._channel.throttle.wait(started_s + 1)
+                    else:
+                        await self._channel.throttle.wait(started_s, due_s=until_s)
                 except Overloaded:
-                    if (started_s := clock_s()) >= until_s:
+                    if (started_s := clock_s()) + TICK_S >= until_s:
                         raise
                     continue
                 if "wait_ms" in args and "seq" not in args:
@@ -159,6 +162,7 @@ class Session:
                 # No node has recorded the number, and keeping it would hold up later commands.
                 self._window.done(args.pop("seq"))
                 first = None
+            self._channel.throttle.check_retry(until_s)
 
     async def _execute(
         self,

@@ -3,7 +3,7 @@
 A refusal activates a congestion window, like TCP's. Calls beyond the window wait in the client,
 where cancelling them is free. While their number keeps growing, the newest goes first, because the
 oldest is probably too late already (adaptive LIFO). Only then do waiting calls fail, so a finite
-burst completes.
+burst completes. For the same reason, a lock call outlasts its `wait` only while the backlog drains.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ CALM_S: Final = 2.0
 """The window ends when no call has waited or been refused for this long."""
 GROWING_S: Final = 1.0
 """The backlog counts as growing for this long after each new peak."""
+DRAIN_S: Final = 0.75
+"""An overdue call fails unless the backlog shrinks in each such period, which exceeds BACKOFF."""
 BACKOFF: Final = Backoff(0.15, 0.5, jitter=True)
 """How long the window stays closed after consecutive refusals at its minimum size."""
 
@@ -66,6 +68,9 @@ class Throttle:
         """The places of woken calls that have not run yet, and of refusals that are backing off."""
         self._peak = self._refusals = 0
         self._growing_until_s = self._limited_s = self._accepted_s = self._refused_s = 0.0
+        self._drained = 0
+        """The number of woken calls, minus the number of new calls that had to wait."""
+        self._responded_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     def activate(self) -> None:
@@ -88,12 +93,15 @@ class Throttle:
             self._timer.cancel()
         self._wake()
 
-    async def wait(self, started_s: float, deadline_s: float = math.inf) -> None:
+    async def wait(
+        self, started_s: float, deadline_s: float = math.inf, *, due_s: float = math.inf
+    ) -> None:
         """Wait until the window has a place, or raise Overloaded.
 
         Args:
             started_s: when the call began, on `clock_s()`.
             deadline_s: when the call's own timeout cancels it.
+            due_s: after this time, the call waits only while the backlog drains.
         """
         if not self.is_active or self._has_place():
             return
@@ -110,6 +118,8 @@ class Throttle:
             if waiting[0][1].done() or started_s - waiting[0][0] >= RETRY_S:
                 self._give_up_oldest()
             self._peak = len(waiting) + len(self._sent) + self._held
+        self._drained -= now_s - started_s < TICK_S
+        cancel_expiry = self._expire(future, due_s - now_s)
         try:
             if not await future:
                 raise _error(self.reason)
@@ -121,8 +131,32 @@ class Throttle:
                 raise _error(self.reason) from None
             raise
         finally:
+            cancel_expiry()
             if future.done() and not future.cancelled() and future.result():
                 self._held -= 1
+
+    def check_retry(self, due_s: float) -> None:
+        """Raise Overloaded if a refused call is overdue, and the nodes accept no other call."""
+        if clock_s() - max(due_s, self._responded_s) >= DRAIN_S:
+            raise _error(self.reason)
+
+    def _expire(self, future: asyncio.Future[bool], left_s: float) -> Callable[[], None]:
+        """Give up a waiting call once it is overdue. Return a function that cancels this."""
+        if left_s == math.inf:
+            return lambda: None
+        timer: asyncio.TimerHandle
+
+        def check(drained: int | None, responded_s: float) -> None:
+            nonlocal timer
+            if drained is None or (self._drained > drained and self._responded_s > responded_s):
+                timer = call_later(DRAIN_S, check, self._drained, self._responded_s)
+            elif not future.done():
+                future.set_result(False)
+
+        # The first period begins after the rest of the call's burst has arrived.
+        call_later = future.get_loop().call_later
+        timer = call_later(max(TICK_S, left_s - DRAIN_S), check, None, 0.0)
+        return lambda: timer.cancel()
 
     async def send(self, attempt: Callable[[], Awaitable[Response]]) -> Response:
         """Make one attempt, and adapt the window to its outcome."""
@@ -131,7 +165,9 @@ class Throttle:
             response = await attempt()
             if is_shed(response, self.reason):
                 self._on_refused()
-            elif attempt in self._sent:
+                return response
+            self._responded_s = clock_s()
+            if attempt in self._sent:
                 self._on_accepted(self._sent[attempt])
             return response
         finally:
@@ -172,6 +208,7 @@ class Throttle:
             _, future = waiting.pop() if clock_s() < self._growing_until_s else waiting.popleft()
             if not future.done():
                 self._held += 1
+                self._drained += 1
                 future.set_result(True)
         if not waiting:
             self._peak = 0

@@ -18,6 +18,7 @@ from waiting import run, until
 
 from dss.api.common.stream import ADMISSION, drain_streams
 from dss.api.server.http_screen import Screen
+from dss.base.errors import Overloaded
 from dss.base.limits import MIB, STREAM_IN_FLIGHT_MAX
 from dss.client import connect
 from dss.services.admission.control import AdmissionControl
@@ -140,7 +141,7 @@ async def test_keepalives_take_longer_than_their_interval__the_lock_is_kept(cons
 
 @pytest.mark.slow
 @pytest.mark.parametrize("over_http", [False, True])
-@pytest.mark.parametrize("options", [{}, {"wait": 0}, {"wait": 10}])
+@pytest.mark.parametrize("options", [{"wait": None}, {"wait": 10}])
 def test_acquires_are_shed_for_a_while__each_live_caller_gets_its_lock_once(over_http, options):
     async def main():
         async with server() as (consensus, http, app), connect(str(http._base_url)) as client:
@@ -164,6 +165,20 @@ def test_acquires_are_shed_for_a_while__each_live_caller_gets_its_lock_once(over
             assert 41 <= consensus.lock_machine.grants <= 43
 
     run(main())
+
+
+@pytest.mark.slow
+@scenario
+async def test_acquires_are_shed_beyond_their_wait__overloaded_and_no_grant(consensus, http, app):
+    async with connect(str(http._base_url)) as client, client.lock("held"):
+        saturate(app[ADMISSION], sheds=True)
+        for waits in ([0], [0, 0.1, 0.5] * 5):
+            calls = [client.lock(f"job/{n}", wait=wait).acquire() for n, wait in enumerate(waits)]
+            with patch("dss.client.transport.throttle.RETRY_S", math.inf):
+                async with asyncio.timeout(10):
+                    errors = await asyncio.gather(*calls, return_exceptions=True)
+            assert all(isinstance(error, Overloaded) for error in errors)
+        assert consensus.lock_machine.grants == 1
 
 
 @scenario

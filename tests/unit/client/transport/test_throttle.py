@@ -40,6 +40,32 @@ class Node:
             return None
         return clock_s() - began_s
 
+    async def try_lock(self, delay_s=0.0):
+        """Make a call that is due at once. Return whether it has succeeded, and its duration."""
+        await asyncio.sleep(delay_s)
+        began_s = clock_s()
+        self.channel.throttle.suspect_overload()
+        try:
+            await self.channel.throttle.wait(began_s, due_s=began_s)
+        except Overloaded:
+            return False, clock_s() - began_s
+        await self.channel.call("set", {})
+        return True, clock_s() - began_s
+
+
+@instant
+async def test_burst_of_overdue_calls__completes():
+    node = Node()
+    outcomes = await asyncio.gather(*map(node.try_lock, [0] * 200 + [1, 2, 3]))
+    assert all(is_granted for is_granted, _ in outcomes)
+
+
+@instant
+async def test_overdue_calls_keep_arriving__the_excess_fails_after_a_second():
+    node = Node()
+    outcomes = await asyncio.gather(*(node.try_lock(number / 150) for number in range(450)))
+    assert 0.9 < max(took_s for is_granted, took_s in outcomes if not is_granted) < 1.1
+
 
 @pytest.mark.slow
 @instant
