@@ -94,7 +94,8 @@ class Connector:
         url, began_s = self._url(endpoint), clock_s()
         opened = await open_websocket(self._nodes.http, url, self._headers, early.append)
         link = Link(self._role, endpoint, opened, early, self._next_id)
-        if clock_s() - began_s >= health.SUSPECT_S:
+        link.handshake_s = clock_s() - began_s
+        if link.handshake_s >= health.SUSPECT_S:
             link.watchdog.on_slow_handshake()
             self._failures[endpoint] = health.REFUSALS_MAX
         works = False

@@ -8,7 +8,8 @@ All services and transports follow the same steps:
    A lock node that responds with `no_quorum` is probed too, because it may be the only one.
 2. After SUSPECT_S without a response, the client tries other connections (hedging.py). A node that
    keeps responding late is busy, and gets ABANDON_S: the handshakes, probes and abandoned receives
-   of many clients would only add to its load.
+   of many clients would only add to its load. After a mass reconnect, only pings judge a lock node
+   for up to CROWDED_S, because probes and searches would delay the election and the keepalives.
 3. The client leaves the node only if another connection responds while the first still does not. It
    thus stays if the service has one node, if all nodes are slow, or if its own network is down.
 4. Idempotent requests are then retried. The other requests in flight keep waiting until ABANDON_S,
@@ -18,6 +19,7 @@ All services and transports follow the same steps:
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
@@ -40,6 +42,8 @@ the same node, which has just resumed.
 """
 BUSY_S: Final = 10.0
 """A node counts as busy if it has completed two late requests within this time."""
+CROWDED_S: Final = (3.0, 8.0)
+"""The range of the random time without probes after a mass reconnect."""
 DEAD_S: Final = 6.0
 """A connection ends if a ping gets no response for this long, even if no other node responds."""
 PING_WAITING_S: Final = 1.0
@@ -167,6 +171,7 @@ class Watchdog:
         self._other_works_s: float | None = None
         """When another connection was first known to work during this fault."""
         self._refused_until_s = self._busy_until_s = 0.0
+        self._crowded_until_s = 0.0
         self._overdue_id = 0
         self._late_ends_s = (-BUSY_S, -BUSY_S)
         """When the last two overdue requests completed."""
@@ -222,8 +227,13 @@ class Watchdog:
         self._ping()
 
     def on_slow_handshake(self) -> None:
-        """Count the node as busy for BUSY_S, as after a mass reconnect, whatever else happens."""
+        """Count the node as busy for BUSY_S, whatever else happens."""
         self._busy_until_s = self._now_s + BUSY_S
+
+    def on_mass_reconnect(self) -> None:
+        """Spare a node that seems to be taking over all clients of a failed one."""
+        self._crowded_until_s = self._now_s + random.uniform(*CROWDED_S)  # noqa: S311
+        self.on_slow_handshake()
 
     def on_no_quorum(self, args: Any) -> None:
         """Probe the node for up to DEAD_S, because it has refused a request with `no_quorum`."""
@@ -258,6 +268,8 @@ class Watchdog:
         if self._late_id not in requests and now_s > self._refused_until_s:
             self.probe = None
         late = None if self.probe else self._find_late(requests)
+        if now_s < self._crowded_until_s:
+            late = self.probe = None
         ping_s = TICK_S if late or self.probe else PING_WAITING_S if requests else PING_IDLE_S
         if self._pinged_s is None and quiet_s >= ping_s:
             self._measure_upload(requests)

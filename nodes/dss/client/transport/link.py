@@ -70,6 +70,7 @@ class Link:
         self.sent: dict[int, InFlight] = {}
         self.watchdog = Watchdog(role, self._ping, self._send)
         self.usable_until_s = 0.0
+        self.handshake_s = 0.0
         self._is_paused = False
         self._early = early
         self._next_id = next_id

@@ -105,6 +105,7 @@ class Stream:
         """Called at least every TICK_S while the stream is connected."""
         self._message_requests = message_requests
         self._moves = 0
+        self._broken_s = -health.BUSY_S
         self._move_to: Sequence[str] = ()
         """The endpoints for the next connection, after a call of `move_when_idle`."""
         self._last_id = 0
@@ -318,6 +319,9 @@ class Stream:
             if link is None:
                 error = await connector.error()
             else:
+                is_reconnect = self.role == "lock" and clock_s() - self._broken_s < health.BUSY_S
+                if is_reconnect and link.handshake_s >= health.HEDGE_S:
+                    link.watchdog.on_mass_reconnect()
                 self._attach(link)
         finally:  # no request may be left waiting for a task that has ended
             if self.link is None:
@@ -391,6 +395,7 @@ class Stream:
             if link.sent:  # The connection has ended before a move, so the leader may have changed.
                 self._move_to = ()
             if not self._move_to:
+                self._broken_s = clock_s()
                 duration_s = None if link.watchdog.is_suspect else health.AVOID_CLOSED_S
                 self._cluster().health[self.role].avoid(link.endpoint, duration_s)
             self._detach()

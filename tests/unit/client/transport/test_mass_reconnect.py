@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
+import pytest
 from instant_timers import instant
 
-from dss.client.transport import connector
+from dss.client.transport import connector, health
 from dss.client.transport.discovery import LATE_REFRESH_S, Nodes
+from dss.client.transport.stream import Stream
 
 URLS = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]
 
@@ -49,3 +51,33 @@ async def test_nodes_are_too_busy_for_handshakes__a_search_sends_one_to_each(mon
     search = connector.Connector(await discovered(), "lock", "", {}, int, None)
     assert await search.connect(URLS * 3) is None
     assert handshakes == URLS
+
+
+@pytest.mark.parametrize(("handshake_s", "is_spared"), [(0.01, False), (0.3, True)])
+@instant
+async def test_slow_reconnect__probes_and_searches_are_postponed(
+    monkeypatch, handshake_s, is_spared
+):
+    loop, ends = asyncio.get_running_loop(), []
+
+    async def open_to_node_that_only_pongs(*_):
+        await asyncio.sleep(handshake_s)
+        end = Mock(loop=loop, closed=loop.create_future(), unsent_bytes=0, is_in_message=False)
+        end.is_sending = lambda: False
+        end.ping = lambda _: setattr(end, "last_read_s", loop.time())
+        end.close = end.closed.set_result
+        ends.append(end)
+        return Mock(end=end, installation="", has_admission=False)
+
+    monkeypatch.setattr(connector, "open_websocket", open_to_node_that_only_pongs)
+    stream = Stream(URLS, nodes=await discovered())
+    stream.notify("session.keepalive", {"session": "s"})
+    await asyncio.sleep(0.4)
+    ends.pop().close(1006)
+    await asyncio.sleep(0.1)
+    stream.notify("session.keepalive", {"session": "s"})
+    await asyncio.sleep(3)
+    assert (len(ends) == ends[0].send.call_count == 1) == is_spared
+    await asyncio.sleep(health.BUSY_S)
+    assert len(ends) > 1
+    await stream.close()
