@@ -670,6 +670,7 @@ class Node:
         cache = CacheService(links, memory, config, data_dir.boot_id, links.identity.cache_list)
         metrics.register(self.registry, cache)
         self._cache = cache
+        self._admission.is_store_backlogged = memory.is_backlogged
         self.resources.cache_bytes = cache.capacity_bytes * 3 // 2  # includes fragmentation
 
         def has_lost_peers() -> bool:

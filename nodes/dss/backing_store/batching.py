@@ -50,6 +50,11 @@ WAITING_OPS_MAX: Final = 65_536
 store never reaches it, because each operation belongs to a cache request in progress, and those are
 limited too.
 """
+BACKLOG_S: Final = 0.2
+BACKLOG_OPS_MIN: Final = 64
+"""Under overload, the queue is full with BACKLOG_S of work, but not with fewer operations."""
+STALLED_S: Final = limits.MEMORY_TIMEOUT_MS / 1_000
+"""A store whose batch takes longer counts as hung, and must not hold up cache hits."""
 EXPIRED_RETENTION_MS: Final = 1_000
 DRIFT_PARTS: Final = 1_000
 """Clock rates are assumed to differ by less than one part in this many."""
@@ -189,6 +194,8 @@ class OperationQueue:
         self._urgent_slots: set[int] = set()
         self._ledger = Ledger()
         self._last_loss_at = -LOSS_LOG_QUIET_S
+        self._batch_starts: deque[tuple[float, int]] = deque(maxlen=4)
+        """The start time and the size of the latest batches."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -220,6 +227,7 @@ class OperationQueue:
                     ledger.record_write(operation.slot, operation.key, operation.version)
             elif operation.predecessor is not None:
                 operation.acknowledged = ledger.acknowledged(operation.slots)
+        self._batch_starts.append((time.monotonic(), len(batch)))
         return batch
 
     def requeue(self, operation: Operation) -> None:
@@ -325,6 +333,16 @@ class OperationQueue:
 
     async def suspect_slots(self, slots: Sequence[int]) -> Sequence[int]:
         return slots
+
+    def is_backlogged(self, is_overloaded: bool) -> bool:
+        waiting = len(self._waiting)
+        if waiting < BACKLOG_OPS_MIN or not self._batch_starts:
+            return False
+        starts_s, sizes = zip(*self._batch_starts, strict=True)
+        if time.monotonic() - starts_s[-1] > STALLED_S:
+            return False
+        is_long = waiting * (starts_s[-1] - starts_s[0]) > BACKLOG_S * sum(sizes[:-1])
+        return waiting >= limits.MEMORY_BATCH_OPS_MAX or (is_overloaded and is_long)
 
     def is_transferring(self) -> bool:
         return False

@@ -224,6 +224,12 @@ class BackingStore(Protocol):
         """
         ...
 
+    def is_backlogged(self, is_overloaded: bool) -> bool:
+        """Return True if the store works, but further operations would only wait for it.
+
+        That takes a full batch, or less if `is_overloaded`, because latency then comes first.
+        """
+
     def is_transferring(self) -> bool:
         """Return True while operations wait for a slow transfer that is making progress."""
         ...

@@ -6,7 +6,8 @@ queues are served round robin. Urgent requests, such as keepalives, never wait.
 
 The window protects the CPU, so a request that waits for something else must not occupy it: a long
 poll, an election, a slow disk or a stuck partition. Whenever the process is idle for a tick, or no
-job has finished for several, the running jobs therefore stop counting.
+job has finished for several, the running jobs therefore stop counting. A backlog at the cache's
+backing store holds up new jobs too, so that it grows here, where it can be shed.
 
 Requests may wait for long during a burst. Under sustained overload (overload.py), those that have
 waited for TARGET_S are refused. While the node keeps up, no timer runs.
@@ -81,6 +82,7 @@ class AdmissionControl:
     Attributes:
         free_passes: how many small requests may start without a job, if each is the only one of its
             connection. The caller subtracts them. It is 0 unless the node keeps up.
+        is_store_backlogged: `BackingStore.is_backlogged`, on a cache node.
     """
 
     def __init__(
@@ -93,6 +95,7 @@ class AdmissionControl:
         self.writes = WriteWindow(self.memory, partial(self.refusal, MEMORY_REASON, 1))
         self.overload = OverloadDetector()
         self.free_passes = 0
+        self.is_store_backlogged: Callable[[bool], bool] = lambda _: False
         self._cpu_s = cpu_s
         self._ready: deque[Flow] = deque()
         self._blocked: list[Flow] = []
@@ -120,6 +123,7 @@ class AdmissionControl:
             or flow.jobs
             or self._executing >= self._window
             or self._iteration_cost >= self._quota
+            or self.is_store_backlogged(self.overload.is_shedding)
             or (flow.unread_bytes and memory.is_congested(flow))
             or (flow.request_bytes + job.size > SMALL_REQUEST_BYTES and not memory.fits(job))
         ):
@@ -236,7 +240,11 @@ class AdmissionControl:
         self._has_drained |= not ready
 
     def _has_capacity(self) -> bool:
-        return self._executing < self._window and self._iteration_cost < self._quota
+        return (
+            self._executing < self._window
+            and self._iteration_cost < self._quota
+            and not self.is_store_backlogged(self.overload.is_shedding)
+        )
 
     def _is_blocked(self, flow: Flow) -> bool:
         if flow.transport.is_closing():

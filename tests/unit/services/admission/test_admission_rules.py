@@ -11,10 +11,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import defaultdict
+from contextlib import contextmanager
+from unittest.mock import Mock, patch
 
 import pytest
 from waiting import run
 
+from dss.backing_store.batching import OperationQueue
 from dss.base.errors import Overloaded
 from dss.base.limits import MIB
 from dss.services.admission.control import AdmissionControl
@@ -68,6 +71,7 @@ class Node:
         self.flows = [Flow(Socket()) for _ in range(self.rng.choice([1, 4, 30]))]
         self.starts = defaultdict(list)
         self.count = 0
+        self.store = None
 
     def request(self, flow=None, wait_s=0.0, response_bytes=0, since_s=None):
         """Return a future for the latency of one request, which is None after a refusal."""
@@ -90,7 +94,10 @@ class Node:
                 return
             self.starts[flow].append(number)
             loop.busy_s += 0.3 / self.capacity
-            loop.call_later(self.disk_s + wait_s, complete)
+            if self.store is None:
+                loop.call_later(self.disk_s + wait_s, complete)
+            else:
+                self.store.usage().add_done_callback(lambda _: complete())
 
         job = Job(flow, 1, 100, on_decision)
         job.response_bytes = response_bytes
@@ -109,6 +116,26 @@ class Node:
                 await asyncio.sleep(due_s - self.loop.time() + 0.002)
             futures.append(self.request(since_s=due_s, **options))
         return await asyncio.gather(*futures)
+
+
+@contextmanager
+def slow_store(node, batch_s):
+    """Pass the node's requests through a store that needs `batch_s(size)` for each batch."""
+    store = node.store = OperationQueue(lambda: None)
+    node.admission.is_store_backlogged = store.is_backlogged
+    node.capacity, node.flows = 20_000, node.flows[:4]
+
+    async def work():
+        while True:
+            batch = store.take()
+            await asyncio.sleep(batch_s(len(batch)) if batch else 0.001)
+            for operation in batch:
+                operation.succeed(None)
+
+    with patch("dss.backing_store.batching.time", Mock(monotonic=node.loop.time)):
+        task = asyncio.create_task(work())
+        yield
+        task.cancel()
 
 
 def simulated(scenario):
@@ -179,6 +206,34 @@ async def test_overload__keeps_the_goodput_and_spares_a_light_client(node):
     assert len(served) > 0.85 * 3 * node.capacity
     assert max(served) < 0.5
     assert None not in light
+
+
+@pytest.mark.slow
+@simulated
+async def test_three_times_the_capacity_of_the_store__keeps_the_goodput(node):
+    per_s = node.rng.choice([300, 500, 1_000])
+    with slow_store(node, lambda size: size / per_s):
+        latencies = await node.offer(3 * per_s / node.capacity, 12)
+    assert sum(each is not None and each < 1 for each in latencies[-9 * per_s :]) > 2.4 * per_s
+
+
+@pytest.mark.slow
+@simulated
+async def test_burst_and_steady_load_on_a_distant_store__nothing_is_refused(node):
+    with slow_store(node, lambda _: 0.2):
+        burst = asyncio.gather(*(node.request() for _ in range(3_000)))
+        assert None not in await node.offer(0.05, 3) + await burst
+
+
+@pytest.mark.slow
+@simulated
+async def test_store_hangs_with_a_backlog__cache_hits_continue(node):
+    with slow_store(node, lambda _: 20):
+        burst = asyncio.gather(*(node.request() for _ in range(1_500)))
+        await asyncio.sleep(3)
+        node.store = None
+        assert await node.request() < 0.1
+        await burst
 
 
 @simulated
