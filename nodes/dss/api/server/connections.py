@@ -361,6 +361,8 @@ class _Connection(web.RequestHandler):
         """Mark the connection as idle. aiohttp calls this hook after it has sent a response."""
         self.unread_body = None if request.content.is_eof() else request.content
         self.largest_response = max(self.largest_response, response.body_length)
+        if response.body_length > _SMALL_BYTES_MAX and isinstance(response, web.Response):
+            response.body = None  # aiohttp keeps the response until the connection's next one.
         self.idle = True
         self.tracker.mark_idle(self)
 
