@@ -67,3 +67,14 @@ async def test_connection__waits_for_a_primary_and_refuses_one_that_has_restarte
 async def test_server_names__have_a_port_only_if_the_hosts_are_equal():
     assert list(new_store("a:1,b:1").pair.probes) == ["a", "b"]
     assert list(new_store("a:1,a:2").pair.probes) == ["a:1", "a:2"]
+
+
+@instant
+async def test_primary_changes_while_a_connection_hangs__the_new_primary_is_used_at_once():
+    store = new_store()
+    async with model_pair() as pair:
+        store._keeper, pair.keeper._on_moved = pair.keeper, store._on_moved
+        store._timeout_s, pair.a.connect = 600, asyncio.Event().wait
+        pair.a.kill()
+        async with asyncio.timeout(30):
+            assert (await store._open()).server is pair.b

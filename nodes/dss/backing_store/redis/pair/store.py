@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from contextlib import suppress
 from typing import Any, Final
@@ -50,6 +51,7 @@ class PairStore(RedisStore):
         )
         self.pair = self._keeper
         self._was_alone = False
+        self._connecting: asyncio.Timeout | None = None
 
     async def start(self) -> None:
         self._keeper.start()
@@ -67,12 +69,32 @@ class PairStore(RedisStore):
         keeper = self._keeper
         await keeper.wait_for_target()
         # A primary that is too slow for the probe may still serve requests.
-        if name := keeper.target:
+        if keeper.target:
             with suppress(RedisError):  # The advice below includes the probe's error.
-                pipeline = self._pipeline = await keeper.probes[name].connect(self._timeout_s)
+                name, pipeline = await self._connect_to_target()
+                self._pipeline = pipeline
                 if keeper.may_serve(name, await observe(pipeline)) and name == keeper.target:
                     return pipeline
         raise RedisError(f"no primary: {keeper.status().advice or 'the connection has failed'}")
+
+    async def _connect_to_target(self) -> tuple[str, Pipeline]:
+        """Connect to the primary, and start again if it changes meanwhile."""
+        while True:
+            name, attempt = self._keeper.target, asyncio.timeout(None)
+            try:
+                async with attempt as self._connecting:
+                    return name, await self._keeper.probes[name].connect(self._timeout_s)
+            except TimeoutError:
+                if not attempt.expired():
+                    raise
+            finally:
+                self._connecting = None
+
+    def _on_moved(self) -> None:
+        super()._on_moved()
+        attempt, self._connecting = self._connecting, None
+        if attempt is not None:
+            attempt.reschedule(0)
 
     def _transmit(self, pipeline: Pipeline, commands: list[Command], on_replies: OnReplies) -> None:
         deadline_s = time.monotonic() + self._timeout_s
