@@ -15,7 +15,7 @@ from benchmarks.measure import Workload, measure
 from dss.client import Client, DssError, Queue
 
 CLIENTS = 16
-IN_FLIGHT = 128
+IN_FLIGHT = 512
 """A service's capacity is its throughput in a closed loop with this many requests in flight."""
 DEADLINE_S = 1.0
 LEASE_S = 3.0
@@ -67,7 +67,7 @@ async def _held_leases(clients: list[Client], lost: set[object]) -> AsyncIterato
             await asyncio.Event().wait()
 
     async def drain(queue: Queue) -> None:
-        async for message in queue.consume(IN_FLIGHT):
+        async for message in queue.consume(128):
             if message.deliveries > 1:
                 lost.add((queue.name, message.id))
 

@@ -89,8 +89,8 @@ class Fuzzer:
                     self._operation(operation, mode, share)
 
     def _operation(self, operation: Any, mode: GenerationMode, cases: int) -> None:
-        if not operation.body:
-            mode = GenerationMode.POSITIVE  # any text is a valid name, so no negative case exists
+        if not any("json" in body.media_type for body in operation.body):
+            mode = GenerationMode.POSITIVE  # The schema allows any name, and any binary body.
         slow = False
 
         @seed(self._seed)
