@@ -45,6 +45,10 @@ def test_release_0_2_0__violates_the_rule(text, monkeypatch):
         simulate(THREE_NODES, parse(f"old cache-1,cache-2,cache-3; {text}"))
 
 
+def test_node_loses_the_store_during_a_scale_down__its_keys_are_taken_over_in_time():
+    assert len(simulate(221, parse("remove cache-3; cut cache-2 store +0ms; flush"))) == 2
+
+
 def test_planted_bug__a_silent_link_that_goes_unnoticed_is_found(monkeypatch):
     monkeypatch.setattr(Peers, "_silent_at_ms", lambda self, name: 1 << 62)
     with pytest.raises(AssertionError, match="after 'pause"):

@@ -363,7 +363,11 @@ class TakeoverMonitor:
             timeout_ms += limits.MEMORY_TIMEOUT_MS
         peer = peers.processes.get(owner.node or name)
         if peer and owner.boot in (peer.boot, "") and now_ms - peer.checked_ms < lease_ms:
-            timeout_ms += lease_ms  # Its heartbeats begin once it misses this node's confirmations.
+            node = owner.node or name
+            lacks_store = peer.is_responsive and not peers.is_healthy(node, now_ms)
+            # Heartbeats begin once it misses this node's confirmations, unless it cannot start.
+            if self._agent.routes.serving_boot(node) == peer.boot or not lacks_store:
+                timeout_ms += lease_ms
         others = [n for n in peers.processes if n != name and peers.is_healthy(n, now_ms)]
         rank = sorted((me, *others), key=lambda node: (node < name, node)).index(me)
         return timeout_ms + rank * self._lease_ms // 2
