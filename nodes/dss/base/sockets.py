@@ -17,12 +17,12 @@ def unacknowledged_bytes(sock: Any) -> int:
     """Return the size of a socket's send queue. It is 0 for None, and on systems besides Linux."""
     size = bytearray(4)
     if sys.platform == "linux" and sock is not None:
-        import fcntl
-        import termios
-
         try:
+            import fcntl
+            import termios
+
             fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, size)
-        except ValueError:  # the socket is closed
+        except (ImportError, ValueError):  # Python lacks the modules, or the socket is closed
             pass
         except OSError as error:
             if error.errno is None:  # raised by a signal handler
