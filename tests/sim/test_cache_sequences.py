@@ -49,6 +49,12 @@ def test_node_loses_the_store_during_a_scale_down__its_keys_are_taken_over_in_ti
     assert len(simulate(221, parse("remove cache-3; cut cache-2 store +0ms; flush"))) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [614, 1671], ids=["unreachable successor", "second successor"])
+def test_home_without_a_store__requests_follow_its_successor(seed):
+    assert simulate(seed, sequence(seed))
+
+
 def test_planted_bug__a_silent_link_that_goes_unnoticed_is_found(monkeypatch):
     monkeypatch.setattr(Peers, "_silent_at_ms", lambda self, name: 1 << 62)
     with pytest.raises(AssertionError, match="after 'pause"):

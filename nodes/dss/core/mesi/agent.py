@@ -387,7 +387,7 @@ class Agent:
         """Until `until_ms`, refuse the keys of `home` and name `node`, which serves them."""
         self.routes.elsewhere[home] = (node, until_ms)
         self.expect_failover(home, now_ms)
-        self._retry_parked(home, now_ms)
+        self._reroute(home, node, now_ms, has_failed=True)
 
     def route_to(self, home: str, node: str, now_ms: int) -> None:
         if self.routes.node_of(home) != node:
@@ -433,7 +433,11 @@ class Agent:
         """
         if not self.routes.on_failover(home, home_boot, node):
             return False
-        has_failed = self._detector.take_declared_failed(home)
+        self._reroute(home, node, now_ms, has_failed=self._detector.take_declared_failed(home))
+        return True
+
+    def _reroute(self, home: str, node: str, now_ms: int, *, has_failed: bool) -> None:
+        """End or resend the waiting requests for the keys of `home`, which `node` serves now."""
         for pending in [p for p in self._pending.values() if p.node != node]:
             # A home that hands over still responds, unlike a failed one or a replaced successor.
             is_stuck = has_failed if pending.node == home else self._home_of(pending.key) == home
@@ -443,7 +447,6 @@ class Agent:
                 self._close_request(self._lines[pending.key])
                 self._resume(self._lines[pending.key], pending.batch, now_ms)
         self._retry_parked(home, now_ms)
-        return True
 
     def on_serving(self, home: str, now_ms: int) -> None:
         """Route the keys of node `home` back to it, and retry the requests that waited for it."""

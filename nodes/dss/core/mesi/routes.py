@@ -7,6 +7,7 @@ without effect (`Refuse.should_retry`), and the requester sends it again.
 from __future__ import annotations
 
 from dss.core.mesi.effects import LinkUp
+from dss.core.mesi.owners import UNKNOWN_BOOT
 
 
 class Routes:
@@ -135,7 +136,9 @@ class Routes:
         Return False, and change nothing, if the announcement is stale.
         """
         self.refused.pop(home, None)
-        if not self.may_fail_over(home, home_boot):
+        # After a data loss, a later successor may not know which process it replaces.
+        is_next = home_boot == UNKNOWN_BOOT and self.has_left(home)
+        if not (is_next or self.may_fail_over(home, home_boot)):
             return False
         self.route_to(home, node)
         return True
