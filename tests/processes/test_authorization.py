@@ -172,6 +172,8 @@ STREAMS = {
         ("receive", "queue.receive", QUEUE | {"wait_ms": 0}),
         ("cancel", "queue.receive", {"request": 1}),
         *((op, "queue.receive", QUEUE | RECEIPT) for op in SETTLEMENTS),
+        ("pause", "queue.receive", QUEUE | {"duration_ms": 1}),
+        ("resume", "queue.manage", QUEUE),
         ("withdraw", "queue.manage", QUEUE | {"id": "0-1"}),
         *((op, "queue.manage", QUEUE | {"all": True}) for op in ("dead.redrive", "dead.drop")),
         *((op, "queue.manage", QUEUE) for op in ("purge", "queue.delete")),

@@ -94,6 +94,11 @@ LINK_WINDOWS_LEVEL: Final = 6
 CACHE_LEASES_LEVEL: Final = 6
 """The lowest feature level at which the metadata records each cache node's lease length."""
 
+KEY_CONTROL_LEVEL: Final = 6
+"""The lowest feature level with refunds of tokens, equal shares of a rate, timed pauses, settings
+for single keys, and changes of a queue's `fair` setting.
+"""
+
 LEVELS: Final[dict[int, str]] = {
     1: "the basic behaviour of locks, queues and the cache",
     2: "snapshots record their feature level; locks: saved wait queue positions expire, "
@@ -109,7 +114,8 @@ LEVELS: Final[dict[int, str]] = {
     "keep the reason and traceback of their last failure; locks: a leader change does not restart "
     "session TTLs, a force-release can name its holders, and keepalives report force-released "
     "locks; cache: the Redis pair",
-    6: "an installation id, recovery from one replica; queues: restoring one queue; cache: a "
+    6: "an installation id, recovery from one replica; queues: restoring one queue, timed "
+    "pauses, limits for one key, making a queue fair, refunds of unused tokens; cache: a "
     "prompt takeover from a node that no survivor has met",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

@@ -863,6 +863,17 @@ DEAD_LETTER_HEADERS_ADDED: Final = 4
 """How many headers are added to a message when it moves to a `dead_letter_queue`."""
 HEADER_CHARS_MAX: Final = 1_024
 """Header names and values are metadata. They are stored and delivered with every message."""
+PAUSE_MS_MAX: Final = 86_400_000
+"""The longest timed pause of a queue or a key. It covers a daily quota."""
+KEY_OVERRIDES_MAX: Final = 1_000
+"""How many keys of a queue can be paused or have their own limits, so that one response lists all.
+"""
+KEY_PAUSES_MAX: Final = 10_000
+"""How many further keys of a queue can have a timed pause. Each takes memory until it ends."""
+REFUNDABLE_LEASES_MAX: Final = 4_000
+"""How many of a queue's newest leases can refund their tokens. A receive is never refused, so the
+memory for this must be bounded.
+"""
 FLOW_LIMIT_MAX: Final = 1_000_000
 """The highest concurrency limit, and the highest count and burst of a rate. One partition delivers
 far fewer messages per second.

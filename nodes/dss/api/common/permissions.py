@@ -140,6 +140,8 @@ QUEUES: Final[Mapping[str, Permission]] = {
     **dict.fromkeys(("queue.get", "queue.stats", "queue.consumers"), _on_queue(QUEUE_DESCRIBE)),
     **dict.fromkeys(("peek", "queue.keys", "dead.list", "dead.reasons"), _on_queue(QUEUE_PEEK)),
     **dict.fromkeys(("queue.delete", "purge", "withdraw", "dead.drop"), _on_queue(QUEUE_MANAGE)),
+    "pause": _on_queue(QUEUE_RECEIVE),
+    "resume": _on_queue(QUEUE_MANAGE),
     "dead.redrive": _redrive,
 }
 

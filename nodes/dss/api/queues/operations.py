@@ -16,7 +16,7 @@ import msgspec
 
 from dss.api.common.audit import MESSAGES_WITHDRAWN
 from dss.api.common.callers import Caller
-from dss.api.queues import browsing
+from dss.api.queues import browsing, controls
 from dss.api.queues.browsing import BodyRenderer, Count, Id, Ids
 from dss.api.queues.schemas import (
     AckRequest,
@@ -25,6 +25,7 @@ from dss.api.queues.schemas import (
     QueueStats,
     RejectRequest,
     ReleaseRequest,
+    SettleRequest,
     parse_settings,
     render_detail,
     render_settled,
@@ -134,6 +135,8 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "queue.stats": Operation(NoArgs, _stats),
     "queue.consumers": Operation(NoArgs, _consumers),
     "queue.keys": Operation(browsing.KeysRequest, browsing.list_keys),
+    "pause": Operation(controls.PauseRequest, controls.pause),
+    "resume": Operation(NoArgs, controls.resume),
     "withdraw": Operation(WithdrawRequest, _withdraw, MESSAGES_WITHDRAWN),
     "purge": Operation(NoArgs, _purge, "queue_purged"),
     "peek": Operation(browsing.PeekRequest, browsing.list_messages),
@@ -147,7 +150,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
 class Settlement(msgspec.Struct, frozen=True):
     """The request schema and the service method of an ack, nack, reject, release or extend."""
 
-    schema: type[AckRequest]
+    schema: type[SettleRequest]
     method: Callable[..., Awaitable[list[Outcome]]]
     """The `Settlements` method that executes the operation, such as `ack`. It takes the queue's
     name, the receipts and the options.
@@ -159,14 +162,20 @@ class Settlement(msgspec.Struct, frozen=True):
 
 
 SETTLEMENTS: Final[dict[str, Settlement]] = {
-    "ack": Settlement(AckRequest, Settlements.ack, lambda args: ()),
+    "ack": Settlement(AckRequest, Settlements.ack, lambda args: (args.unstarted,)),
     "nack": Settlement(NackRequest, Settlements.nack, attrgetter("delay_ms", "reason", "report")),
-    "reject": Settlement(RejectRequest, Settlements.reject, attrgetter("reason", "report")),
+    "reject": Settlement(
+        RejectRequest, Settlements.reject, attrgetter("reason", "report", "unstarted")
+    ),
     "release": Settlement(
-        ReleaseRequest, Settlements.release, attrgetter("delay_ms", "interrupted")
+        ReleaseRequest,
+        Settlements.release,
+        attrgetter("delay_ms", "interrupted", "unstarted", "snoozed", "reason"),
     ),
     "extend": Settlement(
-        ExtendRequest, Settlements.extend, attrgetter("visibility_ms", "started", "final_delivery")
+        ExtendRequest,
+        Settlements.extend,
+        attrgetter("visibility_ms", "started", "final_delivery", "draining"),
     ),
 }
 """The operations on received messages (ack, nack, reject, release and extend), by name. The name is

@@ -20,6 +20,7 @@ from dss.api.common.callers import caller_of
 from dss.api.common.problem import result_response
 from dss.api.common.requests import is_disconnected, path_name, read_json, read_query
 from dss.api.common.routes import Handler, Route
+from dss.api.queues import controls
 from dss.api.queues import operations as queue_operations
 from dss.api.queues import ring as queue_ring
 from dss.api.queues.browsing import (
@@ -289,6 +290,16 @@ def routes(service: QueueService) -> list[Route]:
         settlement("reject", "Dead-letter messages now, even if they have attempts left"),
         settlement("release", "Requeue unprocessed messages without counting an attempt"),
         settlement("extend", "Extend the visibility timeout of received messages"),
+        Route(
+            method="POST", path=f"{queue}/pause", handler=handlers.operation("pause"),
+            request=controls.PauseRequest, status=204, errors=write_errors, action=QUEUE_RECEIVE,
+            summary="Pause a queue or one of its keys for a time",
+        ),
+        Route(
+            method="POST", path=f"{queue}/resume", handler=handlers.operation("resume"),
+            status=204, errors=write_errors, action=QUEUE_MANAGE,
+            summary="End the timed pause of a queue",
+        ),
         Route(
             method="GET", path=f"{queue}/keys", handler=handlers.operation("queue.keys"),
             query=_KEYS_QUERY, response=BusyKeys, errors=(*read_errors, 409), action=QUEUE_PEEK,

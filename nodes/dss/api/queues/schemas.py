@@ -118,7 +118,7 @@ class ReceiveRequest(msgspec.Struct, forbid_unknown_fields=True):
     """
 
 
-class AckRequest(msgspec.Struct, forbid_unknown_fields=True):
+class SettleRequest(msgspec.Struct, forbid_unknown_fields=True):
     """Identifies one received message (`receipt`) or several (`receipts`).
 
     With `receipts`, the response has one result per message.
@@ -130,6 +130,15 @@ class AckRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The receipt of one received message. Null if `receipts` is set."""
 
 
+class AckRequest(SettleRequest, forbid_unknown_fields=True):
+    """Identifies the received messages to delete: either `receipts` or one `receipt`."""
+
+    unstarted: bool = False
+    """True if the work was never started, which refunds the delivery's tokens to the rate limits.
+    It has no effect below feature level 6.
+    """
+
+
 class ReleaseRequest(AckRequest, forbid_unknown_fields=True):
     """Identifies the received messages to requeue: either `receipts` or one `receipt`."""
 
@@ -139,9 +148,15 @@ class ReleaseRequest(AckRequest, forbid_unknown_fields=True):
     """True if the work had started, and was stopped for a reason other than the message. After five
     `interruptions`, such a release counts as an attempt.
     """
+    snoozed: bool = False
+    """True if the work has itself requested the delay. From feature level 6, that resets
+    `interruptions`.
+    """
+    reason: Reason = ""
+    """Why the messages wait. From feature level 6, listings show it."""
 
 
-class NackRequest(AckRequest, forbid_unknown_fields=True):
+class NackRequest(SettleRequest, forbid_unknown_fields=True):
     """Identifies the received messages that failed: either `receipts` or one `receipt`."""
 
     delay_ms: LongDelayMs = 0
@@ -161,7 +176,7 @@ class RejectRequest(AckRequest, forbid_unknown_fields=True):
     """Where the attempt has failed. It is stored and listed with the reason."""
 
 
-class ExtendRequest(AckRequest, forbid_unknown_fields=True):
+class ExtendRequest(SettleRequest, forbid_unknown_fields=True):
     """Extends the visibility timeout of a received message (`receipt`) or several (`receipts`)."""
 
     visibility_ms: VisibilityMs = VISIBILITY_MS_DEFAULT
@@ -171,6 +186,10 @@ class ExtendRequest(AckRequest, forbid_unknown_fields=True):
     final_delivery: bool = False
     """With `started`: if this attempt is the last and fails, the message is delivered once more,
     with `tries` above `max_deliveries`. A consumer can then store the failure and reject it.
+    """
+    draining: bool = False
+    """Like `started`, for a consumer that is shutting down. From feature level 6, the expiry of
+    this lease does not add to `interruptions`.
     """
 
 
@@ -354,6 +373,8 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     """How long the oldest ready message has waited for a consumer, in ms. A delay or an earlier
     delivery does not count as waiting. Absent if no message is ready.
     """
+    pause_left_ms: int = 0
+    """The rest of the queue's timed pause, in ms. Absent if it has none."""
     dead_from_others: int = 0
     """How many of the messages failed in queues that use this one as their dead-letter queue.
     Absent if there are none.
@@ -518,7 +539,7 @@ def render_received(taken: Leased) -> ReceivedMessage:
     return message
 
 
-def parse_receipts(body: AckRequest) -> list[str]:
+def parse_receipts(body: SettleRequest) -> list[str]:
     if (body.receipts is None) == (body.receipt is None):
         raise Invalid("give either 'receipts' (a list) or one 'receipt'", field="receipts")
     return body.receipts if body.receipts is not None else [str(body.receipt)]

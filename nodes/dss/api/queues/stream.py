@@ -259,7 +259,7 @@ class QueueStream(StreamDispatcher):
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
             self._hint_leader(key[1])
-            if key[0] == "ack" and _is_followed_by_poll(batches):
+            if key[0] == "ack" and not any(key[2]) and _is_followed_by_poll(batches):
                 (request,) = batch.requests
                 self.spawn([request.request_id], self._run_piggybacked_ack(key[1], request))
             else:

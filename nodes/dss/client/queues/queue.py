@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, Unpack
 
-from dss.base.errors import DssError, NotFound
+from dss.base.errors import Conflict, DssError, NotFound
 from dss.base.limits import REASON_CHARS_MAX, VISIBILITY_MS_DEFAULT, WAIT_MS_MAX
 from dss.client.checks import Duration, check_seconds, check_wait
 from dss.client.clock import clock_s
@@ -44,6 +44,13 @@ from dss.client.transport.retries import BACKOFF
 
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
 _WAIT_S_MAX: Final = WAIT_MS_MAX / 1_000
+_HINTS: Final = {
+    "ack": ("unstarted",),
+    "reject": ("unstarted",),
+    "release": ("unstarted", "snoozed", "reason"),
+    "extend": ("draining",),
+}
+"""The optional fields of each settlement that a node of an older release does not get."""
 
 
 class Queue:
@@ -170,14 +177,20 @@ class Queue:
 
     async def _release_late(self, receipts: list[str]) -> None:
         with suppress(DssError):  # if this fails, the visibility timeout releases the messages
-            await self.release(*receipts)
+            await self.release(*receipts, unstarted=True)
 
-    async def ack(self, *messages: Message | str, check: bool = True) -> list[Result]:
+    async def ack(
+        self, *messages: Message | str, unstarted: bool = False, check: bool = True
+    ) -> list[Result]:
         """Acknowledge messages (or receipts), which deletes them.
 
         This fails with Conflict (`stale_receipt`) if a message's lease has expired.
+
+        Args:
+            unstarted: the work was skipped, so refund its tokens to the queue's rate limits.
+                `reject` and `release` take this option too.
         """
-        return await self._settle("ack", messages, check)
+        return await self._settle("ack", messages, check, unstarted=unstarted)
 
     async def nack(
         self,
@@ -210,11 +223,12 @@ class Queue:
         *messages: Message | str,
         reason: str = "",
         report: Mapping[str, Any] | None = None,
+        unstarted: bool = False,
         check: bool = True,
     ) -> list[Result]:
         """Make the messages dead letters now, even if they have attempts left."""
         more = {"reason": _sendable(reason)} if reason else {}
-        return await self._fail("reject", messages, check, report, **more)
+        return await self._fail("reject", messages, check, report, unstarted=unstarted, **more)
 
     async def _fail(
         self,
@@ -230,15 +244,31 @@ class Queue:
                 return await self._settle(op, messages, check, report=dict(report), **more)
         return await self._settle(op, messages, check, **more)
 
-    async def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
+    async def release(
+        self, *messages: Message | str, unstarted: bool = False, check: bool = True
+    ) -> list[Result]:
         """Requeue unprocessed messages for immediate redelivery, without using up an attempt.
 
         Below feature level 3, the messages are nacked instead, which does use a delivery attempt.
         """
         try:
-            return await self._settle("release", messages, check)
+            return await self._settle("release", messages, check, unstarted=unstarted)
         except OlderNode:
             return await self._settle("nack", messages, check)
+
+    async def snooze(
+        self, *messages: Message | str, delay: Duration, reason: str = "", check: bool = True
+    ) -> list[Result]:
+        """Redeliver messages after `delay` seconds, without using up an attempt.
+
+        Below feature level 5, the messages are nacked instead, which does use a delivery attempt.
+        """
+        options = {"delay_ms": check_seconds("delay", delay), "reason": reason or "snoozed"}
+        with suppress(OlderNode):
+            results = await self._settle("release", messages, False, snoozed=True, **options)
+            if not (results and all(_is_unsupported(result.error) for result in results)):
+                return checked(results, check)
+        return await self.nack(*messages, delay=delay, reason=reason, check=check)
 
     async def _release(
         self, *messages: Message | str, check: bool = True, **options: Any
@@ -260,6 +290,12 @@ class Queue:
         self, op: str, messages: Sequence[Message | str], check: bool, **more: Any
     ) -> list[Result]:
         receipts = [one.receipt if isinstance(one, Message) else _text(one) for one in messages]
+        hints = {name: value for name in _HINTS.get(op, ()) if (value := more.pop(name, None))}
+        if hints:
+            if "reason" in hints:
+                hints["reason"] = _sendable(hints["reason"])
+            with suppress(OlderNode):
+                return await self._each(op, "receipts", receipts, messages, check, **more, **hints)
         return await self._each(op, "receipts", receipts, messages, check, **more)
 
     async def _each(
@@ -328,15 +364,31 @@ class Queue:
         """
         return dict(await self._call("queue.get", {}))
 
-    async def pause(self) -> None:
-        """Stop deliveries until `resume`. Sends and acknowledgements still work."""
-        await self._pause(True)
+    async def pause(self, duration: Duration | None = None, *, key: str | None = None) -> None:
+        """Stop deliveries until `resume`. Sends and acknowledgements still work.
 
-    async def resume(self) -> None:
-        """Resume deliveries after `pause`."""
-        await self._pause(False)
+        Args:
+            duration: pause only for this many seconds, up to a day. Any consumer may do that, and
+                it never shortens another pause.
+            key: pause only this key of a fair queue.
+        """
+        if duration is None:
+            await self._pause(True, key)
+        else:
+            duration_ms = check_seconds("duration", duration)
+            await self._call("pause", _given(duration_ms=duration_ms, key=key))
 
-    async def _pause(self, paused: bool) -> None:
+    async def resume(self, *, key: str | None = None) -> None:
+        """End any `pause` of the whole queue, or of one key."""
+        await self._pause(False, key)
+        if key is None:
+            with suppress(Conflict):  # There are no timed pauses below feature level 6.
+                await self._call("resume", {})
+
+    async def _pause(self, paused: bool, key: str | None) -> None:
+        if key is not None:
+            await self._call("key.change", {"key": key, "paused": paused})
+            return
         await self.settings()  # raises NotFound, whereas `queue.change` would create the queue
         await self._call("queue.change", {"settings": {"paused": paused}})
 
@@ -459,6 +511,10 @@ class Queue:
         """Return True if the queue's stream is connected and has written all requests."""
         stream = self._channel.interceptor.stream_for("ack", {"queue": self.name})
         return stream is not None and stream.is_flushed
+
+
+def _is_unsupported(error: DssError | None) -> bool:
+    return error is not None and error.code == "feature_level"
 
 
 def _given(**args: Any) -> dict[str, Any]:

@@ -68,7 +68,9 @@ class Queue(Wrapper[queues.Queue]):
         """Receive up to `max` messages, waiting up to `wait` seconds. Ctrl-C loses no message."""
         queue = self._inner
         receive = queue.receive(max, wait=wait, visibility=visibility)
-        return self._loop.run(receive, undo=lambda messages: queue.release(*messages))
+        return self._loop.run(
+            receive, undo=lambda messages: queue.release(*messages, unstarted=True)
+        )
 
     def consume(self, prefetch: int | None = None, *, idle: Duration | None = None) -> Consumer:
         """Return a consumer for a `for` loop, which acks each message after the loop body has run.
@@ -77,9 +79,11 @@ class Queue(Wrapper[queues.Queue]):
         """
         return Consumer(self._loop, self._inner.consume(prefetch, idle=idle))
 
-    def ack(self, *messages: Message | str, check: bool = True) -> list[Result]:
+    def ack(
+        self, *messages: Message | str, unstarted: bool = False, check: bool = True
+    ) -> list[Result]:
         """Acknowledge messages (or receipts), which deletes them."""
-        return self._loop.run(self._inner.ack(*messages, check=check))
+        return self._loop.run(self._inner.ack(*messages, unstarted=unstarted, check=check))
 
     def nack(
         self,
@@ -100,17 +104,31 @@ class Queue(Wrapper[queues.Queue]):
         *messages: Message | str,
         reason: str = "",
         report: Mapping[str, Any] | None = None,
+        unstarted: bool = False,
         check: bool = True,
     ) -> list[Result]:
         """Make the messages dead letters now, even if they have attempts left."""
         reason = str(reason or "")
         return self._loop.run(
-            self._inner.reject(*messages, reason=reason, report=report, check=check)
+            self._inner.reject(
+                *messages, reason=reason, report=report, unstarted=unstarted, check=check
+            )
         )
 
-    def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
+    def release(
+        self, *messages: Message | str, unstarted: bool = False, check: bool = True
+    ) -> list[Result]:
         """Requeue unprocessed messages for immediate redelivery, without using up an attempt."""
-        return self._loop.run(self._inner.release(*messages, check=check))
+        return self._loop.run(self._inner.release(*messages, unstarted=unstarted, check=check))
+
+    def snooze(
+        self, *messages: Message | str, delay: Duration, reason: str = "", check: bool = True
+    ) -> list[Result]:
+        """Redeliver messages after `delay` seconds, without using up an attempt."""
+        reason = str(reason or "")
+        return self._loop.run(
+            self._inner.snooze(*messages, delay=delay, reason=reason, check=check)
+        )
 
     def extend(
         self, *messages: Message | str, visibility: Duration = LEASE_S, check: bool = True
@@ -126,13 +144,13 @@ class Queue(Wrapper[queues.Queue]):
         """Return the queue's settings, named as in the HTTP API, such as `visibility_ms`."""
         return self._loop.run(self._inner.settings())
 
-    def pause(self) -> None:
-        """Stop deliveries until `resume`. Sends and acknowledgements still work."""
-        self._loop.run(self._inner.pause())
+    def pause(self, duration: Duration | None = None, *, key: str | None = None) -> None:
+        """Stop the deliveries of the queue or of one key, for `duration` or until `resume`."""
+        self._loop.run(self._inner.pause(duration, key=key))
 
-    def resume(self) -> None:
-        """Resume deliveries after `pause`."""
-        self._loop.run(self._inner.resume())
+    def resume(self, *, key: str | None = None) -> None:
+        """End any `pause` of the whole queue, or of one key."""
+        self._loop.run(self._inner.resume(key=key))
 
     def stats(self) -> dict[str, Any]:
         """Return statistics, such as the `ready`, `leased`, `delayed` and `dead` message counts."""

@@ -15,7 +15,8 @@ _FIELDS: Final = {
          "max_dead_letters", "ordered", "paused", "priority", "reason", "ttl_ms", "bodies_json",
          "bodies_bytes", "max_bytes", "partitions", "state", "cause", "contains", "source", "match",
          "provisional", "started", "final_delivery", "delay_ms", "interrupted", "report",
-         "max_in_flight", "rate", "fair", "key_max_in_flight", "key_rate", "unique_id")
+         "max_in_flight", "rate", "fair", "key_max_in_flight", "key_rate", "unique_id",
+         "unstarted", "snoozed", "draining", "key")
     ),
     "cache": frozenset(
         ("claim", "keep_control_state", "request_id", "tag_states", "tags", "ttl_from")

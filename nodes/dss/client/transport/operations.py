@@ -143,6 +143,8 @@ QUEUE: Final[Mapping[str, Operation]] = {
     # Not idempotent: a retry would count only the messages that the first attempt left.
     "purge": Operation("POST", _QUEUE + "/purge", wait_ms=SWEEP_WAIT_MS),
     "peek": Operation("GET", _QUEUE + "/messages", idempotent=True, codec=http_codecs.QUERY),
+    "pause": Operation("POST", _QUEUE + "/pause", idempotent=True),
+    "resume": Operation("POST", _QUEUE + "/resume", idempotent=True),
     "queue.stats": Operation("GET", _QUEUE + "/stats", idempotent=True),
     "queue.keys": Operation("GET", _QUEUE + "/keys", idempotent=True, codec=http_codecs.QUERY),
     "queue.consumers": Operation("GET", _QUEUE + "/consumers", idempotent=True),

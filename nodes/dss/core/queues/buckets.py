@@ -8,7 +8,7 @@ however many buckets there are. Log time stops during a failover, so a failover 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import Final
 
 from dss.base.limits import FLOW_LIMIT_MAX, RATE_PERIOD_MS_MAX
@@ -77,6 +77,20 @@ class Meter:
         """Return `bucket` without `count` of its tokens."""
         return max(bucket, self._floor, self.reading(now_ms) - self.burst * TOKEN) + count * TOKEN
 
+    def headroom(self, bucket: int, now_ms: int) -> int:
+        """Return how much `bucket` lacks to be full. If it has overflowed, that is negative."""
+        return max(bucket, self._floor) + self.burst * TOKEN - self.reading(now_ms)
+
+    def next_ms(self, bucket: int, now_ms: int) -> int:
+        """Return when `bucket` gets a token if it is empty, and otherwise when it is full.
+
+        The latter timer makes the leader log checkpoints, so that a failover loses little refill.
+        """
+        tokens = self.tokens(bucket, now_ms)
+        if not tokens:
+            return self.due_ms(bucket, 1)
+        return self.due_ms(bucket, self.burst, SWEEP_MS) if tokens < self.burst else NEVER_MS
+
     def due_ms(self, bucket: int, tokens: int, step_ms: int = 1) -> int:
         """Return when `bucket` has that many tokens, rounded up to a multiple of `step_ms`."""
         missing = max(bucket, self._floor) + tokens * TOKEN - self._base
@@ -103,7 +117,9 @@ class KeyBuckets:
         self._buckets: dict[int, int] = {}
         """Each key's (bucket, `tokens`)."""
         self._empty: list[int] = []
-        """A heap of (bucket, key) for the keys that wait for a token."""
+        """A heap of (bucket, key) for the keys that wait for a token. A refund leaves a stale
+        entry, but never at the top.
+        """
         self._filling: list[int] = []
         """A heap of (lower bound of the bucket, key) for all keys."""
 
@@ -114,12 +130,31 @@ class KeyBuckets:
         """Return the key's tokens as of its last `take` or `refill`, or UNLIMITED if it is full."""
         return self._buckets.get(key, UNLIMITED) & UNLIMITED
 
+    def bucket(self, key: int) -> int:
+        return self._buckets.get(key, 0) >> _TOKENS_BITS
+
     def take(self, key: int, now_ms: int) -> int:
         """Take one token, and return how many are left."""
-        bucket = self.meter.take(self._buckets.get(key, 0) >> _TOKENS_BITS, 1, now_ms)
+        bucket = self.meter.take(self.bucket(key), 1, now_ms)
         tokens = self.meter.tokens(bucket, now_ms)
         self._store(key, bucket, tokens)
         return tokens
+
+    def refund(self, key: int, credit: int, now_ms: int) -> None:
+        if credit and key in self._buckets:
+            bucket = self.bucket(key) - credit
+            self._store(key, bucket, self.meter.tokens(bucket, now_ms))
+            if len(self._empty) > 2 * len(self._buckets):
+                self._empty = list(filter(self._is_current, dict.fromkeys(self._empty)))
+                heapify(self._empty)
+            self._skip_stale()
+
+    def _is_current(self, entry: int) -> bool:
+        return self._buckets.get(entry & _KEY_MASK) == entry >> _KEY_BITS << _TOKENS_BITS
+
+    def _skip_stale(self) -> None:
+        while self._empty and not self._is_current(self._empty[0]):
+            heappop(self._empty)
 
     def _store(self, key: int, bucket: int, tokens: int) -> None:
         entry = bucket << _KEY_BITS | key
@@ -145,6 +180,7 @@ class KeyBuckets:
         while self.refill_ms() <= now_ms:
             bucket, key = divmod(heappop(self._empty), _KEY_MASK + 1)
             self._store(key, bucket, self.meter.tokens(bucket, now_ms))
+            self._skip_stale()
             yield key
 
     def sweep(self, now_ms: int) -> Iterator[int]:

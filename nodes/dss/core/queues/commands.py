@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import repeat
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
-from dss.base.levels import FLOW_CONTROL_LEVEL, PROVISIONAL_LEVEL, TIMERS_LEVEL
+from dss.base.levels import FLOW_CONTROL_LEVEL, KEY_CONTROL_LEVEL, PROVISIONAL_LEVEL, TIMERS_LEVEL
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
@@ -30,6 +30,7 @@ from dss.base.limits import (
     MESSAGE_PRIORITY_MAX,
     NAME_BYTES_MAX,
     PARTITIONS_MAX,
+    PAUSE_MS_MAX,
     QUEUE_BYTES_MAX,
     QUEUE_DELIVERIES_MAX,
     QUEUE_EXPIRES_MS_MIN,
@@ -61,6 +62,7 @@ Reason = Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
 VisibilityMs = Annotated[int, msgspec.Meta(ge=1, le=VISIBILITY_MS_MAX)]
 BatchSize = Annotated[int, msgspec.Meta(ge=1, le=BATCH_ITEMS_MAX)]
 Counter = Annotated[int, msgspec.Meta(ge=0)]
+PauseMs = Annotated[int, msgspec.Meta(ge=0, le=PAUSE_MS_MAX)]
 FlowLimit = Annotated[int, msgspec.Meta(ge=1, le=FLOW_LIMIT_MAX)]
 
 
@@ -166,6 +168,17 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     def has_flow_control(self) -> bool:
         """True if the queue is fair or has any limit on its deliveries."""
         return bool(self.fair or self.rate or self.key_rate or self.limits_concurrency)
+
+
+class KeySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The settings of one key of a fair queue."""
+
+    paused: bool = False
+    """If true, none of the key's messages are delivered."""
+    max_in_flight: FlowLimit | None = None
+    """The key's own concurrency limit, or null to use the queue's `key_max_in_flight`."""
+    rate: Rate | None = None
+    """The key's own rate limit, or null to use the queue's `key_rate`."""
 
 
 # --- commands -----------------------------------------------------------------------------
@@ -390,8 +403,14 @@ Deliveries = Annotated[tuple[Delivery, ...], msgspec.Meta(min_length=1, max_leng
 class Ack(msgspec.Struct, frozen=True, omit_defaults=True):
     """Acknowledge deliveries, which deletes their messages."""
 
+    field_levels: ClassVar[dict[str, int]] = {"unstarted": KEY_CONTROL_LEVEL}
+
     queue: Name
     deliveries: Deliveries
+    unstarted: bool = False
+    """If True, refund the deliveries' tokens (refunds.py). Like the other fields of feature level 6
+    in settlements, it is ignored below that level, because an older leader does not refuse it.
+    """
 
 
 class AckRanges(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -474,12 +493,14 @@ class Reject(msgspec.Struct, frozen=True, omit_defaults=True):
     """Dead-letter messages immediately, even if they have attempts left."""
 
     since_level: ClassVar[int] = 3
+    field_levels: ClassVar[dict[str, int]] = {"unstarted": KEY_CONTROL_LEVEL}
 
     queue: Name
     deliveries: Deliveries
     reason: Reason = ""
     report: FailureReport | None = None
     """See `Fail.report`."""
+    unstarted: bool = False
 
 
 class Release(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -489,17 +510,27 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     since_level: ClassVar[int] = 3
-    field_levels: ClassVar[dict[str, int]] = {"delay_ms": PROVISIONAL_LEVEL}
+    field_levels: ClassVar[dict[str, int]] = {
+        "delay_ms": PROVISIONAL_LEVEL,
+        **dict.fromkeys(("unstarted", "snoozed", "reason"), KEY_CONTROL_LEVEL),
+    }
 
     queue: Name
     deliveries: Deliveries
     delay_ms: LongDelayMs = 0
     interrupted: bool = False
     """If True, count an interruption. The field is ignored below feature level 5."""
+    unstarted: bool = False
+    snoozed: bool = False
+    """If True, the work has ended in good order, which resets `Record.interruptions`."""
+    reason: Reason = ""
+    """Why the messages wait. It is stored as a `Failure` without a cause."""
 
 
 class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
     """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
+
+    field_levels: ClassVar[dict[str, int]] = {"draining": KEY_CONTROL_LEVEL}
 
     queue: Name
     deliveries: Deliveries
@@ -510,6 +541,37 @@ class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
     """With `started`: if this attempt is the last and fails, deliver the message once more instead
     of dead-lettering it. The consumer that gets it stores the failure and rejects the message.
     """
+    draining: bool = False
+    """Like `started`, but the consumer is shutting down, so an expiry is not an interruption."""
+
+
+class Pause(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Deliver nothing from a queue, or from one key, for at least `duration_ms` of log time."""
+
+    since_level: ClassVar[int] = KEY_CONTROL_LEVEL
+
+    queue: Name
+    duration_ms: PauseMs
+    key: Key | None = None
+
+
+class Resume(msgspec.Struct, frozen=True, omit_defaults=True):
+    """End the `Pause` of a whole queue."""
+
+    since_level: ClassVar[int] = KEY_CONTROL_LEVEL
+
+    queue: Name
+
+
+class ChangeKey(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Update the `named` settings of a key. Setting `paused` to False also ends a `Pause`."""
+
+    since_level: ClassVar[int] = KEY_CONTROL_LEVEL
+
+    queue: Name
+    key: Key
+    settings: KeySettings
+    named: tuple[Literal["paused", "max_in_flight", "rate"], ...]
 
 
 class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -594,6 +656,9 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "expire": Expire,
     "set_clock": SetClock,
     "restore": Restore,
+    "pause": Pause,
+    "resume": Resume,
+    "change_key": ChangeKey,
 }
 
 

@@ -32,6 +32,7 @@ from dss.core.queues.blocks import (
 from dss.core.queues.fairness import NO_KEY, FairKeys
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.records import LEASED
+from dss.core.queues.refunds import Refunds
 from dss.core.queues.sizes import Totals
 from dss.core.queues.timers import Timers
 
@@ -99,10 +100,10 @@ class FairIndex(MessageIndex):
         self.largest = max(size, self.largest if self.totals.messages else 1)
         self.fair.add(values.get(KEY) or [NO_KEY] * len(states), values[SEQUENCE], states)
 
-    def lease_next(self, count: int, lease: Lease, now_ms: int) -> Rows:
+    def lease_next(self, count: int, lease: Lease, now_ms: int, refunds: Refunds | None) -> Rows:
         """Lease up to `count` messages in fair order. See `MessageIndex.lease`."""
         until_ms, secret, kind = lease
-        rows, counts, last = Rows(self.fair.lease(count, now_ms), []), self.counts, 0
+        rows, counts, last = Rows(self.fair.lease(count, now_ms, refunds), []), self.counts, 0
         written = (TRIES, DUE, RECEIPT, LEASE_KIND) if kind else (TRIES, DUE, RECEIPT)
         for sequence in sorted(rows.sequences):
             if sequence > last:

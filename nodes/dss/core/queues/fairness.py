@@ -16,8 +16,8 @@ from __future__ import annotations
 from array import array
 from bisect import insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import islice
+from dataclasses import dataclass, field
+from itertools import chain, islice
 from typing import Final
 
 from dss.base.limits import DUE_ITEMS_MAX
@@ -26,7 +26,9 @@ from dss.core.queues.blocks import READY_CODE, TRIM_ROWS, Column
 from dss.core.queues.buckets import UNLIMITED, KeyBuckets
 from dss.core.queues.commands import QueueSettings
 from dss.core.queues.keys import CHUNK_ITEMS, insert_sorted, remove_sorted
+from dss.core.queues.overrides import Override, Overrides
 from dss.core.queues.records import LEASED
+from dss.core.queues.refunds import Refunds
 from dss.core.queues.timers import NEVER_MS
 
 NO_KEY: Final = 0
@@ -43,7 +45,7 @@ class KeyState:
 
     key: int
     tokens: int
-    """A copy of `KeyBuckets.tokens`."""
+    """A copy of `FairKeys.tokens`."""
     front: Column
     """The next ready messages. Each is its sequence number, with its negated priority in the higher
     bits, so that ascending order is delivery order.
@@ -57,6 +59,9 @@ class KeyState:
     """The ready messages that the key limits allow now."""
     prioritized: bool = False
     """False if no ready message has a priority, which saves reading `front`."""
+    override: Override | None = None
+    is_exempt: bool = False
+    """True if `key_max_in_flight` does not apply. A key at a limit of its own is no candidate."""
     rank: Rank | None = None
     previous: KeyState | None = None
     next: KeyState | None = None
@@ -109,6 +114,8 @@ class Rank:
     """The most messages that the key limits allow each of these keys at once."""
     first: KeyState | None = None
     last: KeyState | None = None
+    exempt: dict[int, KeyState] = field(default_factory=dict)
+    """Those of the candidates that need no `allowance`, in the same order."""
 
 
 class FairKeys:
@@ -117,6 +124,7 @@ class FairKeys:
     def __init__(self, partition: sizes.Totals) -> None:
         self.keys: dict[int, KeyState] = {}
         self.buckets = KeyBuckets()
+        self.overrides = Overrides()
         self.memory = 0
         self._partition = partition
         self._max_in_flight = self._burst = UNLIMITED
@@ -156,7 +164,22 @@ class FairKeys:
 
     def due_ms(self, now_ms: int) -> int:
         """Return when `refill`, `sweep` or `recount` next has work."""
-        return min(self.buckets.due_ms(), now_ms if self._outdated else NEVER_MS)
+        return min(
+            self.buckets.due_ms(), self.overrides.due_ms, now_ms if self._outdated else NEVER_MS
+        )
+
+    def refill_ms(self) -> int:
+        """Return when `refill` next has work. All replicas agree on this time."""
+        return min(self.buckets.refill_ms(), self.overrides.due_ms)
+
+    def tokens(self, key: int) -> int:
+        """Return a lower bound of the key's tokens, which is 0 while the key is paused."""
+        if (override := self.overrides.get(key)) is not None:
+            if override.settings.paused or override.paused_until_ms:
+                return 0
+            if override.settings.rate is not None:
+                return override.tokens
+        return self.buckets.tokens(key)
 
     def _allowance(self, rank_number: int) -> int:
         return max(0, min(self._burst, self._max_in_flight - (rank_number & UNLIMITED)))
@@ -167,18 +190,24 @@ class FairKeys:
             rank = self._ranks[number]
             if rank.allowance:
                 return rank.first
-            if (keyless := self.keys.get(NO_KEY)) is not None and keyless.rank is rank:
-                return keyless
+            if rank.exempt:
+                return next(iter(rank.exempt.values()))
         return None
 
     def throttled_by(self, key: int) -> str | None:
-        """Return the name of a limit that the key has reached, or None."""
-        state = self.keys.get(key)
+        """Return the name of the pause or limit that holds back the key, or None."""
+        state, override = self.keys.get(key), self.overrides.get(key)
+        if override is not None and (override.settings.paused or override.paused_until_ms):
+            return "key_paused" if override.settings.paused else "key_timed_pause"
         if state is None or key == NO_KEY:
             return None
-        if state.leased >= self._max_in_flight:
+        if state.leased >= self._slots(state):
             return "key_max_in_flight"
         return None if state.tokens else "key_rate"
+
+    def _slots(self, state: KeyState) -> int:
+        own = None if state.override is None else state.override.settings.max_in_flight
+        return own or self._max_in_flight
 
     def order(self) -> Iterator[int]:
         """Iterate over the candidates, best first."""
@@ -212,6 +241,8 @@ class FairKeys:
             state = found or self.keys.get(key)
             if state is None:
                 state = self.keys[key] = KeyState(key, self.buckets.tokens(key), array("q"))
+                if key == NO_KEY or key in self.overrides:
+                    self._refresh(state)
             state.messages += 1
             back, rank = state.rest[-1] if state.rest else state.front, state.rank
             if code != READY_CODE or not are_newest or len(back) >= CHUNK_ITEMS:
@@ -220,14 +251,14 @@ class FairKeys:
                 continue
             back.append(sequence)  # The usual case, in which a candidate keeps its rank.
             state.ready = ready = state.ready + 1
-            if rank is not None and ready <= rank.allowance and ready <= state.tokens:
+            if rank and ready <= rank.allowance and ready <= state.tokens and not state.override:
                 state.allowed += 1
                 self._allowed += 1
             else:
                 self._place(state)
         self.count_memory()
 
-    def lease(self, count: int, now_ms: int) -> list[int]:
+    def lease(self, count: int, now_ms: int, refunds: Refunds | None) -> list[int]:
         """Record leases of up to `count` messages, and return them in delivery order."""
         sequences = []
         for _ in range(count):
@@ -240,11 +271,42 @@ class FairKeys:
                 )
             state.ready -= 1
             state.leased += 1
-            if self._burst != UNLIMITED and state.key != NO_KEY:
-                state.tokens = self.buckets.take(state.key, now_ms)
+            if self._burst != UNLIMITED or state.override is not None:
+                self._take_token(state, sequences[-1], now_ms, refunds)
             self._place(state)
         self.count_memory()
         return sequences
+
+    def _take_token(
+        self, state: KeyState, sequence: int, now_ms: int, refunds: Refunds | None
+    ) -> None:
+        key, override = state.key, state.override
+        if override is not None and override.settings.rate is not None:
+            meter, bucket = override.meter, override.bucket
+            override.bucket = meter.take(bucket, 1, now_ms)
+            self.overrides.store(key, override, now_ms)
+            state.tokens = override.tokens
+        elif self._burst != UNLIMITED and key != NO_KEY:
+            meter, bucket = self.buckets.meter, self.buckets.bucket(key)
+            state.tokens = self.buckets.take(key, now_ms)
+        else:
+            return
+        if refunds is not None:
+            refunds.charge(key, (sequence,), meter.headroom(bucket, now_ms))
+
+    def refund(self, key: int, credit: int, now_ms: int) -> None:
+        """Return a lease's credit to its key."""
+        override = self.overrides.get(key)
+        if override is not None and override.settings.rate is not None:
+            override.bucket -= credit
+            self.overrides.store(key, override, now_ms)
+        else:
+            self.buckets.refund(key, credit, now_ms)
+        self._update([key])
+
+    def set_override(self, key: int, override: Override, now_ms: int) -> None:
+        self.overrides.store(key, override, now_ms)
+        self._update([key])
 
     def change(self, key: int, sequence: int, old: int, new: int) -> None:
         """Record a change of a message's state byte."""
@@ -271,7 +333,8 @@ class FairKeys:
 
     def refill(self, now_ms: int, limit: int) -> int:
         """Update up to `limit` keys that have a token again, and return their number."""
-        return self._update(list(islice(self.buckets.refill(now_ms), limit)))
+        keys = chain(self.overrides.refill(now_ms), self.buckets.refill(now_ms))
+        return self._update(list(islice(keys, limit)))
 
     def sweep(self, now_ms: int, limit: int) -> int:
         """Like `refill`, for the keys whose buckets may be full. No key changes its rank."""
@@ -283,16 +346,25 @@ class FairKeys:
 
     def _update(self, keys: list[int]) -> int:
         for state in filter(None, map(self.keys.get, keys)):
-            state.tokens = self.buckets.tokens(state.key)
+            self._refresh(state)
             self._place(state)
         self.count_memory()
         return len(keys)
+
+    def _refresh(self, state: KeyState) -> None:
+        """Copy a key's tokens and override into its state. Call `_place` afterwards."""
+        override = state.override = self.overrides.get(state.key)
+        is_exempt = state.key == NO_KEY or bool(override and override.settings.max_in_flight)
+        if is_exempt != state.is_exempt:
+            self._move(state, None)
+        state.tokens, state.is_exempt = self.tokens(state.key), is_exempt
 
     def _place(self, state: KeyState) -> None:
         """Update the rank and the allowed messages of a key that has changed."""
         rank = None
         allowed = state.ready if state.ready < state.tokens else state.tokens
-        if allowed:
+        override = state.override
+        if allowed and not (override and state.is_exempt and state.leased >= self._slots(state)):
             number = state.leased
             if state.prioritized:
                 number |= state.front[0] >> _SEQUENCE_BITS << _COUNT_BITS
@@ -301,8 +373,13 @@ class FairKeys:
             if rank is None:
                 rank = self._ranks[number] = Rank(number, self._allowance(number))
                 insort(self._rank_numbers, number)
-            if allowed > rank.allowance and state.key != NO_KEY:
+            if override is not None:
+                burst = UNLIMITED if override.settings.rate else self._burst
+                allowed = max(0, min(allowed, burst, self._slots(state) - state.leased))
+            elif allowed > rank.allowance and state.key != NO_KEY:
                 allowed = rank.allowance
+        else:
+            allowed = 0
         if allowed != state.allowed:
             self._allowed += allowed - state.allowed
             state.allowed = allowed
@@ -312,6 +389,11 @@ class FairKeys:
     def _move(self, state: KeyState, rank: Rank | None) -> None:
         """Unlink a key from its rank, and append it to `rank` unless that is None."""
         old, previous, following = state.rank, state.previous, state.next
+        if state.is_exempt:
+            if old is not None:
+                del old.exempt[state.key]
+            if rank is not None:
+                rank.exempt[state.key] = state
         if old is None:
             self.candidate_count += 1
         else:
@@ -349,6 +431,7 @@ class FairKeys:
         memory = (
             keys * sizes.FAIR_KEY_BYTES
             + (keys + len(self.buckets)) * sizes.BUCKET_BYTES
+            + len(self.overrides) * sizes.OVERRIDE_BYTES
             + self._messages * sizes.BLOCKED_BYTES
         )
         self._partition.memory += memory - self.memory

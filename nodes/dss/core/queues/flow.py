@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dss.core.queues.buckets import SWEEP_MS, UNLIMITED, Meter
+from dss.core.queues.buckets import UNLIMITED, Meter
 from dss.core.queues.commands import QueueSettings
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.records import LEASED
-from dss.core.queues.timers import NEVER_MS
 
 
 class Flow:
@@ -63,18 +62,9 @@ class Flow:
         return None if self.allowance(now_ms) else "rate"
 
     def due_ms(self, now_ms: int) -> int:
-        """Return when the next empty bucket gets a token, or the next other bucket is full.
-
-        The latter timer makes the leader log checkpoints, so that a failover loses little refill.
-        """
-        meter, fair = self.meter, self.index.fair
-        due_ms = NEVER_MS if fair is None else fair.due_ms(now_ms)
-        tokens = meter.tokens(self.bucket, now_ms)
-        if not tokens:
-            return min(due_ms, meter.due_ms(self.bucket, 1))
-        if tokens < meter.burst:
-            return min(due_ms, meter.due_ms(self.bucket, meter.burst, SWEEP_MS))
-        return due_ms
+        """Return when a bucket or a key next needs an update."""
+        due_ms, fair = self.meter.next_ms(self.bucket, now_ms), self.index.fair
+        return due_ms if fair is None else min(due_ms, fair.due_ms(now_ms))
 
 
 def settings_problem(
@@ -110,6 +100,13 @@ def needs_one_partition(name: str, features: str) -> str:
     return (
         f"{features} need a queue with one partition, and {name!r} is not one. Create a new queue "
         "without the `partitions` setting"
+    )
+
+
+def not_fair(name: str) -> str:
+    return (
+        f"queue {name!r} does not track its keys, because it is not fair. Make it fair first "
+        f"(dss queue create {name} --fair)"
     )
 
 

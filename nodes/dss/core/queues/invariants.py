@@ -57,6 +57,8 @@ def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
     _check_fairness(queue.messages, context)
     for sequence in queue.unique_ids.sequences.values():
         assert not queue.messages[sequence].deliveries, (context, sequence)
+    for sequence in queue.refunds.leases:
+        assert queue.messages[sequence].state == LEASED, (context, sequence)
     sent_ms = [entry[2] for entry in queue.dedup_ids.entries(-1)]
     assert sent_ms == sorted(sent_ms), context
     return buffered
@@ -129,7 +131,12 @@ def _check_fairness(index: MessageIndex, context: str) -> None:
     for key, state in fair.keys.items():
         expected = counts[key, READY], counts[key, LEASED], heads.get(key, (0, 0))[1]
         assert (state.ready, state.leased, state.next_sequence) == expected, (context, state)
-    assert set(fair.order()) == set(filter(fair.buckets.tokens, heads)), context
+    full = {
+        key
+        for key in fair.overrides
+        if key in heads and fair.keys[key].is_exempt and fair.throttled_by(key)
+    }
+    assert set(fair.order()) == set(filter(fair.tokens, heads)) - full, context
     assert fair.candidate_count == len(list(fair.order())), context
     assert (fair.allowed > 0) == (fair.next_key() is not None), context
 

@@ -15,7 +15,7 @@ The machine holds only an index of the messages. It puts their payloads into a b
 the engine spills them to files (core/payloads.py). No state change depends on a payload, so it does
 not matter which payloads a replica has spilled.
 
-The command handlers are in sends.py, restores.py, receives.py, settlements.py and dead_letters.py.
+The command handlers are in the modules of the base classes.
 Choosing a partition, long polling and reading spilled payloads belong to the queue service.
 """
 
@@ -37,6 +37,7 @@ from dss.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
+    ChangeKey,
     Configure,
     Drop,
     DropDead,
@@ -44,12 +45,14 @@ from dss.core.queues.commands import (
     Extend,
     Fail,
     Nack,
+    Pause,
     Purge,
     Receive,
     Redrive,
     Reject,
     Release,
     Restore,
+    Resume,
     Send,
     SendBodies,
     SendUnique,
@@ -58,6 +61,7 @@ from dss.core.queues.commands import (
     Withdraw,
     queue_codec,
 )
+from dss.core.queues.controls import Controls
 from dss.core.queues.invariants import check_queue
 from dss.core.queues.partition import DONE, problem, unknown_queue
 from dss.core.queues.queue import Queue
@@ -80,7 +84,7 @@ _REPLACED: Final = (
 """The attributes that are replaced when a snapshot is restored."""
 
 
-class QueueMachine(Restores, Receives, Settlements):
+class QueueMachine(Restores, Receives, Settlements, Controls):
     """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
     def __init__(self, partition: int) -> None:
@@ -115,6 +119,9 @@ class QueueMachine(Restores, Receives, Settlements):
             DropDead: self._drop_dead,
             Expire: self._expire,
             SetClock: self._set_clock,
+            Pause: self._pause,
+            Resume: self._resume,
+            ChangeKey: self._change_key,
         }
 
     # --- Machine ---
@@ -233,7 +240,7 @@ class QueueMachine(Restores, Receives, Settlements):
                 snapshots.load_queue(queue, saved)
                 if saved.flow is not None:
                     self._log_ms = saved.flow.log_ms
-                    self._schedule_refill(queue.name)
+                self._schedule_refill(queue.name)
             else:
                 legacy_snapshots.load_queue(queue, saved, payloads)
             queue.restore_keys()
@@ -326,14 +333,23 @@ class QueueMachine(Restores, Receives, Settlements):
     def throttled_by(self, queue: str, key: int) -> str | None:
         """Return what holds back the ready messages with a key's hash, or None."""
         found = self._queues.get(queue)
+        if found is not None and found.paused_until_ms:
+            return "timed_pause"
         return found.flow.throttled_by(key, self._log_ms) if found and found.flow else None
+
+    def pause_left_ms(self, queue: str, key: int, now_ms: int) -> int:
+        """Return for how long timed pauses still hold back the messages with a key's hash."""
+        if (found := self._queues.get(queue)) is None:
+            return 0
+        own = None if found.messages.fair is None else found.messages.fair.overrides.get(key)
+        return max(now_ms, found.paused_until_ms, own.paused_until_ms if own else 0) - now_ms
 
     def next_visible(self, queue: str) -> tuple[int, int] | None:
         """Return (priority, time of sending) of the next message to deliver, or None."""
         found = self._queues.get(queue)
         if found is None or not found.messages.blocks or found.settings.paused:
             return None
-        if found.flow is not None and not found.flow.deliverable(self._log_ms):
+        if found.paused_until_ms or (found.flow and not found.flow.deliverable(self._log_ms)):
             return None
         span = found.messages.next_ready(1)
         return None if span is None else (found.messages.top_priority, span.values(SENT)[0])
@@ -477,7 +493,9 @@ class QueueMachine(Restores, Receives, Settlements):
     def was_used(self, queue: str) -> bool:
         """Return True if any statistic of `queue` in this partition is not 0."""
         found = self._queues.get(queue)
-        return found is not None and (found.held > 0 or found.counters != _UNUSED)
+        return found is not None and bool(
+            found.held or found.paused_until_ms or found.counters != _UNUSED
+        )
 
     def counts(self, queue: str) -> dict[str, int]:
         """Count the messages of `queue` by state. The result is empty if there are none."""
@@ -556,6 +574,12 @@ class QueueMachine(Restores, Receives, Settlements):
             ids = queue.dedup_ids
             ids.expired_ms = max(ids.expired_ms, self._log_ms - old.dedup_window_ms)
             self._schedule_ids(queue)
+        if queue.refunds.leases and (old.rate, old.key_rate, old.fair) != (
+            new.rate,
+            new.key_rate,
+            new.fair,
+        ):
+            queue.refunds.clear()
         self._configure_flow(queue, command)
         if (old.paused or old.has_flow_control) and self.ready(queue.name):
             self._became_ready[queue.name] = None

@@ -1,7 +1,7 @@
 """The state of a partition, and the message state transitions that all commands share.
 
 The command handlers are mixins on top of `Partition`, in sends.py, restores.py, receives.py,
-settlements.py and dead_letters.py.
+settlements.py, controls.py and dead_letters.py.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Partition:
         Raft log. It may differ between replicas.
         """
         self._refills_ms: dict[str, int] = {}
-        """`Flow.due_ms` of the queues that have a bucket that is not full."""
+        """When each queue that has a used bucket or a timed pause next needs `_refill`."""
         self._refill_ms = NEVER_MS
         """The earliest of those times."""
         self._became_ready: dict[str, None] = {}
@@ -109,6 +109,8 @@ class Partition:
         """Update the timer of a queue whose buckets have changed, or that was deleted."""
         queue = self._queues.get(name)
         due_ms = queue.flow.due_ms(self._log_ms) if queue and queue.flow else NEVER_MS
+        if queue is not None and queue.paused_until_ms:
+            due_ms = min(due_ms, queue.paused_until_ms)
         previous_ms = self._refills_ms.pop(name, NEVER_MS)
         if due_ms < NEVER_MS:
             self._refills_ms[name] = due_ms
@@ -118,7 +120,7 @@ class Partition:
             self._refill_ms = min(self._refills_ms.values(), default=NEVER_MS)
 
     def _refill(self) -> None:
-        """Wake the consumers of the queues whose buckets have tokens again.
+        """Wake the consumers of the queues whose buckets have tokens again, or whose pause ends.
 
         One entry refills at most DUE_ITEMS_MAX keys, starting with the most overdue queue.
         """
@@ -127,12 +129,14 @@ class Partition:
         keys = {name: fair for name in due if (fair := self._queues[name].messages.fair)}
         # Sweeps and recounts can differ between replicas, so each has a limit of its own.
         refilled = swept = recounted = 0
-        for name in sorted(keys, key=lambda name: (keys[name].buckets.refill_ms(), name)):
+        for name in sorted(keys, key=lambda name: (keys[name].refill_ms(), name)):
             refilled += keys[name].refill(self._log_ms, DUE_ITEMS_MAX - refilled)
             swept += keys[name].sweep(self._log_ms, DUE_ITEMS_MAX - swept)
             recounted += keys[name].recount(DUE_ITEMS_MAX - recounted)
         self.effort += refilled + swept + recounted
         for name in due:
+            if self._queues[name].paused_until_ms <= self._log_ms:
+                self._queues[name].paused_until_ms = 0
             self._became_ready[name] = None
             self._schedule_refill(name)
         self._refill_ms = min(self._refills_ms.values(), default=NEVER_MS)
@@ -212,6 +216,8 @@ class Partition:
         """
         if queue.flow is not None:
             self._became_ready[queue.name] = None  # A slot may be free now.
+            if queue.refunds.leases:
+                queue.refunds.forget(span.values(SEQUENCE))
         if queue.unique_ids.sequences:
             queue.unique_ids.free(span.values(SEQUENCE))
         keys = queue.keys

@@ -22,6 +22,7 @@ from dss.core.queues.index import MessageIndex
 from dss.core.queues.keys import KeyOrder
 from dss.core.queues.ready_clock import ReadyClock
 from dss.core.queues.records import BEHIND, Counters
+from dss.core.queues.refunds import Refunds
 from dss.core.queues.sizes import Totals
 from dss.core.queues.timers import Timers
 from dss.core.queues.unique import UniqueIds
@@ -32,6 +33,7 @@ _NO_MESSAGES: Final = MessageIndex("", _NO_TOTALS, None, track_arrival=False)
 _NO_KEYS: Final = KeyOrder(_NO_TOTALS)
 _NO_DEDUP_IDS: Final = DedupIds(_NO_TOTALS)
 _NO_UNIQUE_IDS: Final = UniqueIds(_NO_TOTALS)
+_NO_REFUNDS: Final = Refunds(_NO_TOTALS)
 _NO_READY_CLOCK: Final = ReadyClock(_NO_MESSAGES)
 _NO_RESTORES: Final[dict[str, int]] = {}
 
@@ -49,6 +51,7 @@ class Queue:
     Attributes:
         keys: the per-key order, or None if the queue is not ordered.
         flow: the limits, or None if the queue is neither fair nor limited.
+        paused_until_ms: the end of a timed pause, or 0. A timer resets it.
         restores: the position that each recent restore has reached, oldest first (restores.py).
     """
 
@@ -61,7 +64,9 @@ class Queue:
         "keys",
         "messages",
         "name",
+        "paused_until_ms",
         "ready_clock",
+        "refunds",
         "restores",
         "settings",
         "unique_ids",
@@ -74,7 +79,8 @@ class Queue:
         self.messages = self.dead = _NO_MESSAGES
         self.keys = _NO_KEYS if settings.ordered else None
         self.dedup_ids, self.unique_ids = _NO_DEDUP_IDS, _NO_UNIQUE_IDS
-        self.ready_clock = _NO_READY_CLOCK
+        self.ready_clock, self.refunds = _NO_READY_CLOCK, _NO_REFUNDS
+        self.paused_until_ms = 0
         self.flow: Flow | None = None
 
     def define(self, name: str, incarnation: int, version: int, settings: QueueSettings) -> None:
@@ -98,7 +104,7 @@ class Queue:
         self.dead = MessageIndex(name, partition, None, track_arrival=track_arrival)
         self.keys = KeyOrder(partition) if self.settings.ordered else None
         self.dedup_ids, self.unique_ids = DedupIds(partition), UniqueIds(partition)
-        self.ready_clock = ReadyClock(self.messages)
+        self.ready_clock, self.refunds = ReadyClock(self.messages), Refunds(partition)
         if self.flow is not None:
             self.flow.index = self.messages
             self.configure_flow(self.flow.is_home, now_ms)
@@ -120,9 +126,9 @@ class Queue:
 
     @property
     def is_empty(self) -> bool:
-        """True if the queue has no message, dead letter, dedup id or bucket of a key."""
+        """True if the queue has no message, dead letter, dedup id, key bucket or override."""
         fair = self.messages.fair
-        return not (self.held or self.dedup_ids or (fair and fair.buckets))
+        return not (self.held or self.dedup_ids or (fair and (fair.buckets or fair.overrides)))
 
     @property
     def held(self) -> int:
@@ -145,8 +151,8 @@ class Queue:
         indexes = self.messages.totals.memory + self.dead.totals.memory
         return indexes + sum([part.memory for part in self._tables()])
 
-    def _tables(self) -> list[DedupIds | UniqueIds | KeyOrder | FairKeys]:
-        parts = (self.dedup_ids, self.unique_ids, self.keys, self.messages.fair)
+    def _tables(self) -> list[DedupIds | UniqueIds | Refunds | KeyOrder | FairKeys]:
+        parts = (self.dedup_ids, self.unique_ids, self.refunds, self.keys, self.messages.fair)
         return [part for part in parts if part is not None]
 
     def restore_keys(self) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from dss.base.levels import PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, QUEUES_LEVEL
+from dss.base.levels import KEY_CONTROL_LEVEL, PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, QUEUES_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queues import blocks
@@ -29,6 +29,7 @@ from dss.core.queues.index import Span
 from dss.core.queues.partition import ROW_EFFORT, unknown_queue
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import COUNTED, PROVISIONAL, with_dead_headers
+from dss.core.queues.refunds import WHOLE_QUEUE
 from dss.core.queues.timers import NEVER_MS
 
 ABANDONED_MAX: Final = 1_000
@@ -59,7 +60,7 @@ class Receives(DeadLetters):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        if queue.settings.paused:
+        if queue.settings.paused or queue.paused_until_ms:
             return 200, []
         until_ms = self._log_ms + (command.visibility_ms or queue.settings.visibility_ms)
         secret = command.secret if self.level >= PAYLOAD_FILES_LEVEL else 0
@@ -71,6 +72,9 @@ class Receives(DeadLetters):
         else:
             delivered = self._lease_fairly(queue, index, wanted, command.bytes_max, lease)
         if delivered and flow is not None:
+            if flow.meter.rate is not None and self.level >= KEY_CONTROL_LEVEL:
+                headroom = flow.meter.headroom(flow.bucket, self._log_ms)
+                queue.refunds.charge(WHOLE_QUEUE, [one.sequence for one in delivered], headroom)
             flow.take(len(delivered), self._log_ms)
             self._schedule_refill(queue.name)
         self.effort += len(delivered)
@@ -102,6 +106,7 @@ class Receives(DeadLetters):
         self, queue: Queue, index: FairIndex, wanted: int, bytes_left: int, lease: Lease
     ) -> list[Delivered]:
         _, secret, kind = lease
+        refunds = queue.refunds if self.level >= KEY_CONTROL_LEVEL else None
         delivered: list[Delivered] = []
         while len(delivered) < wanted and (key := index.fair.next_key()) is not None:
             # Check each message only if it may be too large, or its TTL timer may be overdue.
@@ -114,7 +119,7 @@ class Receives(DeadLetters):
                     break
                 if delivered and record.size + record.metadata_size > bytes_left:
                     break
-            rows = index.lease_next(fit, lease, self._log_ms)
+            rows = index.lease_next(fit, lease, self._log_ms, refunds)
             delivered += self._deliver(queue, rows, secret, kind)
             if len(delivered) < wanted:
                 bytes_left -= sum(rows.values(blocks.SIZE)) + sum(rows.values(blocks.METADATA_SIZE))

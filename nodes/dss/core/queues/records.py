@@ -29,6 +29,8 @@ PROVISIONAL: Final = 1
 """A lease whose consumer has not started the message, so its expiry is not a failed attempt."""
 FINAL_DELIVERY: Final = 2
 """A counted lease with `Extend.final_delivery`."""
+DRAINING: Final = 4
+"""A bit that `Extend.draining` adds to the kind of a counted lease."""
 
 NACKED: Final = 1
 EXPIRED: Final = 2

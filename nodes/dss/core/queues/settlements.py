@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from dss.base.levels import (
     INSTALLATION_LEVEL,
+    KEY_CONTROL_LEVEL,
     PAYLOAD_FILES_LEVEL,
     PROVISIONAL_LEVEL,
     RETRY_REASONS_LEVEL,
@@ -54,6 +55,7 @@ from dss.core.queues.receipts import ReceiptRange
 from dss.core.queues.records import (
     BEHIND,
     COUNTED,
+    DRAINING,
     EXPIRED,
     FINAL_DELIVERY,
     LEASED,
@@ -88,6 +90,8 @@ class Settlements(DeadLetters):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
+        if queue.flow is not None and isinstance(command, Ack) and command.unstarted:
+            self._refund(queue, self._leased_records(queue, command.deliveries)[0])
         if queue.settings.fair and self._ack_scattered(queue, command):
             return DONE
         stale = []
@@ -115,6 +119,8 @@ class Settlements(DeadLetters):
         if (removed := queue.messages.remove_leased(command.deliveries)) is None:
             return False
         self.payloads.drop(removed)
+        if queue.refunds.leases:
+            queue.refunds.forget(removed)
         self._became_ready[queue.name] = None
         self.effort += ROW_EFFORT * len(removed)
         queue.counters.acked += len(removed)
@@ -139,6 +145,19 @@ class Settlements(DeadLetters):
         self.effort += ROW_EFFORT * len(deliveries)
         return list(leased.values()), tuple(stale)
 
+    def _refund(self, queue: Queue, leased: list[Record]) -> None:
+        """Return the tokens of leases that are about to end without a start."""
+        flow, fair = queue.flow, queue.messages.fair
+        if flow is None:
+            return
+        for record in leased:
+            if record.sequence in queue.refunds.leases:
+                credit, key_credit = queue.refunds.pop(record.sequence)
+                flow.bucket -= credit
+                if fair is not None:
+                    fair.refund(record.key, key_credit, self._log_ms)
+        self._schedule_refill(queue.name)
+
     def _nack(self, command: Nack | Fail) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None:
@@ -159,6 +178,8 @@ class Settlements(DeadLetters):
             return unknown_queue(command.queue)
         leased, stale = self._leased_records(queue, command.deliveries)
         queue.counters.rejected += len(leased)
+        if command.unstarted:
+            self._refund(queue, leased)
         for record in leased:
             self._dead_letter(queue, record, REJECTED, command.reason, command.report)
         return 200, Settled(stale)
@@ -169,7 +190,14 @@ class Settlements(DeadLetters):
             return unknown_queue(command.queue)
         leased, stale = self._leased_records(queue, command.deliveries)
         queue.counters.released += len(leased)
+        if command.unstarted and not (command.interrupted or command.snoozed):
+            self._refund(queue, leased)
         for record in leased:
+            if self.level >= KEY_CONTROL_LEVEL:
+                if command.snoozed:
+                    record.interruptions = 0
+                if command.reason:
+                    self._set_failure(queue, record, 0, command.reason, None)
             if command.interrupted:
                 if record.interruptions == INTERRUPTIONS_MAX:
                     self._requeue(queue, record, command.delay_ms, NACKED, INTERRUPTED_REASON)
@@ -184,10 +212,13 @@ class Settlements(DeadLetters):
         if queue is None:
             return unknown_queue(command.queue)
         leased, stale = self._leased_records(queue, command.deliveries)
+        draining = command.draining and self.level >= KEY_CONTROL_LEVEL
         for record in leased:
             record.due_ms = self._log_ms + command.visibility_ms
-            if command.started and record.lease_kind == PROVISIONAL:
+            if (command.started or draining) and record.lease_kind == PROVISIONAL:
                 record.lease_kind = FINAL_DELIVERY if command.final_delivery else COUNTED
+            if draining:
+                record.lease_kind |= DRAINING
             queue.messages.update(record)
         return 200, Settled(stale)
 
@@ -256,7 +287,8 @@ class Settlements(DeadLetters):
             record.discount_tries(1)
             self._redeliver(queue, record, 0)
         else:
-            self._count_interruption(record)
+            if not record.lease_kind & DRAINING:
+                self._count_interruption(record)
             self._requeue(queue, record, 0, EXPIRED, "")
 
     def _count_interruption(self, record: Record) -> None:
@@ -273,24 +305,28 @@ class Settlements(DeadLetters):
         report: FailureReport | None = None,
     ) -> None:
         """Requeue a message, or dead-letter it if it has used all its delivery attempts."""
-        if record.tries == queue.settings.max_deliveries and record.lease_kind == FINAL_DELIVERY:
+        if record.tries == queue.settings.max_deliveries and record.lease_kind & FINAL_DELIVERY:
             delay_ms = 0
         elif record.tries >= queue.settings.max_deliveries:
             self._dead_letter(queue, record, cause, reason, report)
             return
+        if record.state == LEASED and self.level >= RETRY_REASONS_LEVEL:
+            self._set_failure(queue, record, cause, reason, report)
+        self._redeliver(queue, record, delay_ms)
+
+    def _set_failure(
+        self, queue: Queue, record: Record, cause: int, reason: str, report: FailureReport | None
+    ) -> None:
         # In a dead-letter queue, a message keeps the failure that has brought it there.
-        if (
-            record.state == LEASED
-            and self.level >= RETRY_REASONS_LEVEL
-            and not record.failure.moved
-        ):
+        if not record.failure.moved:
             if len(queue.messages.failures) >= RETRY_FAILURES_MAX:
                 reason, report = "", None
             failure = replace(record.failure, cause=cause, reason=reason, report=report)
             queue.messages.set_failure(record.sequence, failure)
-        self._redeliver(queue, record, delay_ms)
 
     def _redeliver(self, queue: Queue, record: Record, delay_ms: int) -> None:
+        if record.sequence in queue.refunds.leases:
+            queue.refunds.pop(record.sequence)
         if delay_ms:
             self._delay(record, delay_ms)
             if queue.flow is not None:

@@ -56,6 +56,10 @@ FAIR_KEY_BYTES: Final = 400
 """The memory of each distinct key in a fair queue."""
 BUCKET_BYTES: Final = 208
 """The memory of a key's token bucket."""
+OVERRIDE_BYTES: Final = 1_024
+"""The memory of a key's own settings or timed pause."""
+REFUND_BYTES: Final = 512
+"""The memory of a lease that can refund its tokens."""
 UNIQUE_ID_BYTES: Final = 240
 """The memory of a waiting message's `unique_id`."""
 DEDUP_ID_BYTES: Final = 12

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dss.base.levels import TIMERS_LEVEL
+from dss.base.levels import KEY_CONTROL_LEVEL, TIMERS_LEVEL
 from dss.core.machine import SnapshotData, array_header
 from dss.core.payloads import PayloadBuffer, Payloads
 from dss.core.queues import legacy_snapshots
@@ -23,8 +23,10 @@ from dss.core.queues.commands import QueueSettings
 from dss.core.queues.dedup import decode_chunk
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.legacy_snapshots import array_pieces, begin_array
+from dss.core.queues.overrides import SavedOverride
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import Counters, Failure
+from dss.core.queues.refunds import SavedCredit
 from dss.core.queues.reports import FailureReport
 
 FORMAT: Final = 4
@@ -59,6 +61,9 @@ class FlowState(msgspec.Struct, frozen=True, array_like=True):
     """Encoded lists of the items of `KeyBuckets.save`."""
     key_order: list[msgspec.Raw]
     """Encoded lists of the items of `FairKeys.order`."""
+    credits: list[SavedCredit] = []
+    """From here on, the fields are omitted below feature level 6."""
+    overrides: list[SavedOverride] = []
 
 
 class QueueState(msgspec.Struct, frozen=True, array_like=True):
@@ -77,6 +82,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     """Encoded lists of (sequence number, hash). From here on, unused last fields are omitted."""
     flow: FlowState | None = None
     restores: dict[str, int] = {}
+    paused_until_ms: int = 0
 
     @property
     def needs_tables(self) -> bool:
@@ -135,6 +141,7 @@ def state_pieces(
             head = (queue.name, queue.incarnation, queue.version, queue.settings, queue.counters)
             has_ids = bool(queue.unique_ids.sequences)
             optional = 3 if queue.restores else 2 if queue.flow else int(has_ids)
+            optional = 4 if queue.paused_until_ms else optional
             yield begin_array((*head, queue.dedup_ids.expired_ms), 3 + optional)
             yield from _index_pieces(queue.messages)
             yield from _index_pieces(queue.dead)
@@ -142,9 +149,9 @@ def state_pieces(
             if optional:
                 yield from _chunked(len(queue.unique_ids.sequences), queue.unique_ids.save())
             if optional >= 2:
-                yield from _flow_pieces(queue, log_ms)
-            if queue.restores:
-                yield msgspec.msgpack.encode(queue.restores)
+                yield from _flow_pieces(queue, log_ms, level)
+                last = (queue.restores, queue.paused_until_ms)
+                yield from map(msgspec.msgpack.encode, last[: optional - 2])
         yield from buffered
         yield from tail
 
@@ -159,18 +166,23 @@ def _chunked(count: int, items: Iterator[object]) -> Iterator[bytes]:
         yield msgspec.msgpack.encode(list(islice(items, _CHUNK_ITEMS)))
 
 
-def _flow_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
+def _flow_pieces(queue: Queue, log_ms: int, level: int) -> Iterator[bytes]:
     flow, fair = queue.flow, queue.messages.fair
     if flow is None:
         yield msgspec.msgpack.encode(None)
         return
     head = (log_ms, flow.is_home, flow.meter.save(), pack(flow.bucket))
+    is_extended = level >= KEY_CONTROL_LEVEL
     if fair is None:
-        yield msgspec.msgpack.encode(FlowState(*head, None, [], []))
-        return
-    yield begin_array((*head, fair.buckets.meter.save()), 2)
-    yield from _chunked(len(fair.buckets), fair.buckets.save())
-    yield from _chunked(fair.candidate_count, fair.order())
+        yield begin_array((*head, None, [], []), is_extended)
+    else:
+        yield begin_array((*head, fair.buckets.meter.save()), 4 if is_extended else 2)
+        yield from _chunked(len(fair.buckets), fair.buckets.save())
+        yield from _chunked(fair.candidate_count, fair.order())
+    if is_extended:
+        yield from array_pieces(len(queue.refunds.leases), queue.refunds.save())
+        if fair is not None:
+            yield from array_pieces(len(fair.overrides), fair.overrides.save())
 
 
 def _index_pieces(index: MessageIndex) -> Iterator[bytes]:
@@ -210,6 +222,7 @@ def _format_of(data: SnapshotData) -> int:
 
 def load_queue(queue: Queue, saved: QueueState) -> None:
     """Fill an empty queue from a snapshot."""
+    queue.paused_until_ms = saved.paused_until_ms
     if saved.flow is not None:
         _load_buckets(queue, saved.flow)
     if not queue.is_allocated:
@@ -238,7 +251,9 @@ def _load_buckets(queue: Queue, saved: FlowState) -> None:
     assert flow is not None
     flow.meter.load(saved.meter)
     flow.bucket = int.from_bytes(saved.bucket)
+    queue.refunds.load(saved.credits)
     if fair is not None and saved.key_meter is not None:
+        fair.overrides.load(saved.overrides)
         fair.buckets.meter.load(saved.key_meter)
         for key, bucket in chain.from_iterable(map(_decode_pairs, saved.key_buckets)):
             fair.buckets.load(key, bucket)

@@ -10,7 +10,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from dss.base.errors import DssError, RemoteError, Unavailable
+from dss.base.errors import Conflict, DssError, RemoteError, Unavailable
 from dss.base.ids import partition_group
 from dss.base.levels import BASE_LEVEL
 from dss.config.nodes import NodeConfig
@@ -30,6 +30,14 @@ creation of a queue waits for that, because the queue would otherwise use all pa
 """
 
 _codec = queue_codec()
+
+
+def level_error(feature: str, level: int) -> Conflict:
+    return Conflict(
+        "feature_level",
+        f"{feature} needs feature level {level} in all partitions: it rises by itself once every "
+        "queue node supports it (dss members list)",
+    )
 
 
 class Levels:

@@ -29,7 +29,7 @@ from dss.core.metadata.commands import (
 from dss.core.queues.commands import Drop, QueueSettings
 from dss.engine.levels import is_too_new
 from dss.services.metadata.view import CATCH_UP_S, MetadataView
-from dss.services.queues.levels import LAYOUT_LEVEL, Levels
+from dss.services.queues.levels import LAYOUT_LEVEL, Levels, level_error
 from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.replicas.reconcile import configure
 from dss.services.queues.types import as_kind, unknown_queue
@@ -185,11 +185,7 @@ class Registry:
             supported = False  # An existing queue needs no default.
         if command.settings.partitions is not None:
             if not supported:
-                raise Conflict(
-                    "feature_level",
-                    f"'partitions' needs feature level {LAYOUT_LEVEL} in all partitions: it rises "
-                    "by itself once every queue node supports it (dss members list)",
-                )
+                raise level_error("'partitions'", LAYOUT_LEVEL)
         elif supported and isinstance(command, ChangeQueue):
             # The default is not named, so that it cannot conflict with an existing queue.
             settings = msgspec.structs.replace(command.settings, partitions=1)

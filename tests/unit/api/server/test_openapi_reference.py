@@ -144,7 +144,7 @@ def test_example_request__passes_the_decoder_and_the_checks_across_fields(name: 
             command(**msgspec.structs.asdict(body), **from_path)
     if isinstance(body, queue_schemas.SendRequest):
         queue_schemas.parse_messages(body, unix_ms=lambda: 0)
-    elif isinstance(body, queue_schemas.AckRequest):
+    elif isinstance(body, queue_schemas.SettleRequest):
         queue_schemas.parse_receipts(body)
     elif isinstance(body, queue_browsing.DropDeadRequest):
         queue_browsing._selection(body)

@@ -298,6 +298,16 @@ OPERATIONS: Final = {
             )
         },
     ),
+    "POST /v1/queues/{name}/pause": OperationDoc(
+        "A consumer sends this when an API has responded with `Retry-After`. The pause is "
+        "independent of the `paused` settings, and needs feature level 6.",
+        {204: Reply("The pause is in effect.")},
+        request={"duration_ms": 1_000},
+    ),
+    "POST /v1/queues/{name}/resume": OperationDoc(
+        "This changes neither the queue's `paused` setting nor the pauses of its keys.",
+        {204: Reply("The queue has no timed pause.")},
+    ),
     "GET /v1/queues/{name}/keys": OperationDoc(
         "Only a queue that was created with `fair` counts its messages by key.",
         {

@@ -113,6 +113,8 @@ SIGNATURES: Final = {
     "POST /v1/queues/{name}/reject": Signature("reject_messages"),
     "POST /v1/queues/{name}/release": Signature("release_messages"),
     "POST /v1/queues/{name}/extend": Signature("extend_leases"),
+    "POST /v1/queues/{name}/pause": Signature("pause_queue"),
+    "POST /v1/queues/{name}/resume": Signature("resume_queue"),
     "GET /v1/queues/{name}/keys": Signature("list_busiest_keys", browsing.KeysRequest),
     "GET /v1/queues/{name}/dead": Signature("list_dead_letters", browsing.DeadPageRequest),
     "GET /v1/queues/{name}/dead/reasons": Signature(

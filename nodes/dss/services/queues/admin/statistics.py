@@ -94,6 +94,9 @@ class Statistics:
                 if (queue := machine.queue(name)) is not None:
                     stats["dead_from_others"] = queue.messages.failures.origins.total()
                     stats["throttled"] = machine.throttled(name)
+                    if queue.paused_until_ms:
+                        left_ms = queue.paused_until_ms - self._partitions.log_ms(partition)
+                        stats["pause_left_ms"] = max(0, left_ms)
                 times_ms = stats.pop("oldest_ms", None), machine.ready_since_ms(name)
                 for age, since_ms in zip(_AGES, times_ms, strict=True):
                     if since_ms is not None:
@@ -151,7 +154,7 @@ def _sum(parts: list[Stats]) -> Stats:
     total = dict.fromkeys(_SUMMED, 0)  # An older node omits some counters.
     for part in parts:
         for name, value in part.items():
-            if name in _AGES:
+            if name in _AGES or name == "pause_left_ms":
                 total[name] = max(value, total.get(name, 0))
             elif value and name in total:
                 total[name] += value

@@ -314,7 +314,7 @@ class Receiver:
         """
         for delay_s in RELEASE_BACKOFF_S:
             await asyncio.sleep(delay_s)
-            status, _ = await self._partitions.release(partition, queue, deliveries)
+            status, _ = await self._partitions.release(partition, queue, deliveries, unstarted=True)
             if status not in (429, 503, 504):
                 return
 

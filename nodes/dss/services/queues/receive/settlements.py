@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from dss.base.limits import COMPACT_BATCH_ITEMS_MIN, VISIBILITY_MS_MAX
@@ -83,7 +84,12 @@ class Settlements:
         self._limit_reason = limit_reason
 
     async def ack(
-        self, queue: str, receipts: Sequence[str], immediate: bool = True
+        self,
+        queue: str,
+        receipts: Sequence[str],
+        unstarted: bool = False,
+        *,
+        immediate: bool = True,
     ) -> list[Outcome]:
         """Acknowledge messages, which deletes them.
 
@@ -92,6 +98,10 @@ class Settlements:
                 delayed briefly, to share the next log write. A queue that is ordered or has a
                 concurrency limit never delays an ack, because other messages wait for it.
         """
+        if unstarted:
+            outcomes = await self._submit(queue, receipts, partial(Ack, queue), unstarted=True)
+            self._counts[queue].acked += count_succeeded(outcomes)
+            return outcomes
         submit, settings = self._scheduler.propose_ack, (await self._registry.get(queue)).settings
         slots = len(receipts) if settings.limits_concurrency else 0
         piggyback = not (immediate or settings.ordered or slots)
@@ -148,12 +158,20 @@ class Settlements:
         return outcomes
 
     async def reject(
-        self, queue: str, receipts: Sequence[str], reason: str, report: FailureReport | None = None
+        self,
+        queue: str,
+        receipts: Sequence[str],
+        reason: str,
+        report: FailureReport | None = None,
+        unstarted: bool = False,
     ) -> list[Outcome]:
         """Dead-letter messages immediately, even if they have attempts left."""
         reason, report = self._limit_failure(reason, report)
         outcomes = await self._submit(
-            queue, receipts, lambda deliveries: Reject(queue, deliveries, reason, report)
+            queue,
+            receipts,
+            lambda deliveries: Reject(queue, deliveries, reason, report),
+            unstarted=unstarted,
         )
         self._counts[queue].rejected += count_succeeded(outcomes)
         return outcomes
@@ -169,10 +187,20 @@ class Settlements:
         return self._limit_reason(reason), FailureReport(exhausted=True) if is_exhausted else None
 
     async def release(
-        self, queue: str, receipts: Sequence[str], delay_ms: int = 0, interrupted: bool = False
+        self,
+        queue: str,
+        receipts: Sequence[str],
+        delay_ms: int = 0,
+        interrupted: bool = False,
+        unstarted: bool = False,
+        snoozed: bool = False,
+        reason: str = "",
     ) -> list[Outcome]:
         """Make unprocessed messages visible after `delay_ms`, without counting an attempt."""
-        release = self._partitions.release
+        reason = reason and self._limit_reason(reason)
+        release = partial(
+            self._partitions.release, unstarted=unstarted, snoozed=snoozed, reason=reason
+        )
         outcomes = await self._settle(
             queue,
             receipts,
@@ -188,22 +216,29 @@ class Settlements:
         visibility_ms: int,
         started: bool = False,
         final_delivery: bool = False,
+        draining: bool = False,
     ) -> list[Outcome]:
         """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
+        started = started or draining
         outcomes = await self._submit(
             queue,
             receipts,
             lambda deliveries: Extend(queue, deliveries, visibility_ms, started, final_delivery),
+            draining=draining,
         )
         self._counts[queue].extended += count_succeeded(outcomes)
         return outcomes
 
     async def _submit(
-        self, queue: str, receipts: Sequence[str], command: Callable[[Deliveries], Extend | Reject]
+        self,
+        queue: str,
+        receipts: Sequence[str],
+        command: Callable[[Deliveries], Ack | Extend | Reject],
+        **hints: bool,
     ) -> list[Outcome]:
-        submit = self._partitions.submit
+        submit = self._partitions.submit_with_hints
         return await self._settle(
-            queue, receipts, lambda p, deliveries: submit(p, command(deliveries))
+            queue, receipts, lambda p, deliveries: submit(p, command(deliveries), **hints)
         )
 
     async def _settle(

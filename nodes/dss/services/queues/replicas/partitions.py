@@ -10,6 +10,7 @@ import msgspec
 
 from dss.base.errors import NoQuorum, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
+from dss.base.levels import KEY_CONTROL_LEVEL
 from dss.base.slots import point
 from dss.config.nodes import NodeConfig
 from dss.core.machine import Result
@@ -62,6 +63,7 @@ class Partitions:
         seeds: Seeds | None = None,
     ) -> None:
         self._consensus = consensus
+        self._transport = transport
         self._view = view
         self._me = config.node_id
         self._on_ready = on_ready
@@ -333,6 +335,7 @@ class Partitions:
         deliveries: tuple[tuple[int, int], ...],
         delay_ms: int = 0,
         interrupted: bool = False,
+        **hints: object,
     ) -> Result:
         """Make leased, unprocessed messages visible again, without counting a delivery attempt.
 
@@ -340,8 +343,26 @@ class Partitions:
         messages instead. A nack does count as an attempt. A delay has no such fallback.
         """
         newer = Release(queue, deliveries, delay_ms, interrupted)
-        older = None if delay_ms else Nack(queue, deliveries)
-        return await self.submit_with_fallback(partition, newer, older)
+        result = await self.submit_with_hints(partition, newer, **hints)
+        if not delay_ms and is_too_new(*result):
+            result = await self.submit(partition, Nack(queue, deliveries))
+        return result
+
+    def submit_with_hints(
+        self, partition: int, command: msgspec.Struct, **hints: object
+    ) -> Awaitable[Result]:
+        """Submit a settlement with further fields of feature level 6, or below it without them."""
+        if any(hints.values()) and self.may_have_level(partition, KEY_CONTROL_LEVEL):
+            hinted = msgspec.structs.replace(command, **hints)
+            return self.submit_with_fallback(partition, hinted, command)
+        return self.submit(partition, command)
+
+    def may_have_level(self, partition: int, level: int) -> bool:
+        """Return False if the partition is known to be below a feature level."""
+        if partition in self.machines:
+            return self.machines[partition].level >= level
+        peers = map(self._transport.peer, self._view.table[partition].nodes)
+        return all(peer is None or peer.feature_level >= level for peer in peers)
 
     async def submit_with_fallback(
         self, partition: int, newer: msgspec.Struct, older: msgspec.Struct | None
