@@ -7,15 +7,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from dss.base.levels import FLOW_CONTROL_LEVEL
+from dss.base.levels import FLOW_CONTROL_LEVEL, KEY_CONTROL_LEVEL
 from dss.core.queues.commands import (
+    Ack,
+    ChangeKey,
     Configure,
+    Extend,
+    KeySettings,
     Message,
     MessageWithOptions,
+    Pause,
     QueueSettings,
     Rate,
     Receive,
     Redrive,
+    Reject,
+    Release,
+    Resume,
     Send,
     SendUnique,
     SendWithOptions,
@@ -28,7 +36,7 @@ if TYPE_CHECKING:
     from simulation.queueing.load import QueueWorkload
 
 LIMITED: Final = "limited"
-"""A queue that is not fair. It exists at every feature level, and at times has no limit."""
+"""A queue that exists at every feature level, and at times has no limit."""
 FAIR: Final = "fair"
 FAIR_ORDERED: Final = "fair-ordered"
 QUEUES: Final = (LIMITED, FAIR, FAIR_ORDERED)
@@ -52,6 +60,8 @@ def everyone(load: QueueWorkload) -> list[User]:
         users.batcher(load, [LIMITED, FAIR], WAITING_MAX),
         users.dead_letter_janitor(load, QUEUES),
         redriver(load),
+        key_administrator(load),
+        *(worker(load, queue) for queue in QUEUES),
     ]
 
 
@@ -61,7 +71,13 @@ def administrator(load: QueueWorkload, queue: str) -> User:
     settings = QueueSettings(fair=queue != LIMITED, ordered=queue == FAIR_ORDERED)
     while True:
         version += 1
-        settings = _changed(rng, settings)
+        if load.model.level >= KEY_CONTROL_LEVEL and rng.random() < (
+            0.15 if settings.fair else 0.4
+        ):
+            settings = replace(
+                settings, fair=not settings.fair, key_max_in_flight=None, key_rate=None
+            )
+        settings = _changed(rng, queue, settings)
         home = rng.choices([None, load.model.partition, load.model.partition + 1], [4, 15, 1])[0]
         status, _ = yield Configure(queue, 1, version, settings, home)
         if status == 409 and queue not in load.model.queues and not settings.fair:
@@ -69,22 +85,56 @@ def administrator(load: QueueWorkload, queue: str) -> User:
         yield rng.expovariate(1.0) * (rng.choice([100.0, 3_000.0]) if status == 200 else 300.0)
 
 
-def _changed(rng: random.Random, settings: QueueSettings) -> QueueSettings:
+def _changed(rng: random.Random, queue: str, settings: QueueSettings) -> QueueSettings:
     names = [name for name in LIMITS if settings.fair or not name.startswith("key_")]
-    if settings.ordered:
+    if settings.ordered and settings.fair:
         names.remove("key_max_in_flight")
     limits = {name: rng.choice(LIMITS[name]) for name in names if rng.random() < 0.6}
     if rng.random() < 0.5:  # Use a single limit, because the tightest one hides the others.
-        name = rng.choice(names[-2:])
+        name = rng.choice(["rate", *names[-2:]])
         limits = {**dict.fromkeys(names), name: rng.choice(list(filter(None, LIMITS[name])))}
     return replace(
         settings,
         visibility_ms=rng.choice([100, 1_000]),
         max_deliveries=rng.choice([1, 2, 5]),
         paused=rng.random() < 0.05,
-        dead_letter_queue=rng.choice([None, DEAD, LIMITED if settings.fair else None]),
+        dead_letter_queue=rng.choice([None, DEAD, LIMITED if queue != LIMITED else None]),
         **limits,
     )
+
+
+def key_administrator(load: QueueWorkload) -> User:
+    """Pause, resume and limit single keys, and end timed pauses."""
+    rng = load.rng
+    while True:
+        yield rng.expovariate(1.0) * 300.0
+        queue, key = rng.choice(QUEUES), rng.choice(["large", "a", "b"])
+        limits = rng.choice([None, None, 1, 4]), rng.choice([None, rng.choice(LIMITS["key_rate"])])
+        named: Any = tuple(rng.sample(KeySettings.__struct_fields__, rng.randint(1, 3)))
+        yield ChangeKey(queue, key, KeySettings(rng.random() < 0.3, *limits), named)
+        if rng.random() < 0.2:
+            yield Resume(queue)
+
+
+def worker(load: QueueWorkload, queue: str) -> User:
+    """Skip or snooze messages, at times late or twice, or stop while they run."""
+    rng = load.rng
+    while True:
+        yield load.think()
+        status, taken = yield Receive(queue, rng.choice([1, 1, 3]), 700, provisional=True)
+        if status != 200 or not taken:
+            continue
+        receipts = tuple((one.sequence, one.receipt_number) for one in taken)
+        yield rng.expovariate(1.0) * rng.choice([1.0, 200.0])
+        if rng.random() < 0.15:
+            yield Pause(queue, rng.choice([0, 50, 400]), taken[0].key)
+            yield Release(queue, receipts, 100, snoozed=True, reason="snoozed")
+        elif rng.random() < 0.2:
+            yield Extend(queue, receipts, 50, draining=True)
+        else:
+            for _ in range(rng.choice([1, 2])):
+                kind = rng.choice([Ack, Reject, Release, Release])
+                yield kind(queue, receipts, unstarted=True)
 
 
 def producer(load: QueueWorkload, queue: str) -> User:

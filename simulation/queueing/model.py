@@ -19,6 +19,7 @@ from dss.base.levels import (
     BASE_LEVEL,
     FLOW_CONTROL_LEVEL,
     INSTALLATION_LEVEL,
+    KEY_CONTROL_LEVEL,
     PAYLOAD_FILES_LEVEL,
     PROVISIONAL_LEVEL,
     QUEUES_LEVEL,
@@ -38,6 +39,7 @@ from dss.core.queues.commands import (
     AckRanges,
     AckReceiptRanges,
     BulkResult,
+    ChangeKey,
     Configure,
     Delivered,
     Drop,
@@ -47,6 +49,7 @@ from dss.core.queues.commands import (
     Fail,
     MessageWithOptions,
     Nack,
+    Pause,
     Purge,
     Receive,
     Redrive,
@@ -55,6 +58,7 @@ from dss.core.queues.commands import (
     Restore,
     Restored,
     RestoredMessage,
+    Resume,
     Send,
     SendBodies,
     SendUnique,
@@ -107,7 +111,7 @@ class PartitionModel:
         self.level = BASE_LEVEL
         self._newest = 0
         self._token = 0
-        self._expired_by_receives = 0
+        self._expired_by_receives = self._indexed = 0
         self.now_ms = 0
         self._wall_offset_ms = 0
         """Unix time minus log time, or 0 until a leader has recorded the wall clock."""
@@ -170,12 +174,14 @@ class PartitionModel:
     ) -> None:
         assert log_ms >= self.now_ms, f"log time goes back at {index}"
         self.now_ms = log_ms
-        self._expired_by_receives = 0
+        self._expired_by_receives = self._indexed = 0
         self._fire_timers()
         keys_left = self._due_items_max
         for queue in sorted(self.queues.values(), key=lambda one: (one.flow.refill_ms(), one.name)):
             keys_left -= queue.flow.admit_keys(log_ms, max(0, keys_left))
         self.counts["keys_postponed"] += keys_left < 0
+        for name in sorted(self.queues):
+            self._index(self.queues[name])
         for command, (status, body), _ in steps:
             self.counts[type(command).__name__] += 1
             if isinstance(command, Expire):
@@ -194,12 +200,19 @@ class PartitionModel:
                 self._dropped += [command.incarnation] * (self.level >= INSTALLATION_LEVEL)
             elif not self._queues_exist(command):
                 assert status in (404, 503), f"{command}: {status}, and there is no queue"
+            elif getattr(command, "key", None) and not self.queues[command.queue].settings.fair:
+                assert status == 409, f"{command}: {status}, and the queue is not fair"
             elif isinstance(command, Redrive) and self._has_limited_target(command):
                 self.counts["limited_targets"] += 1
                 assert status == 409, f"{command}: {status}, and the target is limited"
             else:
                 expected = _EXPECTED[type(command)](self, self.queues[command.queue], command)
                 assert (status, body) == (200, expected), f"{command}: {body}, not {expected}"
+
+    def _index(self, queue: QueueModel) -> None:
+        if queue.flow.unindexed:
+            self._indexed += queue.flow.index(self._sweep_items_max - self._indexed)
+            self.counts["indexing_continued"] += bool(queue.flow.unindexed)
 
     def _queues_exist(self, command: Any) -> bool:
         target = command.to if isinstance(command, Redrive) else None
@@ -254,7 +267,8 @@ class PartitionModel:
             message.lost_leases += 1
             message.leased, message.until_ms = False, 0
         else:
-            message.interruptions += self.level >= PROVISIONAL_LEVEL
+            self.counts["drained_leases"] += message.draining
+            message.interruptions += self.level >= PROVISIONAL_LEVEL and not message.draining
             self._requeue(queue, sequence, "expired")
 
     def _end_delay(self, queue: QueueModel, sequence: int) -> None:
@@ -369,14 +383,37 @@ class PartitionModel:
             )
         elif queue.incarnation == command.incarnation and command.version > queue.version:
             old, queue.version = queue.settings, command.version
-            # These two settings are fixed at creation.
-            queue.settings = msgspec.structs.replace(settings, ordered=old.ordered, fair=old.fair)
-            if (old.rate, old.key_rate) != (settings.rate, settings.key_rate):
+            fair = settings.fair if self.level >= KEY_CONTROL_LEVEL else old.fair
+            queue.settings = msgspec.structs.replace(settings, ordered=old.ordered, fair=fair)
+            if fair != old.fair:
+                queue.flow.fairness_changed()
+                self._index(queue)
+            if (old.rate, old.key_rate, old.fair) != (settings.rate, settings.key_rate, fair):
+                queue.flow.keep_credits(set())
                 self.counts["buckets_changed"] += queue.flow.bucket_count
         else:
             return 200
         queue.flow.configure(command.home in (None, self.partition), self.now_ms)
         return 200
+
+    def _control(self, queue: QueueModel, command: Pause | Resume | ChangeKey) -> Settled:
+        assert self.level >= command.since_level, f"{command} at level {self.level}"
+        flow = queue.flow
+        if isinstance(command, Resume):
+            flow.paused_until_ms = 0
+        elif isinstance(command, ChangeKey):
+            own = flow.own[command.key]
+            changes = {name: getattr(command.settings, name) for name in command.named}
+            until_ms = own.until_ms * changes.get("paused", True)
+            settings = msgspec.structs.replace(own.settings, **changes)
+            flow.change_key(command.key, settings, until_ms, self.now_ms)
+        elif command.key is None:
+            flow.paused_until_ms = max(flow.paused_until_ms, self.now_ms + command.duration_ms)
+        else:
+            own = flow.own[command.key]
+            until_ms = max(own.until_ms, self.now_ms + command.duration_ms)
+            flow.change_key(command.key, own.settings, until_ms, self.now_ms)
+        return Settled()
 
     def _drop(self, name: str, incarnation: int) -> None:
         if name in self.queues and self.queues[name].incarnation <= incarnation:
@@ -485,6 +522,9 @@ class PartitionModel:
         """Lease as many visible messages as the limits allow, choosing one at a time."""
         visibility_ms = command.visibility_ms or queue.settings.visibility_ms
         delivered: list[Delivered] = []
+        if refundable := self.level >= KEY_CONTROL_LEVEL:
+            queue.flow.keep_credits({at for at, one in queue.messages.items() if one.leased})
+            queue.flow.begin_receive(command.max, self.now_ms)
         while len(delivered) < command.max and (sequence := queue.flow.first(self.now_ms)):
             message = queue.messages[sequence]
             # The message's TTL timer has not fired yet. Expiring it unblocks its key.
@@ -495,17 +535,21 @@ class PartitionModel:
                 self._expired_by_receives += 1
                 self._expire(queue, sequence)
                 continue
-            message.leased, message.until_ms = True, self.now_ms + visibility_ms
             if queue.settings.fair:
                 ranks = list(queue.flow.rotation.values())
                 self.counts["fair_ties"] += ranks.count(queue.flow.rotation[message.key]) > 1
                 self.counts["fair_ordered" if queue.settings.ordered else "fair_unordered"] += 1
-            self.counts["tokens_taken"] += queue.flow.take_tokens(message.key, self.now_ms)
+                self.counts["scarce_tokens"] += bool(
+                    queue.flow.shares and queue.flow.shares.is_scarce
+                )
+            taken = queue.flow.take_tokens(sequence, message.key, self.now_ms, refundable)
+            self.counts["tokens_taken"] += taken
+            message.leased, message.until_ms = True, self.now_ms + visibility_ms
             queue.flow.rank(message.key)
             message.deliveries += 1
             message.secret = command.secret if self.level >= PAYLOAD_FILES_LEVEL else 0
             message.unstarted = command.provisional and self.level >= PROVISIONAL_LEVEL
-            message.final_delivery = False
+            message.final_delivery = message.draining = False
             self._token += self.level >= QUEUES_LEVEL
             delivered.append(
                 Delivered(
@@ -533,7 +577,7 @@ class PartitionModel:
         not the lease's secret. The delivery count is valid only for a lease that has no secret.
         """
         stale = []
-        seen: dict[int, None] = {}
+        seen: dict[int, ModelMessage] = {}
         for position, (sequence, number) in enumerate(command.deliveries):
             message = queue.messages.get(sequence)
             if message is None or not message.leased or sequence in seen:
@@ -544,7 +588,11 @@ class PartitionModel:
                 stale.append(position)
                 continue
             self.counts["settled_with_secret"] += bool(message.secret)
-            seen[sequence] = None
+            seen[sequence] = message
+            if getattr(command, "unstarted", False):
+                for amount in queue.flow.refund(sequence, message.key, self.now_ms):
+                    self.counts["full_refunds" if amount == 1 else "late_refunds"] += 1
+        for sequence, message in seen.items():
             self._settle_one(queue, command, sequence, message)
             queue.flow.rank(message.key)
         self.counts["stale"] += len(stale)
@@ -557,9 +605,11 @@ class PartitionModel:
             self.acked[sequence] = queue.take(sequence, self.now_ms).body
         elif isinstance(command, Extend):
             message.until_ms = self.now_ms + command.visibility_ms
-            if command.started and message.unstarted:
+            message.draining |= command.draining
+            if (command.started or command.draining) and message.unstarted:
                 message.unstarted, message.final_delivery = False, command.final_delivery
         elif isinstance(command, Release):
+            message.interruptions *= not command.snoozed
             message.interruptions += command.interrupted and self.level >= PROVISIONAL_LEVEL
             if command.interrupted and message.interruptions > INTERRUPTIONS_MAX:
                 reason = "interrupted too many times"
@@ -658,6 +708,7 @@ _EXPECTED: Final[dict[type[msgspec.Struct], Callable[[PartitionModel, QueueModel
     Restore: PartitionModel._restore,
     Receive: PartitionModel._receive,
     Withdraw: PartitionModel._withdraw,
+    **dict.fromkeys((Pause, Resume, ChangeKey), PartitionModel._control),
     Purge: PartitionModel._purge,
     Redrive: PartitionModel._redrive,
     DropDead: PartitionModel._drop_dead,

@@ -77,6 +77,7 @@ class Promptness:
         due_ms = _due_ms(machine)
         is_refill = due_ms < machine._dedup_sweep_ms and not self.model.has_timer_by(int(due_ms))
         is_refill = is_refill and not any(_is_recounting(machine, one.name) for one in queues)
+        is_refill = is_refill and not any(due_ms in one.flow.controls_due_ms() for one in queues)
         self._refill_ms = due_ms if is_refill else math.inf
 
     def _check_throttled(self, machine: QueueMachine, queue: QueueModel) -> None:
@@ -94,9 +95,10 @@ class Promptness:
 
 
 def _is_recounting(machine: QueueMachine, name: str) -> bool:
-    """Return True if a change of the key limits has not reached all of the queue's keys yet."""
+    """Return True if a change of the key limits or of `fair` has not reached all keys yet."""
     queue = machine.queue(name)
-    return bool(queue and queue.messages.fair and queue.messages.fair._outdated)
+    fair = queue.messages.fair if queue else None
+    return bool(fair and (fair._outdated or fair.unindexed))
 
 
 def _due_ms(machine: QueueMachine) -> float:

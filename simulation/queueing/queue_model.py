@@ -43,6 +43,7 @@ class ModelMessage(msgspec.Struct):
     visible_at_ms: int = 0
     unstarted: bool = False
     final_delivery: bool = False
+    draining: bool = False
     lost_leases: int = 0
     interruptions: int = 0
     unique_id: str | None = None

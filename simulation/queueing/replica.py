@@ -16,6 +16,7 @@ from dss.base.levels import FLOW_CONTROL_LEVEL, QUEUES_LEVEL
 from dss.core.machine import Result, SnapshotData
 from dss.core.payloads import LivePayloads, PayloadBuffer
 from dss.core.queues.commands import Delivered, Receive
+from dss.core.queues.fairness import FairKeys
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.receives import with_payload
 from dss.core.queues.records import Record
@@ -39,6 +40,11 @@ def _rows(records: Iterable[Record]) -> list[Record]:
     return rows
 
 
+def _keys(fair: FairKeys) -> object:
+    turns = fair.turns and list(fair.turns.save())
+    return list(fair.order()), list(fair.overrides.save()), turns, len(fair.unindexed)
+
+
 def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
     """Encode everything that the replicas of a partition must agree on at time `log_ms`."""
     queues = [
@@ -50,7 +56,8 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
             list(queue.dedup_ids.entries(log_ms - queue.settings.dedup_window_ms)),
             sorted(queue.unique_ids.save()),
             queue.restores,
-            list(queue.messages.fair.order()) if queue.messages.fair else None,
+            (queue.paused_until_ms, list(queue.refunds.save())),
+            queue.messages.fair and _keys(queue.messages.fair),
         )
         for name, queue in sorted(machine._queues.items())
     ]

@@ -71,6 +71,7 @@ class QueuePlan:
             "core.queues.fairness.DUE_ITEMS_MAX": self.due_items_max,
             "core.queues.fairness.CHUNK_ITEMS": self.block_rows,
             "core.queues.keys.CHUNK_ITEMS": self.block_rows,
+            "core.queues.partition.FAIR_INDEX_ROWS_MAX": self.sweep_items_max,
             "core.queues.sends.SWEEP_ITEMS_MAX": self.sweep_items_max,
             "core.queues.dead_letters.SWEEP_ITEMS_MAX": self.sweep_items_max,
             "engine.payloads.MAINTAIN_EVERY_MS": self.maintain_every_ms,

@@ -16,11 +16,13 @@ from dss.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
+    ChangeKey,
     Configure,
     Delivered,
     DropDead,
     Extend,
     Fail,
+    KeySettings,
     Message,
     MessageWithOptions,
     Nack,
@@ -387,6 +389,9 @@ def drainer(load: QueueWorkload) -> User:
         )  # fmt: skip
         if settings != queue.settings or not queue.flow.is_home:
             yield Configure(name, 1, queue.version + 1, settings)
+        for key, own in list(queue.flow.own.items()):
+            if key is not None and own.settings != KeySettings():
+                yield ChangeKey(name, key, KeySettings(), ("paused", "max_in_flight", "rate"))
         status, taken = yield _receive(load, name, 100, 1_000)
         if status == 200 and taken:
             yield from acknowledge(load, name, _receipts(taken))

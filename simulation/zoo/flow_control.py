@@ -13,8 +13,11 @@ from dss.core.queues.buckets import KeyBuckets, Meter
 from dss.core.queues.fairness import NO_KEY, FairKeys, KeyState
 from dss.core.queues.flow import Flow
 from dss.core.queues.machine import QueueMachine
+from dss.core.queues.overrides import Overrides
 from dss.core.queues.queue import Queue
+from dss.core.queues.refunds import Refunds
 from dss.core.queues.timers import NEVER_MS
+from dss.core.queues.turns import Turns
 from dss.core.queues.unique import UniqueIds
 from simulation.zoo.queueing import after_restore
 
@@ -67,11 +70,13 @@ def _fills_buckets(name: str) -> Patch:
 def _ranks_keys(rank: Callable[[KeyState], Any]) -> Patch:
     """Serve the key with the lowest `rank`, among those that may have a further lease."""
 
-    def broken(self: FairKeys) -> KeyState | None:
+    def broken(original: Method, self: FairKeys) -> Any:
+        if self.unindexed or (self.turns and self.turns.is_scarce):
+            return original(self)
         allowed = [self.keys[key] for key in self.order() if not self.throttled_by(key)]
         return min(allowed, key=rank, default=None)
 
-    return mock.patch.object(FairKeys, "next_key", broken)
+    return _around(FairKeys, "next_key", broken)
 
 
 # --- limits ---
@@ -153,6 +158,44 @@ def equal_keys_do_not_rotate() -> Patch:
 def rotation_lost_in_a_snapshot() -> Patch:
     """Planted bug: a snapshot restore orders keys of equal rank by their messages."""
     return mock.patch.object(FairKeys, "restore_order")
+
+
+# --- refunds, shares and single keys ---
+
+
+def unstarted_message_spends_a_token() -> Patch:
+    """Planted bug: ignore that a consumer has not started a message."""
+    return mock.patch.object(QueueMachine, "_refund")
+
+
+def late_refund_exceeds_the_rate() -> Patch:
+    """Planted bug: refund a token that the rate has already replaced."""
+    return mock.patch.object(Refunds, "trim")
+
+
+def credits_lost_in_a_snapshot() -> Patch:
+    """Planted bug: a snapshot restore forgets what the leases can refund."""
+    return mock.patch.object(Refunds, "load")
+
+
+def short_jobs_win_every_token() -> Patch:
+    """Planted bug: serve the key with the fewest leases, although tokens are scarce."""
+    return mock.patch.object(Flow, "share_rate")
+
+
+def unstarted_message_spends_a_turn() -> Patch:
+    """Planted bug: a refund does not restore the key's share of the rate."""
+    return mock.patch.object(Turns, "refund")
+
+
+def overrides_lost_in_a_snapshot() -> Patch:
+    """Planted bug: a snapshot restore resumes all keys, and removes their own limits."""
+    return mock.patch.object(Overrides, "load")
+
+
+def resumed_key_wakes_nobody() -> Patch:
+    """Planted bug: do not announce the messages of a key that is resumed."""
+    return _wakes_nobody("_change_key")
 
 
 # --- unique messages ---
@@ -285,6 +328,13 @@ BUGS: Final[tuple[Callable[[], Patch], ...]] = (
     fairness_ignores_priority,
     equal_keys_do_not_rotate,
     rotation_lost_in_a_snapshot,
+    unstarted_message_spends_a_token,
+    late_refund_exceeds_the_rate,
+    credits_lost_in_a_snapshot,
+    short_jobs_win_every_token,
+    unstarted_message_spends_a_turn,
+    overrides_lost_in_a_snapshot,
+    resumed_key_wakes_nobody,
     unique_id_kept_during_a_run,
     unique_id_outlives_its_ttl,
     unique_ids_lost_in_a_snapshot,

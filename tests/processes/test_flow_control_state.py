@@ -32,6 +32,9 @@ def use_up_limits(endpoints):
             queue.ack(*queue.receive(wait=30))
         queue.send_many([NewMessage(0, key=key) for key in "bbcde"])
         assert [one.key for one in queue.receive(wait=30)] == ["b"]
+        queue.pause(key="paused")
+        queue.pause(3_600, key="timed")
+        queue.limit_key("e", rate=Rate(7))
         return queue.send(0, key="a", unique_id="u")
 
 
@@ -43,6 +46,7 @@ def check_limits(endpoints, waiting, reason_of_b):
         reasons = {one.key: one.throttled_by for one in queue.peek(state="ready")}
         assert reasons == {"a": "key_rate", "b": reason_of_b, "e": "rate"}
         assert queue.busiest_keys()[-1]["key"] in "cde"
+        assert [one["key"] for one in queue.key_overrides()] == ["e", "paused", "timed"]
 
 
 def test_limits__survive_a_restore_and_a_move_of_all_replicas(tmp_path):

@@ -234,3 +234,16 @@ def test_interruption_failover_and_fewer_partitions__each_key_returns_once_in_or
         assert cli.restore("wide")["different_settings"] == {"partitions": 4}
         found = sorted(cli.nodes.drain("wide"), key=lambda each: each["key"])
     assert bodies(found) == bodies(sorted(messages, key=lambda each: each["key"]))
+
+
+def test_settings_of_keys__are_restored_unless_the_queue_has_its_own(nodes, capsys, tmp_path):
+    cli = Cli(nodes, capsys, tmp_path)
+    nodes.fill("tenants", [{"body": 0, "key": key} for key in "abc"], fair=True)
+    for key in "ab":
+        nodes.call("PATCH", "tenants/key", {"key": key, "paused": True, "rate": {"count": 3}})
+    cli.back_up()
+    nodes.fill("tenants-2", [], fair=True)
+    nodes.call("PATCH", "tenants-2/key", {"key": "b", "max_in_flight": 2})
+    cli("queue", "restore", "tenants", "--from", cli.backup, "--as", "tenants-2")
+    assert [one["key"] for one in nodes.receive("tenants-2", 9)] == ["b", "c"]
+    assert nodes.call("GET", "tenants-2/key?key=a")["rate"]["count"] == 3

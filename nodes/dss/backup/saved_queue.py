@@ -18,7 +18,7 @@ from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.core.metadata.machine import MetaMachine
 from dss.core.payloads import Payloads
-from dss.core.queues.commands import RestoredMessage, decode_payload
+from dss.core.queues.commands import KeySettings, RestoredMessage, decode_payload
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.records import DEAD, DELAYED, LEASED, Record, with_dead_headers
 from dss.core.restoring import loaded
@@ -56,6 +56,8 @@ class SavedQueue:
                 + (f" and {more:,} more" if more else "")
             )
         self.entry = metadata.queues[name]
+        self.key_settings: dict[str, KeySettings] = {}
+        """The settings of single keys, which are known after an iteration."""
 
     def __iter__(self) -> Iterator[SavedMessage]:
         positions = count(1)
@@ -73,6 +75,9 @@ class SavedQueue:
             queue = machine.queue(self.entry.name)
             if queue is None or queue.incarnation != self.entry.incarnation:
                 return
+            if (fair := queue.messages.fair) is not None:
+                overrides = map(fair.overrides.__getitem__, fair.overrides.configured)
+                self.key_settings |= {one.name: one.settings for one in overrides}
             hashes = dict(queue.unique_ids.save())
             file: Payloads = {}
             # Dead letters keep their place among the messages, to which a redrive returns them.

@@ -863,6 +863,8 @@ DEAD_LETTER_HEADERS_ADDED: Final = 4
 """How many headers are added to a message when it moves to a `dead_letter_queue`."""
 HEADER_CHARS_MAX: Final = 1_024
 """Header names and values are metadata. They are stored and delivered with every message."""
+FAIR_INDEX_ROWS_MAX: Final = 2_000
+"""How many messages one log entry adds to the keys of queues that have just become fair."""
 PAUSE_MS_MAX: Final = 86_400_000
 """The longest timed pause of a queue or a key. It covers a daily quota."""
 KEY_OVERRIDES_MAX: Final = 1_000

@@ -72,6 +72,13 @@ class QueueKeywords(TypedDict, total=False):
     expires_ms: int | None
 
 
+class KeyLimitKeywords(TypedDict, total=False):
+    """The limits of one key. None restores the queue's limit for each key."""
+
+    max_in_flight: int | None
+    rate: Rate | None
+
+
 class DeadLetterKeywords(TypedDict, total=False):
     """The conditions that select dead letters."""
 

@@ -141,7 +141,8 @@ QUEUES: Final[Mapping[str, Permission]] = {
     **dict.fromkeys(("peek", "queue.keys", "dead.list", "dead.reasons"), _on_queue(QUEUE_PEEK)),
     **dict.fromkeys(("queue.delete", "purge", "withdraw", "dead.drop"), _on_queue(QUEUE_MANAGE)),
     "pause": _on_queue(QUEUE_RECEIVE),
-    "resume": _on_queue(QUEUE_MANAGE),
+    **dict.fromkeys(("resume", "key.change", "key.purge"), _on_queue(QUEUE_MANAGE)),
+    **dict.fromkeys(("key.stats", "queue.overrides"), _on_queue(QUEUE_PEEK)),
     "dead.redrive": _redrive,
 }
 

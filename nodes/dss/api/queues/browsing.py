@@ -21,9 +21,10 @@ from dss.base.limits import (
     SEARCH_CHARS_MAX,
 )
 from dss.core.machine import Result
-from dss.core.queues.commands import Name, Reason
+from dss.core.queues.commands import Key, Name, Reason
 from dss.core.queues.failures import pattern_of
 from dss.core.queues.receipts import message_id, parse_id
+from dss.core.queues.records import key_hash
 from dss.core.queues.reports import FailureReport
 from dss.core.queues.search import EVERYTHING, Filter
 from dss.services.queues.admin import peek
@@ -51,6 +52,7 @@ class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
     id: Id | None = None
     body_bytes_max: _BodyBytes | None = None
     search: _SearchText | None = None
+    key: Key | None = None
 
 
 class KeysRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -91,6 +93,7 @@ class DeadPageRequest(DeadMatch, forbid_unknown_fields=True):
     id: Id | None = None
     body_bytes_max: _BodyBytes | None = None
     search: _SearchText | None = None
+    key: Key | None = None
 
 
 class ReasonsRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -189,7 +192,8 @@ class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
     throttled_by: str | None = None
     """The limit that holds back a ready message: `max_in_flight`, `rate`, `key_max_in_flight` or
     `key_rate`. `partition` means that the message came from another queue before the limits were
-    set, and waits until they are removed. Absent if no limit is reached.
+    set, and waits until they are removed. The pauses are `timed_pause`, `key_paused` and
+    `key_timed_pause`, and `indexing` means that the queue is becoming fair. Otherwise absent.
     """
 
 
@@ -262,7 +266,7 @@ async def list_messages(
         args.limit,
         newest=args.newest,
         positions=_parse_positions(args.cursor) if args.cursor else {},
-        wanted=Filter(sequence, args.state),
+        wanted=Filter(sequence, args.state, key=key_hash(args.key) or None),
         only=partition,
         body_bytes_max=args.body_bytes_max,
         text=args.search or "",
@@ -303,7 +307,7 @@ async def list_dead(
         args.limit,
         dead=True,
         after=parse_id(args.cursor) if args.cursor else (-1, 0),
-        wanted=args.to_filter(sequence),
+        wanted=msgspec.structs.replace(args.to_filter(sequence), key=key_hash(args.key) or None),
         only=partition,
         body_bytes_max=args.body_bytes_max,
         text=args.search or "",

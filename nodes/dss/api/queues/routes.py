@@ -69,6 +69,7 @@ from dss.config.scopes import (
 )
 from dss.core.queues.commands import QueueSettings
 from dss.services.queues.admin.busiest_keys import BusyKeys
+from dss.services.queues.admin.key_stats import KeyStats
 from dss.services.queues.receive.consumers import Client, ConsumerList
 from dss.services.queues.service import QueueService
 
@@ -82,9 +83,10 @@ _LIST_QUERY: Final = {
 _BROWSE_QUERY: Final = {
     "cursor": "The `next` cursor of the previous page",
     "id": "Only the message with this id",
+    "key": "Only the messages with this key",
     "body_bytes_max": "Replace a longer body with `body_preview` and `body_size`",
-    "search": "Only tasks whose name, id or arguments contain this text, in any case, and other "
-    "messages that have it near the start of the body. A long search returns `next` early",
+    "search": "Only tasks whose name, id, key or arguments contain this text, in any case, and "
+    "other messages that have it near the start of the body. A long search returns `next` early",
 }
 _PEEK_QUERY: Final = {
     "limit": "The number of messages, 1 to 1,000; default 10",
@@ -299,6 +301,26 @@ def routes(service: QueueService) -> list[Route]:
             method="POST", path=f"{queue}/resume", handler=handlers.operation("resume"),
             status=204, errors=write_errors, action=QUEUE_MANAGE,
             summary="End the timed pause of a queue",
+        ),
+        Route(
+            method="GET", path=f"{queue}/key", handler=handlers.operation("key.stats"),
+            query={"key": "The key"}, response=KeyStats, errors=read_errors, action=QUEUE_PEEK,
+            summary="Count the messages of one key, and get its pauses and limits",
+        ),
+        Route(
+            method="PATCH", path=f"{queue}/key", handler=handlers.operation("key.change"),
+            request=controls.ChangeKeyRequest, status=204, errors=write_errors, action=QUEUE_MANAGE,
+            summary="Pause, resume or limit one key of a fair queue",
+        ),
+        Route(
+            method="POST", path=f"{queue}/key/purge", handler=handlers.operation("key.purge"),
+            request=controls.KeyRequest, response=Count, errors=write_errors, action=QUEUE_MANAGE,
+            summary="Delete the messages of one key that no consumer has leased",
+        ),
+        Route(
+            method="GET", path=f"{queue}/overrides", handler=handlers.operation("queue.overrides"),
+            response=controls.KeyOverrides, errors=read_errors, action=QUEUE_PEEK,
+            summary="List the keys that are paused or have limits of their own",
         ),
         Route(
             method="GET", path=f"{queue}/keys", handler=handlers.operation("queue.keys"),

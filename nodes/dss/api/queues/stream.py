@@ -8,7 +8,7 @@
 | ack, nack, reject, release, extend | `receipts` or `receipt`, and the options as over HTTP | 200 |
 | queue.put, queue.change | `settings` | 201 or 200, the queue |
 | queue.list | `prefix`, `limit`, `cursor`, `sort`; no `queue` | 200 `{items, next, total}` |
-| the other queue.… ops, peek, purge, withdraw, dead.… | operations.py | 200 |
+| all others | operations.py | 200 or 204 |
 
 Bodies are msgpack bytes: `body_json` holds JSON text (`body` over HTTP), and `body_bytes` holds
 binary data (`body_base64` over HTTP). A received message has the field that it was sent with.

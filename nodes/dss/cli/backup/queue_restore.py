@@ -49,6 +49,8 @@ def restore(args: argparse.Namespace) -> int:
         _check_dead_letter_limit(name, settings, status.dead, dead)
     different = _report_differences(name, saved.entry.settings, settings)
     try:
+        if saved.key_settings and settings.fair and (args.again or not status.position):
+            target.add_key_settings(saved.key_settings)  # First, so that a paused key runs nothing.
         added = _send(saved, large, target, status, args.again)
     except CliError as error:
         advice = "To resume, run the command again" + (" without --again" if args.again else "")

@@ -13,7 +13,7 @@ import msgspec
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.limits import CACHE_TTL_MS_MIN
 from dss.cli.common.http import CliError, HttpClient, Problem, query, segment
-from dss.core.queues.commands import RESTORE_LEVEL, QueueSettings
+from dss.core.queues.commands import RESTORE_LEVEL, KeySettings, QueueSettings
 from dss.services.queues.admin.restore import RestoreStatus
 from dss.storage.cache_files import SavedValue
 
@@ -48,6 +48,15 @@ class TargetQueue:
         found = self._retry(partial(self._client.request, "queue", "GET", self._path)).json()
         known = {name: found[name] for name in QueueSettings.__struct_fields__}
         return msgspec.convert(known, QueueSettings)
+
+    def add_key_settings(self, saved: dict[str, KeySettings]) -> None:
+        """Restore the pauses and limits of those keys that have no settings in the queue."""
+        request = partial(self._client.request, "queue")
+        live = self._retry(partial(request, "GET", f"{self._path}/overrides")).json()["items"]
+        kept = {one["key"] for one in live if any(map(one.get, KeySettings.__struct_fields__))}
+        for key in sorted(saved.keys() - kept):
+            body = {name: value for name, value in msgspec.to_builtins(saved[key]).items() if value}
+            self._retry(partial(request, "PATCH", f"{self._path}/key", {"key": key, **body}))
 
     def add(self, incarnation: int, messages: Sequence[msgspec.Raw]) -> int:
         """Store a batch of encoded `SavedMessage`s, and return how many were new."""

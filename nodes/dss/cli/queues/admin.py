@@ -16,6 +16,7 @@ from dss.cli.common.http import CliError, query
 from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import Output, duration
 from dss.cli.common.suggestions import command
+from dss.cli.queues import keys
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, dead_match, summary_of
 from dss.cli.queues.rates import format_setting
 
@@ -64,6 +65,8 @@ def show(args: argparse.Namespace) -> int:
         ),
         *(("consumer", _consumer(one)) for one in consumers),
     ]  # fmt: skip
+    if stats.get("pause_left_ms"):
+        rows.insert(1, ("paused for", duration(stats["pause_left_ms"])))
     if stats.get("throttled"):
         rows.insert(1, ("throttled", stats["throttled"]))
     if stats.get("leaderless_partitions"):
@@ -193,6 +196,8 @@ def _drop(args: argparse.Namespace, selection: dict[str, Any]) -> int:
 
 def purge(args: argparse.Namespace) -> int:
     """Delete all messages that are not leased, or all dead letters with --dead."""
+    if args.key is not None:
+        return keys.purge(args)
     if is_internal_queue(args.queue) and not args.dead:
         Output(args.json).show({"count": 0}, f"0 messages deleted: {_INTERNAL}")
         return 0

@@ -8,13 +8,15 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from dss.base.errors import EXIT_FAILED, EXIT_USAGE
+from dss.base.errors import EXIT_FAILED
 from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.common.http import CliError, Problem
 from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import Output, escape_controls
 from dss.cli.common.suggestions import command
+from dss.cli.queues import keys
 from dss.cli.queues.input import BodyParser, check_message_ids
+from dss.cli.queues.keys import with_burst
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, announce_created, body_of, sent_line
 from dss.cli.queues.rates import format_setting
 
@@ -36,36 +38,14 @@ def create(args: argparse.Namespace) -> int:
         dedup_window_ms=_ms(args.dedup_window),
         expires_ms="" if args.expires == "" else _ms(args.expires),
         max_in_flight=args.max_in_flight,
-        rate=_with_burst(args.rate, args.burst, "--"),
+        rate=with_burst(args.rate, args.burst, "--"),
         fair=args.fair,
         key_max_in_flight=args.key_max_in_flight,
-        key_rate=_with_burst(args.key_rate, args.key_burst, "--key-"),
+        key_rate=with_burst(args.key_rate, args.key_burst, "--key-"),
     )
     settings = {name: None if value == "" else value for name, value in given.items()}
     result = _create(QueueClient(args), args.queue, settings)
     Output(args.json).show(result, f'queue "{args.queue}" is ready')
-    return 0
-
-
-def _with_burst(rate: Any, burst: int | None, prefix: str) -> Any:
-    if burst and not rate:
-        raise CliError(f"{prefix}burst needs a rate, such as {prefix}rate 10/s", EXIT_USAGE)
-    return rate | {"burst": burst} if burst else rate
-
-
-def pause(args: argparse.Namespace) -> int:
-    return _set_paused(args, True, "paused: it accepts messages but does not deliver them")
-
-
-def resume(args: argparse.Namespace) -> int:
-    return _set_paused(args, False, "resumed")
-
-
-def _set_paused(args: argparse.Namespace, paused: bool, done: str) -> int:
-    client = QueueClient(args)
-    client.request("GET", args.queue)  # check first, because PATCH would create a mistyped queue
-    result = client.request("PATCH", args.queue, "", {"paused": paused}).json()
-    Output(args.json).show(result, f'queue "{args.queue}" {done}')
     return 0
 
 
@@ -196,6 +176,8 @@ def withdraw(args: argparse.Namespace) -> int:
 
 
 def stats(args: argparse.Namespace) -> int:
+    if args.key is not None:
+        return keys.stats(args)
     client = QueueClient(args)
     if args.queue:
         result = client.request("GET", args.queue, "/stats").json()

@@ -42,9 +42,12 @@ _COMMANDS = {
                "setting that is not specified."),
     "delete": ("admin:delete", "delete a queue and all its messages",
                "On a terminal, this asks for confirmation unless the queue is empty."),
-    "pause": ("commands:pause", "stop delivering a queue's messages",
+    "pause": ("keys:pause", "stop delivering the messages of a queue or of one key",
               "Producers can still send while the queue is paused."),
-    "resume": ("commands:resume", "resume delivery for a paused queue", ""),
+    "resume": ("keys:resume", "resume delivery for a paused queue or key", ""),
+    "limit": ("keys:limit", "give one key of a fair queue its own limits",
+              "They replace the queue's --key-max-in-flight and --key-rate for that key."),
+    "overrides": ("keys:overrides", "list the keys that are paused or have their own limits", ""),
     "send": ("commands:send", "send messages", "The queue is created if it does not exist."),
     "receive": ("commands:receive", "receive messages",
                 "Each message is leased: it is redelivered unless it is acknowledged within the "
@@ -97,7 +100,7 @@ def add_queue(commands: Commands) -> None:
         else:
             parser.add_argument("queue", metavar="QUEUE", help="queue name")
     _add_create_arguments(parsers["create"])
-    _add_limit_arguments(parsers["create"])
+    _add_flow_arguments(parsers)
     _add_send_arguments(parsers["send"])
     _add_consumer_arguments(parsers)
     _add_admin_arguments(parsers)
@@ -156,13 +159,28 @@ def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
 
 
-def _add_limit_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
+def _add_flow_arguments(parsers: Parsers) -> None:
+    parsers["create"].add_argument(
         "--fair", action="store_true", default=None,
-        help="share the consumers between the message keys; can be set only when the queue is "
-        "created",
+        help="share the consumers and the rate between the message keys",
     )  # fmt: skip
-    for prefix, scope in (("--", "the whole queue"), ("--key-", "each key of a fair queue")):
+    parsers["create"].add_argument(
+        "--no-fair", action="store_false", dest="fair", default=None,
+        help="undo --fair, and forget the pauses and limits of single keys",
+    )  # fmt: skip
+    for name in ("peek", "stats", "pause", "resume", "purge", "limit"):
+        parsers[name].add_argument(
+            "--key", required=name == "limit", help="only the messages with this key"
+        )
+    parsers["pause"].add_argument(
+        "--for", dest="duration", type=seconds, metavar="SECONDS",
+        help="pause for this long, up to a day (default: until dss queue resume)",
+    )  # fmt: skip
+    for parser, prefix, scope in (
+        (parsers["create"], "--", "the whole queue"),
+        (parsers["create"], "--key-", "each key of a fair queue"),
+        (parsers["limit"], "--", "the key"),
+    ):
         parser.add_argument(
             f"{prefix}max-in-flight", type=_limit_or_empty, metavar="N",
             help=f"maximum number of leased messages for {scope}; '' removes the limit "
@@ -259,8 +277,8 @@ def _add_admin_arguments(parsers: Parsers) -> None:
                       help="show only the messages in this state")  # fmt: skip
     peek.add_argument(
         "--search", metavar="TEXT",
-        help="show only the tasks whose name, id or arguments contain this text, and the other "
-        "messages whose body does; case is ignored",
+        help="show only the tasks whose name, id, key or arguments contain this text, and the "
+        "other messages whose body does; case is ignored",
     )  # fmt: skip
     peek.add_argument("--cursor", help="continue a search that has stopped before the end")
     peek.add_argument(

@@ -29,6 +29,7 @@ def peek(args: argparse.Namespace) -> int:
     if is_dead and args.state:
         raise CliError("--state does not apply to dead letters", EXIT_USAGE)
     filters = match if is_dead else {"newest": "true" if args.newest else None, "state": args.state}
+    filters = {**filters, "key": args.key}
     path = "/dead" if is_dead else "/messages"
     found = read_page(args, path, args.max, args.cursor, search=args.search or None, **filters)
     items, output = found["items"], Output(args.json)
@@ -78,6 +79,8 @@ def read_page(
 def _empty(args: argparse.Namespace, is_dead: bool, is_stopped: bool) -> str:
     if is_stopped:
         return "has no match so far"
+    if args.key is not None:
+        return "has no match with that key"
     if is_dead:
         return f"has no dead letters{' that match' if args.search or dead_match(args) else ''}"
     if args.search:

@@ -82,7 +82,8 @@ class PeekedMessage(_Content, frozen=True, kw_only=True):
     throttled_by: str | None = None
     """The limit that holds a ready message back now: `max_in_flight`, `rate`, `key_max_in_flight`
     or `key_rate`. `partition` marks a message that was moved in from another queue before the
-    limits were set, and that waits until they are removed.
+    limits were set, and that waits until they are removed. The pauses are `timed_pause`,
+    `key_paused` and `key_timed_pause`, and `indexing` means that the queue is becoming fair.
     """
 
 

@@ -11,11 +11,16 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, Unpack
 
-from dss.base.errors import Conflict, DssError, NotFound
+from dss.base.errors import DssError, NotFound
 from dss.base.limits import REASON_CHARS_MAX, VISIBILITY_MS_DEFAULT, WAIT_MS_MAX
 from dss.client.checks import Duration, check_seconds, check_wait
 from dss.client.clock import clock_s
-from dss.client.keywords import DeadLetterKeywords, QueueKeywords, WireSendKeywords
+from dss.client.keywords import (
+    DeadLetterKeywords,
+    KeyLimitKeywords,
+    QueueKeywords,
+    WireSendKeywords,
+)
 from dss.client.queues.batches import Result, checked, in_order, one_batch, slices
 from dss.client.queues.consumer import Consumer
 from dss.client.queues.messages import (
@@ -346,7 +351,7 @@ class Queue:
         * `expires`: delete the queue after this many seconds without use.
         * `max_in_flight`: the most messages that are leased at once, across all consumers.
         * `rate`: a `Rate` that limits the deliveries, across all consumers.
-        * `fair`: serve the key with the fewest leases first. It cannot be changed later.
+        * `fair`: share the consumers, or the `rate`, equally between the keys.
         * `key_max_in_flight`, `key_rate`: the same limits for each key of a fair queue.
 
         None removes a limit.
@@ -381,9 +386,8 @@ class Queue:
     async def resume(self, *, key: str | None = None) -> None:
         """End any `pause` of the whole queue, or of one key."""
         await self._pause(False, key)
-        if key is None:
-            with suppress(Conflict):  # There are no timed pauses below feature level 6.
-                await self._call("resume", {})
+        if key is None and (await self.stats()).get("pause_left_ms"):
+            await self._call("resume", {})
 
     async def _pause(self, paused: bool, key: str | None) -> None:
         if key is not None:
@@ -397,14 +401,20 @@ class Queue:
         return dict(await self._call("queue.stats", {}))
 
     async def peek(
-        self, limit: int = 10, *, newest: bool = False, state: str | None = None
+        self,
+        limit: int = 10,
+        *,
+        newest: bool = False,
+        state: str | None = None,
+        key: str | None = None,
     ) -> list[PeekedMessage]:
         """Return the oldest messages, or the newest, without receiving them.
 
         Args:
             state: return only messages that are "ready", "leased", "delayed" or "behind".
+            key: return only messages with this key.
         """
-        args = _given(limit=limit, newest=newest, state=state)
+        args = _given(limit=limit, newest=newest, state=state, key=key)
         while True:  # A node that has searched many messages in vain returns an empty page.
             page = await self._call("peek", args)
             found = [peeked_of(one) for one in page["items"]]
@@ -422,9 +432,31 @@ class Queue:
         """
         return list((await self._call("queue.keys", {"limit": limit}))["items"])
 
-    async def purge(self) -> int:
-        """Delete all messages except leased ones and dead letters. Return how many were deleted."""
-        return int((await self._call("purge", {}))["count"])
+    async def key_stats(self, key: str) -> dict[str, Any]:
+        """Return a key's message counts by state, its pauses, its limits and `throttled_by`."""
+        return dict(await self._call("key.stats", {"key": key}))
+
+    async def limit_key(self, key: str, **limits: Unpack[KeyLimitKeywords]) -> None:
+        """Give one key of a fair queue its own `max_in_flight` or `rate`.
+
+        Each replaces `key_max_in_flight` or `key_rate` for that key, and None undoes this.
+
+        Raises:
+            Conflict: 1,000 other keys are paused or have limits (`too_many_keys`).
+        """
+        await self._call("key.change", {"key": key, **wire_settings(limits)})
+
+    async def key_overrides(self) -> list[dict[str, Any]]:
+        """Return the keys that are paused or have limits of their own."""
+        return list((await self._call("queue.overrides", {}))["items"])
+
+    async def purge(self, *, key: str | None = None) -> int:
+        """Delete all waiting messages, or those with `key`, and return their number.
+
+        Leased messages and dead letters remain.
+        """
+        op = "purge" if key is None else "key.purge"
+        return int((await self._call(op, _given(key=key)))["count"])
 
     async def delete(self) -> bool:
         """Delete the queue with all its messages. Return False if it did not exist."""

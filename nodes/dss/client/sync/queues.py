@@ -7,7 +7,12 @@ from datetime import datetime
 from typing import Any, Unpack
 
 from dss.client.checks import Duration
-from dss.client.keywords import DeadLetterKeywords, QueueKeywords, WireSendKeywords
+from dss.client.keywords import (
+    DeadLetterKeywords,
+    KeyLimitKeywords,
+    QueueKeywords,
+    WireSendKeywords,
+)
 from dss.client.queues import queue as queues
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
@@ -157,18 +162,38 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run(self._inner.stats())
 
     def peek(
-        self, limit: int = 10, *, newest: bool = False, state: str | None = None
+        self,
+        limit: int = 10,
+        *,
+        newest: bool = False,
+        state: str | None = None,
+        key: str | None = None,
     ) -> list[PeekedMessage]:
         """Return the oldest messages, or the newest, without receiving them."""
-        return self._loop.run(self._inner.peek(limit, newest=newest, state=state))
+        return self._loop.run(self._inner.peek(limit, newest=newest, state=state, key=key))
 
     def busiest_keys(self, limit: int = 10) -> list[dict[str, Any]]:
         """Return the keys of a fair queue that have the most messages, with their counts."""
         return self._loop.run(self._inner.busiest_keys(limit))
 
-    def purge(self) -> int:
-        """Delete all messages except leased ones and dead letters. Return how many were deleted."""
-        return self._loop.run(self._inner.purge())
+    def key_stats(self, key: str) -> dict[str, Any]:
+        """Return a key's message counts by state, its pauses, its limits and `throttled_by`."""
+        return self._loop.run(self._inner.key_stats(key))
+
+    def limit_key(self, key: str, **limits: Unpack[KeyLimitKeywords]) -> None:
+        """Give one key of a fair queue its own `max_in_flight` or `rate`."""
+        self._loop.run(self._inner.limit_key(key, **limits))
+
+    def key_overrides(self) -> list[dict[str, Any]]:
+        """Return the keys that are paused or have limits of their own."""
+        return self._loop.run(self._inner.key_overrides())
+
+    def purge(self, *, key: str | None = None) -> int:
+        """Delete all waiting messages, or those with `key`, and return their number.
+
+        Leased messages and dead letters remain.
+        """
+        return self._loop.run(self._inner.purge(key=key))
 
     def delete(self) -> bool:
         """Delete the queue with all its messages. Return False if it did not exist."""

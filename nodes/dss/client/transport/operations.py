@@ -145,6 +145,12 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "peek": Operation("GET", _QUEUE + "/messages", idempotent=True, codec=http_codecs.QUERY),
     "pause": Operation("POST", _QUEUE + "/pause", idempotent=True),
     "resume": Operation("POST", _QUEUE + "/resume", idempotent=True),
+    "key.stats": Operation(
+        "GET", _QUEUE + "/key", idempotent=True, codec=http_codecs.QUERY, wait_ms=SWEEP_WAIT_MS
+    ),
+    "key.change": Operation("PATCH", _QUEUE + "/key", idempotent=True),
+    "key.purge": Operation("POST", _QUEUE + "/key/purge", wait_ms=SWEEP_WAIT_MS),
+    "queue.overrides": Operation("GET", _QUEUE + "/overrides", idempotent=True),
     "queue.stats": Operation("GET", _QUEUE + "/stats", idempotent=True),
     "queue.keys": Operation("GET", _QUEUE + "/keys", idempotent=True, codec=http_codecs.QUERY),
     "queue.consumers": Operation("GET", _QUEUE + "/consumers", idempotent=True),

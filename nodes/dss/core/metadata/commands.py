@@ -6,7 +6,7 @@ from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL, CACHE_LEASES_LEVEL, INSTALLATION_LEVEL
+from dss.base.levels import BASE_LEVEL, CACHE_LEASES_LEVEL, INSTALLATION_LEVEL, KEY_CONTROL_LEVEL
 from dss.base.limits import (
     CACHE_LEASE_MS_MAX,
     NAME_BYTES_MAX,
@@ -171,10 +171,13 @@ class ChangeQueue(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     since_level: ClassVar[int] = 3
+    field_levels: ClassVar[dict[str, int]] = {"may_change_fair": KEY_CONTROL_LEVEL}
 
     name: Name
     settings: QueueSettings = QueueSettings()
     named: Annotated[tuple[str, ...], msgspec.Meta(max_length=64)] = ()
+    may_change_fair: bool = False
+    """True if the proposer has checked that the partitions can follow a change of `fair`."""
 
 
 class DeleteQueue(msgspec.Struct, frozen=True, omit_defaults=True):

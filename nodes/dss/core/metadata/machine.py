@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL, INSTALLATION_LEVEL
+from dss.base.levels import BASE_LEVEL, INSTALLATION_LEVEL, KEY_CONTROL_LEVEL
 from dss.base.limits import QUEUES_MAX
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 from dss.core.metadata.commands import (
@@ -332,7 +332,7 @@ class MetaMachine:
         self._state = None
         return 200, {"version": self.version}
 
-    def _put_queue(self, command: PutQueue) -> Result:
+    def _put_queue(self, command: PutQueue, may_change_fair: bool = False) -> Result:
         queue = self.queues.get(command.name)
         if queue is None:
             return self._create_queue(command.name, command.settings)
@@ -345,11 +345,11 @@ class MetaMachine:
                 "create another queue",
             )
         settings = msgspec.structs.replace(command.settings, partitions=queue.settings.partitions)
-        for fixed, code in (("ordered", "ordered_fixed"), ("fair", "fair_fixed")):
+        for fixed in ("ordered",) if may_change_fair else ("ordered", "fair"):
             if getattr(queue.settings, fixed) != getattr(settings, fixed):
                 was = fixed if getattr(queue.settings, fixed) else f"not {fixed}"
                 advice = "which cannot be changed: create another queue"
-                return _error(409, code, f"queue {command.name!r} is {was}, {advice}")
+                return _error(409, f"{fixed}_fixed", f"queue {command.name!r} is {was}, {advice}")
         if queue.settings != settings:
             if refusal := self._check_flow_control(command.name, settings):
                 return refusal
@@ -383,7 +383,8 @@ class MetaMachine:
         settings = merge_settings(
             queue.settings if queue else None, command.settings, command.named
         )
-        return self._put_queue(PutQueue(command.name, settings))
+        may_change_fair = command.may_change_fair and self.level >= KEY_CONTROL_LEVEL
+        return self._put_queue(PutQueue(command.name, settings), may_change_fair)
 
     def _delete_queue(self, command: DeleteQueue) -> Result:
         queue = self.queues.pop(command.name, None)

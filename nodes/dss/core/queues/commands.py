@@ -153,7 +153,7 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """The limit on the deliveries to all consumers together, or null for no limit."""
     fair: bool = False
     """Among the messages of the highest priority, deliver one of the key that has the fewest
-    leases. This setting cannot change after the queue is created.
+    leases. From feature level 6, the keys share a `rate` equally, and this setting can change.
     """
     key_max_in_flight: FlowLimit | None = None
     """In a fair queue, the most leased messages of each key, or null for no limit."""

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from dss.base.limits import KEY_OVERRIDES_MAX, KEY_PAUSES_MAX
 from dss.core.machine import Result
 from dss.core.queues.commands import ChangeKey, Pause, Resume
+from dss.core.queues.fairness import FairKeys
 from dss.core.queues.flow import not_fair
 from dss.core.queues.overrides import DEFAULTS, Override
 from dss.core.queues.partition import DONE, Partition, problem, unknown_queue
@@ -23,7 +24,7 @@ class Controls(Partition):
         if command.key is None:
             queue.paused_until_ms = max(queue.paused_until_ms, until_ms)
             return self._limits_changed(queue)
-        if (fair := queue.messages.fair) is None:
+        if (fair := self._keys_of(queue)) is None:
             return problem(409, "not_fair", not_fair(queue.name))
         key, overrides = key_hash(command.key), fair.overrides
         if key not in overrides and len(overrides) - len(overrides.configured) >= KEY_PAUSES_MAX:
@@ -45,7 +46,7 @@ class Controls(Partition):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        if (fair := queue.messages.fair) is None:
+        if (fair := self._keys_of(queue)) is None:
             return problem(409, "not_fair", not_fair(queue.name))
         key, configured = key_hash(command.key), fair.overrides.configured
         override = fair.overrides.get(key) or Override(command.key)
@@ -56,7 +57,7 @@ class Controls(Partition):
                 409,
                 "too_many_keys",
                 f"{KEY_OVERRIDES_MAX} keys of queue {queue.name!r} are paused or have their own "
-                "limits, which is the most. Resume one, or remove its limits (dss queue keys)",
+                "limits, which is the most. Resume one, or remove its limits (dss queue overrides)",
             )
         if settings.rate != override.settings.rate:
             queue.refunds.trim(key, 0)
@@ -65,6 +66,11 @@ class Controls(Partition):
         override.settings = settings
         fair.set_override(key, override, self._log_ms)
         return self._limits_changed(queue)
+
+    def _keys_of(self, queue: Queue) -> FairKeys | None:
+        if queue.settings.fair:
+            self._allocate(queue)
+        return queue.messages.fair
 
     def _limits_changed(self, queue: Queue) -> Result:
         self._schedule_refill(queue.name)

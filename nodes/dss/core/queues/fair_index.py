@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from itertools import repeat
+from itertools import compress, repeat
 from operator import add
 from typing import Final
 
@@ -36,8 +36,10 @@ from dss.core.queues.refunds import Refunds
 from dss.core.queues.sizes import Totals
 from dss.core.queues.timers import Timers
 
-_BLOCK_FACTOR: Final = 2
-"""A fair queue has larger blocks, so that more of a command's rows share one."""
+BLOCK_FACTOR: Final = 2
+"""A fair queue has larger blocks, so that more of a command's rows share one. A queue that
+stops being fair keeps those blocks.
+"""
 
 
 class Rows(msgspec.Struct, frozen=True, gc=False):
@@ -81,9 +83,48 @@ class FairIndex(MessageIndex):
 
     def __init__(self, queue: str, partition: Totals, timers: Timers) -> None:
         super().__init__(queue, partition, timers, track_arrival=False)
-        self.fair = FairKeys(partition)
+        self._track_keys()
+
+    def _track_keys(self) -> None:
+        self.fair = FairKeys(self._partition)
+        if self.blocks:
+            self.fair.unindexed = range(self.blocks[-1].columns[SEQUENCE][-1] + 1)
         self.largest = 1
-        self.block_rows *= _BLOCK_FACTOR
+        self.block_rows *= BLOCK_FACTOR
+
+    @classmethod
+    def convert(cls, index: MessageIndex) -> None:
+        """Make an index fair, or a fair one plain. It changes in place, so no row is copied."""
+        if (fair := index.fair) is not None:
+            fair.clear()
+            index.__class__, index.fair = MessageIndex, None
+            index.block_rows //= BLOCK_FACTOR
+            return
+        index.__class__ = cls
+        assert isinstance(index, cls)
+        index._track_keys()
+
+    def index_backlog(self, limit: int) -> int:
+        """Add up to `limit` of the `FairKeys.unindexed` messages, and return their number."""
+        fair, count = self.fair, 0
+        first = max(0, bisect_right(self._firsts, fair.unindexed.start) - 1)
+        for number in range(first, len(self.blocks)):
+            block, left = self.blocks[number], fair.unindexed
+            if block.first >= left.stop:
+                break
+            start, stop = block.position(left.start), block.position(left.stop)
+            end = min(stop, start + limit - count)
+            if start < end:
+                columns = (SEQUENCE, KEY, SIZE, METADATA_SIZE)
+                values = {column: block.values(column, start, end) for column in columns}
+                fair.unindexed = range(values[SEQUENCE][-1] + 1, left.stop)
+                self._add_keys(bytes(block.states[start:end]), values)
+                count += end - start
+            block.shrink()
+            if end < stop:
+                return count
+        fair.unindexed = range(0)
+        return count
 
     def _insert(
         self, number: int, position: int, states: bytes, values: Mapping[int, Sequence[int]]
@@ -98,7 +139,13 @@ class FairIndex(MessageIndex):
     def _add_keys(self, states: bytes, values: Mapping[int, Sequence[int]]) -> None:
         size = max(values.get(SIZE) or (0,)) + max(values.get(METADATA_SIZE) or (0,))
         self.largest = max(size, self.largest if self.totals.messages else 1)
-        self.fair.add(values.get(KEY) or [NO_KEY] * len(states), values[SEQUENCE], states)
+        keys, sequences = values.get(KEY) or [NO_KEY] * len(states), values[SEQUENCE]
+        if unindexed := self.fair.unindexed:
+            known = [sequence not in unindexed for sequence in sequences]
+            keys, sequences = list(compress(keys, known)), list(compress(sequences, known))
+            states = bytes(compress(states, known))
+        if states:
+            self.fair.add(keys, sequences, states)
 
     def lease_next(self, count: int, lease: Lease, now_ms: int, refunds: Refunds | None) -> Rows:
         """Lease up to `count` messages in fair order. See `MessageIndex.lease`."""

@@ -4,11 +4,11 @@ A key that has a ready message and a token is a *candidate*. Its *rank* is the p
 message, and then its number of leases. The candidates of each rank form a FIFO queue, which a key
 joins at the back whenever its rank changes. Serving the key with the fewest leases shares the
 workers' time. Round robin would share only the deliveries, and a key with long jobs would end up
-occupying all workers.
+occupying all workers. While tokens are scarcer than workers, turns.py decides instead.
 
 No operation scans a key's backlog. A change of the limits applies at once, but updates the keys'
-statistics over several log entries. A snapshot stores the order of the candidates and the buckets.
-The rest is derived from the index, which reports each change of a message's state.
+statistics over several log entries. A snapshot stores the order of the candidates, the buckets,
+turns and overrides. The rest is derived from the index, which reports each change of a message.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from array import array
 from bisect import insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import chain, compress, groupby, islice
 from typing import Final
 
 from dss.base.limits import DUE_ITEMS_MAX
@@ -30,6 +30,7 @@ from dss.core.queues.overrides import Override, Overrides
 from dss.core.queues.records import LEASED
 from dss.core.queues.refunds import Refunds
 from dss.core.queues.timers import NEVER_MS
+from dss.core.queues.turns import Turns
 
 NO_KEY: Final = 0
 """The group of the messages without a key, which is exempt from the key limits."""
@@ -72,6 +73,10 @@ class KeyState:
     @property
     def next_sequence(self) -> int:
         return self.front[0] & _SEQUENCE_MASK if self.ready else 0
+
+    @property
+    def rank_number(self) -> int | None:
+        return None if self.rank is None else self.rank.number
 
     def enter(self, sequence: int, code: int) -> None:
         """Count a message that now has the state byte `code`."""
@@ -125,6 +130,11 @@ class FairKeys:
         self.keys: dict[int, KeyState] = {}
         self.buckets = KeyBuckets()
         self.overrides = Overrides()
+        self.turns: Turns | None = None
+        self.unindexed = range(0)
+        """The older messages that a queue which has just become fair has yet to add. It delivers
+        nothing until then, because the keys' leases and priorities are not all known.
+        """
         self.memory = 0
         self._partition = partition
         self._max_in_flight = self._burst = UNLIMITED
@@ -144,6 +154,9 @@ class FairKeys:
 
     def configure(self, settings: QueueSettings, now_ms: int) -> None:
         self.buckets.meter.set_rate(settings.key_rate, now_ms)
+        if settings.rate is None:
+            self.turns = None
+            self.count_memory()
         burst = settings.key_rate.capacity if settings.key_rate else UNLIMITED
         limits = burst, settings.key_max_in_flight or UNLIMITED
         if limits != (self._burst, self._max_in_flight):
@@ -158,12 +171,14 @@ class FairKeys:
     @property
     def allowed(self) -> int:
         """How many messages the key limits allow now. It is 0 exactly if `next_key` finds none."""
-        if self._outdated:
+        if self._outdated or self.unindexed:
             return 0 if self.next_key() is None else max(1, self._allowed)
         return self._allowed
 
     def due_ms(self, now_ms: int) -> int:
-        """Return when `refill`, `sweep` or `recount` next has work."""
+        """Return when `refill`, `sweep`, `recount` or the indexing next has work."""
+        if self.unindexed:
+            return now_ms
         return min(
             self.buckets.due_ms(), self.overrides.due_ms, now_ms if self._outdated else NEVER_MS
         )
@@ -186,12 +201,31 @@ class FairKeys:
 
     def next_key(self) -> KeyState | None:
         """Return the key to serve next, or None if no key may have a further lease."""
+        if self.unindexed:
+            return None
+        if self.turns is not None and self.turns.is_scarce:
+            return self._next_in_turn(self.turns)
         for number in self._rank_numbers:
             rank = self._ranks[number]
             if rank.allowance:
                 return rank.first
             if rank.exempt:
                 return next(iter(rank.exempt.values()))
+        return None
+
+    def _next_in_turn(self, turns: Turns) -> KeyState | None:
+        keys: list[int] = []
+        for _, numbers in groupby(self._rank_numbers, lambda number: number >> _COUNT_BITS):
+            for rank in map(self._ranks.__getitem__, numbers):
+                assert rank.first is not None
+                if not rank.allowance:
+                    keys += rank.exempt
+                elif rank.first.key in turns.of:
+                    keys.append(turns.first(rank.number))
+                else:
+                    keys.append(rank.first.key)
+            if keys:
+                return self.keys[min(keys, key=lambda key: turns.of.get(key, 0))]
         return None
 
     def throttled_by(self, key: int) -> str | None:
@@ -271,6 +305,8 @@ class FairKeys:
                 )
             state.ready -= 1
             state.leased += 1
+            if self.turns is not None:
+                self.turns.serve(state.key, state.rank_number)
             if self._burst != UNLIMITED or state.override is not None:
                 self._take_token(state, sequences[-1], now_ms, refunds)
             self._place(state)
@@ -295,7 +331,9 @@ class FairKeys:
             refunds.charge(key, (sequence,), meter.headroom(bucket, now_ms))
 
     def refund(self, key: int, credit: int, now_ms: int) -> None:
-        """Return a lease's credit to its key."""
+        """Return a lease's credit and turn to its key."""
+        if self.turns is not None:
+            self.turns.refund(key, self.keys[key].rank_number)
         override = self.overrides.get(key)
         if override is not None and override.settings.rate is not None:
             override.bucket -= credit
@@ -310,6 +348,8 @@ class FairKeys:
 
     def change(self, key: int, sequence: int, old: int, new: int) -> None:
         """Record a change of a message's state byte."""
+        if sequence in self.unindexed:
+            return
         state = self.keys[key]
         state.leave(sequence, old)
         state.enter(sequence, new)
@@ -317,6 +357,10 @@ class FairKeys:
 
     def remove(self, keys: Iterable[int], sequences: Sequence[int], codes: Iterable[int]) -> None:
         """Record the removal of messages with these keys and state bytes."""
+        if self.unindexed:
+            known = [sequence not in self.unindexed for sequence in sequences]
+            keys, codes = compress(keys, known), compress(codes, known)
+            sequences = list(compress(sequences, known))
         states = list(map(self.keys.__getitem__, keys))
         for state, sequence, code in zip(states, sequences, codes, strict=False):
             if code == LEASED:
@@ -324,10 +368,12 @@ class FairKeys:
             else:
                 state.leave(sequence, code)
             state.messages -= 1
+            if state.rank is not None or state.override is not None:
+                self._place(state)
             if not state.messages:
                 del self.keys[state.key]
-            if state.rank is not None:
-                self._place(state)
+                if self.turns is not None:
+                    self.turns.of.pop(state.key, None)
         self._messages -= len(sequences)
         self.count_memory()
 
@@ -389,6 +435,8 @@ class FairKeys:
     def _move(self, state: KeyState, rank: Rank | None) -> None:
         """Unlink a key from its rank, and append it to `rank` unless that is None."""
         old, previous, following = state.rank, state.previous, state.next
+        if self.turns is not None:
+            self.turns.move(state.key, state.rank_number, None if rank is None else rank.number)
         if state.is_exempt:
             if old is not None:
                 del old.exempt[state.key]
@@ -429,7 +477,7 @@ class FairKeys:
         """Update the estimate. Each key reserves a bucket, because a receive is never refused."""
         keys = len(self.keys)
         memory = (
-            keys * sizes.FAIR_KEY_BYTES
+            keys * (sizes.FAIR_KEY_BYTES + (0 if self.turns is None else sizes.TURN_BYTES))
             + (keys + len(self.buckets)) * sizes.BUCKET_BYTES
             + len(self.overrides) * sizes.OVERRIDE_BYTES
             + self._messages * sizes.BLOCKED_BYTES
@@ -444,6 +492,8 @@ class FairKeys:
     def shrink(self) -> None:
         self.keys = sizes.shrunk(self.keys)
         self.buckets.shrink()
+        if self.turns is not None:
+            self.turns.of = sizes.shrunk(self.turns.of)
 
 
 def _item(sequence: int, code: int) -> int:

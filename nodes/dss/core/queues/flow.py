@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dss.core.queues.buckets import UNLIMITED, Meter
+from dss.core.queues.buckets import TOKEN, UNLIMITED, Meter
 from dss.core.queues.commands import QueueSettings
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.records import LEASED
+from dss.core.queues.turns import Turns
 
 
 class Flow:
@@ -47,6 +48,25 @@ class Flow:
         fair = self.index.fair
         return min(self.allowance(now_ms), self.index.ready if fair is None else fair.allowed)
 
+    def share_rate(self, wanted: int, now_ms: int) -> None:
+        """Decide whether a fair queue's next receive shares tokens or workers among the keys.
+
+        Tokens are scarce if the receive wants more than there are. They are also scarce if the
+        consumers are ahead of the rate by a second or half the burst, unless the bucket has just
+        wasted a whole token and a quarter of a second.
+        """
+        fair, meter = self.index.fair, self.meter
+        if fair is None or meter.rate is None:
+            return
+        turns = fair.turns = fair.turns or Turns()
+        wanted = min(wanted, self._max_in_flight - self.index.counts[LEASED])
+        per_s = 1_000 * meter.rate.count * TOKEN // meter.rate.per_ms
+        headroom = meter.headroom(self.bucket, now_ms)
+        is_ahead = max(0, headroom) + wanted * TOKEN > min(per_s, meter.burst * TOKEN // 2)
+        was_idle = -headroom >= max(TOKEN, per_s // 4)
+        turns.is_scarce = wanted > meter.tokens(self.bucket, now_ms) or (is_ahead and not was_idle)
+        turns.burst = meter.burst
+
     def take(self, count: int, now_ms: int) -> None:
         if self.meter.rate is not None:
             self.bucket = self.meter.take(self.bucket, count, now_ms)
@@ -55,6 +75,8 @@ class Flow:
         """Return what holds back the ready messages of `key`, or None."""
         if not self.is_home:
             return "partition"
+        if self.index.fair is not None and self.index.fair.unindexed:
+            return "indexing"
         if self.index.fair is not None and (limit := self.index.fair.throttled_by(key)):
             return limit
         if self.index.counts[LEASED] >= self._max_in_flight:
@@ -80,8 +102,8 @@ def settings_problem(
         return "invalid", needs_one_partition(name, "limits and fairness")
     if not settings.fair and (settings.key_max_in_flight or settings.key_rate):
         return "invalid", (
-            f"key_max_in_flight and key_rate need a fair queue, which {name!r} is not. Set `fair` "
-            "when you create the queue"
+            f"key_max_in_flight and key_rate need a fair queue, so set `fair` on {name!r}, or "
+            "remove those limits"
         )
     if settings.ordered and settings.key_max_in_flight:
         return "invalid", (

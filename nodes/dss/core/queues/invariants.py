@@ -9,6 +9,7 @@ from itertools import pairwise, product
 from dss.core.payloads import PayloadBuffer
 from dss.core.queues.blocks import CODES, DUE, SEQUENCE, VISIBLE_AT, state_code
 from dss.core.queues.commands import decode_payload
+from dss.core.queues.fair_index import BLOCK_FACTOR
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import (
@@ -72,7 +73,7 @@ def _checked_rows(index: MessageIndex, context: str) -> Iterator[Record]:
     first_ready: Record | None = None
     for block in index.blocks:
         sequences = block.columns[SEQUENCE]
-        assert 0 < len(block) <= index.block_rows, context
+        assert 0 < len(block) <= index.block_rows * (1 if index.fair else BLOCK_FACTOR), context
         assert all(len(column) in (0, len(block)) for column in block.columns), context
         assert last < block.first == sequences[0], context
         assert all(left < right for left, right in pairwise(sequences)), context
@@ -122,6 +123,8 @@ def _check_fairness(index: MessageIndex, context: str) -> None:
     heads: dict[int, tuple[int, int]] = {}
     for block in index.blocks:
         for record in index.records(blocks=[block]):
+            if record.sequence in fair.unindexed:
+                continue
             counts[record.key, record.state] += 1
             if record.state == READY:
                 order = -record.priority, record.sequence
@@ -137,6 +140,7 @@ def _check_fairness(index: MessageIndex, context: str) -> None:
         if key in heads and fair.keys[key].is_exempt and fair.throttled_by(key)
     }
     assert set(fair.order()) == set(filter(fair.tokens, heads)) - full, context
+    assert fair.turns is None or fair.turns.of.keys() <= fair.keys.keys(), context
     assert fair.candidate_count == len(list(fair.order())), context
     assert (fair.allowed > 0) == (fair.next_key() is not None), context
 

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import INSTALLATION_LEVEL, PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
+from dss.base.levels import INSTALLATION_LEVEL, KEY_CONTROL_LEVEL, PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
 from dss.base.limits import EXPIRY_RETRY_MS, KIB, MIB, QUEUES_MAX
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.core.payloads import LivePayloads, PayloadBuffer, Payloads
@@ -62,6 +62,7 @@ from dss.core.queues.commands import (
     queue_codec,
 )
 from dss.core.queues.controls import Controls
+from dss.core.queues.fair_index import FairIndex
 from dss.core.queues.invariants import check_queue
 from dss.core.queues.partition import DONE, problem, unknown_queue
 from dss.core.queues.queue import Queue
@@ -129,7 +130,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
     def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
         self._log_ms = log_ms
         self._expire_proposed_ms = None
-        self._expired_early = 0
+        self._expired_early = self._indexed = 0
         self._fire_timers()
         if self._refill_ms <= log_ms:
             self._refill()
@@ -561,9 +562,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
 
     def _update_settings(self, queue: Queue, command: Configure) -> None:
         old = queue.settings
-        # `ordered` and `fair` cannot change: the per-key indexes depend on them, both here and on
-        # replicas restored from a snapshot.
-        new = msgspec.structs.replace(command.settings, ordered=old.ordered, fair=old.fair)
+        # `ordered` cannot change, because the states of the messages depend on it.
+        fair = command.settings.fair if self.level >= KEY_CONTROL_LEVEL else old.fair
+        new = msgspec.structs.replace(command.settings, ordered=old.ordered, fair=fair)
         self._totals.overhead -= queue.overhead
         queue.define(queue.name, queue.incarnation, command.version, new)
         self._totals.overhead += queue.overhead
@@ -580,13 +581,17 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             new.fair,
         ):
             queue.refunds.clear()
+        if old.fair != new.fair and queue.is_allocated:
+            FairIndex.convert(queue.messages)
+            self._index_backlog(queue)
         self._configure_flow(queue, command)
         if (old.paused or old.has_flow_control) and self.ready(queue.name):
             self._became_ready[queue.name] = None
 
     def _configure_flow(self, queue: Queue, command: Configure) -> None:
         is_home = command.home in (None, self.partition)
-        if is_home and queue.settings.fair:  # The index holds the meter of `key_rate`.
+        # The index holds the meter of `key_rate`, which level 5 stores in every partition.
+        if queue.settings.fair and (is_home or self.level < KEY_CONTROL_LEVEL):
             self._allocate(queue)
         queue.configure_flow(is_home, self._log_ms)
         self._schedule_refill(queue.name)

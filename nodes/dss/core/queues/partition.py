@@ -9,11 +9,12 @@ from __future__ import annotations
 from typing import Any, Final
 
 from dss.base.levels import BASE_LEVEL
-from dss.base.limits import DUE_ITEMS_MAX
+from dss.base.limits import DUE_ITEMS_MAX, FAIR_INDEX_ROWS_MAX
 from dss.core.machine import Result
 from dss.core.payloads import PayloadBuffer
 from dss.core.queues.blocks import KEY, SEQUENCE
 from dss.core.queues.commands import Delivered, QueueSettings, Settled
+from dss.core.queues.fair_index import FairIndex
 from dss.core.queues.index import Span
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
@@ -84,6 +85,8 @@ class Partition:
         """
         self._expired_early = 0
         """How many messages the current log entry's receives have expired ahead of their timers."""
+        self._indexed = 0
+        """How many messages the current log entry has passed to `FairIndex.index_backlog`."""
         self.effort = 0
         """A running count of the work done, in units of one message that is leased or acked. The
         applier uses it to decide when to yield to the event loop. See core.machine.effort_of.
@@ -134,12 +137,19 @@ class Partition:
             swept += keys[name].sweep(self._log_ms, DUE_ITEMS_MAX - swept)
             recounted += keys[name].recount(DUE_ITEMS_MAX - recounted)
         self.effort += refilled + swept + recounted
-        for name in due:
+        for name in sorted(due):
+            self._index_backlog(self._queues[name])
             if self._queues[name].paused_until_ms <= self._log_ms:
                 self._queues[name].paused_until_ms = 0
             self._became_ready[name] = None
             self._schedule_refill(name)
         self._refill_ms = min(self._refills_ms.values(), default=NEVER_MS)
+
+    def _index_backlog(self, queue: Queue) -> None:
+        if isinstance(index := queue.messages, FairIndex) and index.fair.unindexed:
+            count = index.index_backlog(FAIR_INDEX_ROWS_MAX - self._indexed)
+            self._indexed += count
+            self.effort += count
 
     # --- message states ------------------------------------------------------------------
     #

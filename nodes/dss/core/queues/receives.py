@@ -70,6 +70,8 @@ class Receives(DeadLetters):
         if not isinstance(index, FairIndex):
             delivered = self._lease_in_order(queue, wanted, command.bytes_max, lease)
         else:
+            if wanted and flow is not None and self.level >= KEY_CONTROL_LEVEL:
+                flow.share_rate(command.max, self._log_ms)
             delivered = self._lease_fairly(queue, index, wanted, command.bytes_max, lease)
         if delivered and flow is not None:
             if flow.meter.rate is not None and self.level >= KEY_CONTROL_LEVEL:

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from dss.core.queues.blocks import CODES, FAILURE, READY_CODE, Block
+from dss.core.queues.blocks import CODES, FAILURE, KEY, READY_CODE, Block
 from dss.core.queues.failures import Failures
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.queue import Queue
@@ -20,7 +20,7 @@ STEP_EFFORT: Final = 1_000
 one or two milliseconds.
 """
 UNPACK_EFFORT: Final = 50
-"""The work of reading the failures of one block, which is usually compressed."""
+"""The work of reading the failures or keys of one block, which is usually compressed."""
 
 _STATE_BYTES: Final = {
     name: re.compile(b"[%s]" % re.escape(bytes(range(READY_CODE, CODES) if at == READY else [at])))
@@ -40,6 +40,8 @@ class Filter(msgspec.Struct, frozen=True, omit_defaults=True):
     """The id of a `FailureGroup`."""
     source: str | None = None
     """Selects the messages that were moved here from that queue, instead of the dead letters."""
+    key: int | None = None
+    """The `key_hash` of the messages. A node of an older release ignores it."""
 
     @property
     def reads_failures(self) -> bool:
@@ -112,6 +114,12 @@ def _find_one(
 
 def _matching(failures: Failures, block: Block, wanted: Filter) -> tuple[Sequence[int], int]:
     """Return the positions of the block's wanted rows, and the effort that it took to find them."""
+    if wanted.key is not None:
+        if not block.has(KEY):
+            return (), 1
+        keys, others = block.transient_column(KEY), msgspec.structs.replace(wanted, key=None)
+        positions, effort = _matching(failures, block, others) if wanted.key in keys else ((), 0)
+        return [at for at in positions if keys[at] == wanted.key], effort + UNPACK_EFFORT
     if wanted.state is not None:
         return [match.start() for match in _STATE_BYTES[wanted.state].finditer(block.states)], 1
     if not wanted.reads_failures:

@@ -56,6 +56,8 @@ FAIR_KEY_BYTES: Final = 400
 """The memory of each distinct key in a fair queue."""
 BUCKET_BYTES: Final = 208
 """The memory of a key's token bucket."""
+TURN_BYTES: Final = 128
+"""The extra memory of a key in a fair queue that has a rate."""
 OVERRIDE_BYTES: Final = 1_024
 """The memory of a key's own settings or timed pause."""
 REFUND_BYTES: Final = 512

@@ -28,6 +28,7 @@ from dss.core.queues.queue import Queue
 from dss.core.queues.records import Counters, Failure
 from dss.core.queues.refunds import SavedCredit
 from dss.core.queues.reports import FailureReport
+from dss.core.queues.turns import SavedTurn, Turns
 
 FORMAT: Final = 4
 """The newest snapshot format. All formats from 1 up to this one can be read."""
@@ -64,6 +65,10 @@ class FlowState(msgspec.Struct, frozen=True, array_like=True):
     credits: list[SavedCredit] = []
     """From here on, the fields are omitted below feature level 6."""
     overrides: list[SavedOverride] = []
+    unindexed: tuple[int, int] = (0, 0)
+    turn_counters: tuple[int, int, int] | None = None
+    turns: list[msgspec.Raw] = []
+    """Encoded lists of `SavedTurn`."""
 
 
 class QueueState(msgspec.Struct, frozen=True, array_like=True):
@@ -88,7 +93,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     def needs_tables(self) -> bool:
         """True if the queue must be allocated before it is loaded."""
         contents = self.messages.blocks or self.dead.blocks or self.ids or self.restores
-        has_key_meter = self.settings.fair and self.flow is not None and self.flow.is_home
+        has_key_meter = self.flow is not None and self.flow.key_meter is not None
         was_used = self.ids_expired_ms >= 0 or self.counters != Counters()
         return bool(contents) or has_key_meter or was_used
 
@@ -115,6 +120,7 @@ _decode = msgspec.msgpack.Decoder(PartitionState).decode
 _decode_failure = msgspec.msgpack.Decoder(_SavedFailure).decode
 _decode_pairs = msgspec.msgpack.Decoder(list[tuple[int, bytes]]).decode
 _decode_keys = msgspec.msgpack.Decoder(list[int]).decode
+_decode_turns = msgspec.msgpack.Decoder(list[SavedTurn]).decode
 _decode_payload = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 
 
@@ -176,13 +182,17 @@ def _flow_pieces(queue: Queue, log_ms: int, level: int) -> Iterator[bytes]:
     if fair is None:
         yield begin_array((*head, None, [], []), is_extended)
     else:
-        yield begin_array((*head, fair.buckets.meter.save()), 4 if is_extended else 2)
+        yield begin_array((*head, fair.buckets.meter.save()), 7 if is_extended else 2)
         yield from _chunked(len(fair.buckets), fair.buckets.save())
         yield from _chunked(fair.candidate_count, fair.order())
     if is_extended:
         yield from array_pieces(len(queue.refunds.leases), queue.refunds.save())
         if fair is not None:
             yield from array_pieces(len(fair.overrides), fair.overrides.save())
+            turns = fair.turns or Turns()
+            yield msgspec.msgpack.encode((fair.unindexed.start, fair.unindexed.stop))
+            yield msgspec.msgpack.encode(fair.turns and (turns.clock, turns.serial, turns.refunds))
+            yield from _chunked(len(turns.of), turns.save())
 
 
 def _index_pieces(index: MessageIndex) -> Iterator[bytes]:
@@ -244,6 +254,11 @@ def load_queue(queue: Queue, saved: QueueState) -> None:
         queue.unique_ids.add(sequence, digest)
     if saved.flow is not None and (fair := queue.messages.fair) is not None:
         fair.restore_order(chain.from_iterable(map(_decode_keys, saved.flow.key_order)))
+        if saved.flow.turn_counters is not None:
+            fair.turns = Turns(*saved.flow.turn_counters)
+            for turn in chain.from_iterable(map(_decode_turns, saved.flow.turns)):
+                fair.turns.load(turn, fair.keys[turn[2]].rank_number)
+            fair.count_memory()
 
 
 def _load_buckets(queue: Queue, saved: FlowState) -> None:
@@ -253,6 +268,7 @@ def _load_buckets(queue: Queue, saved: FlowState) -> None:
     flow.bucket = int.from_bytes(saved.bucket)
     queue.refunds.load(saved.credits)
     if fair is not None and saved.key_meter is not None:
+        fair.unindexed = range(*saved.unindexed)
         fair.overrides.load(saved.overrides)
         fair.buckets.meter.load(saved.key_meter)
         for key, bucket in chain.from_iterable(map(_decode_pairs, saved.key_buckets)):

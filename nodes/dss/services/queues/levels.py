@@ -104,17 +104,23 @@ class Levels:
             retry_after_ms=1_000,
         )
 
+    async def has_reached(self, level: int) -> bool:
+        """Return True if all partitions are known to have a feature level."""
+        if self._lagging(level):
+            await asyncio.gather(*map(self._request_levels, self._view.queue_nodes))
+        return not self._lagging(level)
+
     def _peer_levels(self) -> dict[str, int | None]:
         """Return the level that each other queue node supports, or None if it is not connected."""
         peers = {node: self._transport.peer(node) for node in self._view.queue_nodes}
         return {node: peer.feature_level if peer else None for node, peer in peers.items()}
 
-    def _lagging(self) -> dict[int, int]:
-        """Return the level of each partition that may be below LAYOUT_LEVEL, or 0 if unknown."""
+    def _lagging(self, need: int = LAYOUT_LEVEL) -> dict[int, int]:
+        """Return the level of each partition that may be below `need`, or 0 if unknown."""
         levels = {p: self._reported.get(p, 0) for p in range(self._partitions.count)}
         for partition, machine in self._partitions.machines.items():
             levels[partition] = max(levels[partition], machine.level)
-        return {partition: level for partition, level in levels.items() if level < LAYOUT_LEVEL}
+        return {partition: level for partition, level in levels.items() if level < need}
 
     async def _request_levels(self, node: str) -> None:
         with suppress(DssError):

@@ -11,12 +11,13 @@ lookup cannot detect an outdated definition, so a change or deletion waits for t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import msgspec
 
 from dss.base.errors import Conflict, Invalid, RemoteError, Unavailable
+from dss.base.levels import KEY_CONTROL_LEVEL
 from dss.core.machine import Result
 from dss.core.metadata.commands import (
     ChangeQueue,
@@ -31,7 +32,7 @@ from dss.engine.levels import is_too_new
 from dss.services.metadata.view import CATCH_UP_S, MetadataView
 from dss.services.queues.levels import LAYOUT_LEVEL, Levels, level_error
 from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.replicas.reconcile import configure
+from dss.services.queues.replicas.reconcile import submit_configure
 from dss.services.queues.types import as_kind, unknown_queue
 from dss.transport.ports import Transport
 from dss.transport.rpc import Method
@@ -39,9 +40,9 @@ from dss.transport.rpc import Method
 CATCH_UP: Final = Method[int, None]("queue.catch_up", round(CATCH_UP_S * 1_000))
 """The RPC that returns once a queue node's copy of the metadata has reached the given version."""
 PRESERVED_SETTINGS: Final = ("ordered", "fair", "partitions", "paused")
-"""The settings that `put` preserves unless the caller sets them explicitly. `ordered`, `fair` and
+"""The settings that `put` preserves unless the caller sets them explicitly. `ordered` and
 `partitions` cannot change, and an application that declares its queue at startup must not resume a
-paused queue.
+paused queue or key.
 """
 
 
@@ -56,7 +57,9 @@ class Registry:
         levels: Levels,
         node_id: str,
         check_new_queue: Callable[[], None],
+        check_fair_memory: Callable[[QueueEntry], Awaitable[None]],
     ) -> None:
+        self._check_fair_memory = check_fair_memory
         self._check_new_queue = check_new_queue
         self._transport = transport
         self._levels = levels
@@ -128,6 +131,8 @@ class Registry:
         elif command.settings.has_flow_control:
             self._check_no_moved_messages(previous)
         status, body = await self._propose(command)
+        if status == Conflict.status and body["code"] == "fair_fixed":
+            status, body = await self._change_fairness(command)
         if status == Conflict.status and body["code"] == Invalid.code:
             raise Invalid(body["message"])
         _checked(status, body)
@@ -136,6 +141,22 @@ class Registry:
         if not body["created"] and entry != previous:
             await self._wait_for_peers(entry.version)
         return entry, bool(body["created"])
+
+    async def _change_fairness(self, command: PutQueue | ChangeQueue) -> Result:
+        """Propose a change of `fair`, which a partition below feature level 6 would ignore."""
+        entry = await self.get_fresh(command.name)
+        metadata_is_ready = self._view.state.deletions is not None
+        if not (metadata_is_ready and await self._levels.has_reached(KEY_CONTROL_LEVEL)):
+            raise Conflict(
+                "fair_fixed",
+                f"changing `fair` of queue {entry.name!r} needs feature level {KEY_CONTROL_LEVEL}: "
+                "upgrade all nodes (dss members list), or create another queue",
+            )
+        if command.settings.fair:
+            await self._check_fair_memory(entry)
+        if isinstance(command, ChangeQueue):
+            command = msgspec.structs.replace(command, may_change_fair=True)
+        return await self._view.propose(command)
 
     def _check_no_moved_messages(self, entry: QueueEntry) -> None:
         """Refuse new limits while messages of the queue are outside its partition.
@@ -173,7 +194,7 @@ class Registry:
             if partition not in partitions.machines
             or (partitions.machines[partition].configured(entry.name) or (0, 0)) < known
         ]
-        await asyncio.gather(*(partitions.submit(p, configure(entry)) for p in behind))
+        await asyncio.gather(*(submit_configure(partitions, p, entry) for p in behind))
 
     async def _propose(self, command: PutQueue | ChangeQueue) -> Result:
         """Propose `command`. If the cluster supports it, a new queue defaults to one partition."""

@@ -9,6 +9,8 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from dss.base.errors import Conflict
+from dss.base.limits import MIB
 from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Delivered, QueueSettings
@@ -19,6 +21,7 @@ from dss.services.metadata.view import MetadataView
 from dss.services.queues.admin.busiest_keys import BusiestKeys
 from dss.services.queues.admin.dead_letters import Group, Letters
 from dss.services.queues.admin.history import History, QueueSample
+from dss.services.queues.admin.key_stats import KeyReader
 from dss.services.queues.admin.maintenance import Maintenance
 from dss.services.queues.admin.management import Management
 from dss.services.queues.admin.peek import PeekedItem, Peeker, PeekRequest, Positions
@@ -79,7 +82,13 @@ class QueueService:
         self._letters = Letters(transport, partitions)
         levels = Levels(transport, view, partitions, config)
         self._registry = Registry(
-            transport, view, partitions, levels, config.node_id, self.capacity.check_new_queue
+            transport,
+            view,
+            partitions,
+            levels,
+            config.node_id,
+            self.capacity.check_new_queue,
+            self._check_fair_memory,
         )
         self._maintenance = Maintenance(
             transport, partitions, view, self._registry, lambda: view.queue_nodes
@@ -121,6 +130,7 @@ class QueueService:
         )
         self._peeker = Peeker(transport, self.partitions, self.payloads)
         self.busiest_keys = BusiestKeys(transport, partitions, self.payloads)
+        self.keys = KeyReader(transport, partitions)
         self.moves = Moves(
             consensus, transport, view, partitions, config.node_id, admission.check_move
         )
@@ -133,6 +143,7 @@ class QueueService:
         self._peeker.start()
         self._letters.start()
         self.busiest_keys.start()
+        self.keys.start()
         self.placement.start()
         self._limits.start()
         self._maintenance.start()
@@ -200,6 +211,16 @@ class QueueService:
         entry, created = await self._registry.change(name, settings, named)
         self._maintenance.used(entry)
         return entry, created
+
+    async def _check_fair_memory(self, entry: QueueEntry) -> None:
+        fullest = min(self.capacity.reports(), key=lambda report: report.memory.free)
+        free = max(0, fullest.memory.free)
+        if await self.keys.fair_memory(entry, free) > free:
+            raise Conflict(
+                "too_many_keys",
+                f"queue {entry.name!r} cannot become fair: its keys need more than the "
+                f"{free // MIB} MiB that {fullest.node_id} has free. Reduce the backlog first",
+            )
 
     async def delete(self, name: str) -> None:
         """Delete a queue and all its messages. Raises RemoteError 404 `unknown_queue`."""

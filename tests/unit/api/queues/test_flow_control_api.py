@@ -9,6 +9,7 @@ from queue_servers import run_with_queue_servers
 from waiting import until
 
 from dss.client import DssError, NewMessage, Rate, connect
+from dss.core.queues import sizes
 from dss.services.queues import metrics, polls
 
 
@@ -35,8 +36,9 @@ async def refusal(call):
         ("new", {"dead_letter_queue": "fair"}, "409 limited_target"),
         ("wide", {"max_in_flight": 1}, "one partition"),
         ("failed", {"max_in_flight": 1}, "dead-letter queue of 'wide'"),
-        ("failed", {"fair": True}, "409 fair_fixed"),
-        ("fair", {"fair": False}, "409 fair_fixed"),
+        ("failed", {"fair": True}, "dead-letter queue of 'wide'"),
+        ("wide", {"fair": True}, "one partition"),
+        ("fair", {"fair": False, "key_rate": Rate(1)}, "remove those limits"),
         ("fair", {"rate": Rate(0.5)}, "Rate(1, per=2)"),
         ("fair", {"max_in_flight": 0}, "422 invalid"),
     ],
@@ -159,3 +161,96 @@ def test_every_node__reports_demand_reasons_and_busiest_keys():
         assert (await queue.stats())["demand"] == total("dss_queue_demand") == 3
 
     run_with_client(scenario)
+
+
+def test_queue_with_a_backlog__becomes_fair_and_plain_again(monkeypatch):
+    monkeypatch.setattr("dss.core.queues.partition.FAIR_INDEX_ROWS_MAX", 2)
+
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create()
+        await queue.send_many([NewMessage(0, key=key) for key in "aaaaabbb"])
+        await queue.receive()
+        with monkeypatch.context() as patch:
+            patch.setattr(sizes, "FAIR_KEY_BYTES", 2**50)
+            assert "Reduce the backlog" in await refusal(queue.create(fair=True))
+        await queue.create(fair=True, key_max_in_flight=2)
+        assert [one.key for one in await queue.receive(9, wait=20)] == list("bab")
+        await queue.create(fair=False, key_max_in_flight=None)
+        assert [one.key for one in await queue.receive(9)] == list("aaab")
+
+    run_with_client(scenario)
+
+
+@pytest.mark.parametrize("settings", [{"fair": True}, {"partitions": 2}])
+def test_one_key__is_listed_counted_and_purged_in_any_queue(settings):
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create(**settings)
+        await queue.send_many([NewMessage(0, key="x/y", delay=each) for each in (0, 0, 0, 600)])
+        await queue.reject((await queue.receive(2))[0])
+        await queue.send_many([0, NewMessage(0, key="other")])
+        assert [one.state for one in await queue.peek(key="x/y")] == ["leased", "ready", "delayed"]
+        for node in (1, 2, 3):
+            stats = (await setting.get("jobs/key?key=x/y", node))[1]
+            assert [stats[name] for name in ("ready", "leased", "delayed", "dead")] == [1] * 4
+            for path, found in (("messages?search=OTH", 1), ("dead?key=x/y", 1), ("dead?key=x", 0)):
+                assert len((await setting.get(f"jobs/{path}", node))[1]["items"]) == found
+        assert (await queue.purge(key=""), await queue.purge(key="x/y")) == (0, 2)
+        assert {one.key for one in await queue.peek(state="ready")} == {None, "other"}
+
+    run_with_client(scenario)
+
+
+def test_pauses_and_own_limits__hold_back_only_their_keys():
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create()
+        assert "not_fair" in await refusal(queue.pause(5, key="a"))
+        await queue.create(fair=True, key_max_in_flight=1)
+        await queue.send_many([NewMessage(0, key=key) for key in "abcde" * 4])
+        await queue.pause(key="a")
+        await queue.pause(600, key="b")
+        await queue.limit_key("c", max_in_flight=3)
+        await queue.limit_key("d", max_in_flight=9, rate=Rate(1, per=600, burst=2))
+        await queue.pause(600)
+        assert await queue.receive() == []
+        assert (await queue.stats())["demand"] == 0
+        await queue.resume()
+        assert sorted(one.key for one in await queue.receive(20)) == list("cccdde")
+        reasons = [(await queue.key_stats(key))["throttled_by"] for key in "abcd"]
+        assert reasons == ["key_paused", "key_timed_pause", "key_max_in_flight", "key_rate"]
+        await queue.resume(key="b")
+        await queue.limit_key("c", max_in_flight=None)
+        assert [one["key"] for one in await queue.key_overrides()] == ["a", "d"]
+        assert [one.key for one in await queue.receive(20)] == ["b"]
+
+    run_with_client(scenario)
+
+
+@pytest.mark.parametrize("level", [5, 6])
+@pytest.mark.parametrize("op", ["ack", "reject", "release"])
+def test_unstarted_message__is_settled_at_any_level_and_refunded_from_level_6(level, op):
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create(rate=Rate(1, per=600))
+        await queue.send_many([1, 2])
+        await getattr(queue, op)(*await queue.receive(), unstarted=True)
+        assert len(await queue.receive()) == (level == 6)
+        if level == 5:
+            for call in (queue.pause(1), queue.create(fair=True)):
+                assert "needs feature level 6" in await refusal(call)
+
+    run_with_client(scenario, level=level)
+
+
+@pytest.mark.parametrize(("level", "tries"), [(4, 1), (5, 0), (6, 0)])
+def test_snooze__delays_the_message_and_from_level_5_uses_no_attempt(level, tries):
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create()
+        await queue.send(1)
+        await queue.snooze(*await queue.receive(), delay=600)
+        assert [(one.state, one.tries) for one in await queue.peek()] == [("delayed", tries)]
+
+    run_with_client(scenario, level=level)

@@ -98,3 +98,27 @@ def test_unique_id__merges_sends_from_arguments_and_standard_input(queue_command
         assert dss("send q c --unique-id u").startswith("sent")
 
     queue_command(scenario)
+
+
+def test_key_option__selects_one_tenant_in_each_command(queue_command):
+    def scenario(dss):
+        dss("send jobs first --key acme")
+        dss("send jobs second --key globex")
+        assert "--fair" in dss("pause jobs --key acme", 1)
+        dss("create jobs --fair")
+        dss("pause jobs --key acme")
+        assert "--rate" in dss("limit jobs --key acme", 2)
+        dss("limit jobs --key acme --rate 5/min")
+        assert "5/min" in dss("overrides jobs")
+        assert "key_paused" in dss("stats jobs --key acme")
+        assert "first" not in dss("peek jobs --key globex")
+        assert "1 deleted" in dss("purge jobs --key globex --yes")
+        dss("resume jobs --key acme")
+        dss("pause jobs --for 600")
+        assert "paused for" in dss("show jobs")
+        dss("resume jobs")
+        assert "first" in dss("receive jobs")
+        dss("create jobs --no-fair")
+        assert "no key" in dss("overrides jobs")
+
+    queue_command(scenario)

@@ -58,6 +58,13 @@ _SETTINGS_REPLIES: Final = {
     201: Reply("The queue was created.", _QUEUE),
     200: Reply("The queue already existed, and now has these settings.", _QUEUE),
 }
+_OVERRIDE: Final = {
+    "key": "acme",
+    "paused": False,
+    "max_in_flight": 5,
+    "rate": None,
+    "pause_left_ms": 0,
+}
 _SETTLED: Final = {
     200: Reply(
         "For a list, one result per item: check each `ok`. For a single item, `{}`.",
@@ -308,8 +315,40 @@ OPERATIONS: Final = {
         "This changes neither the queue's `paused` setting nor the pauses of its keys.",
         {204: Reply("The queue has no timed pause.")},
     ),
+    "GET /v1/queues/{name}/key": OperationDoc(
+        "This scans the queue's index, so the counts of a busy queue are approximate.",
+        {
+            200: Reply(
+                "The key's state.",
+                {
+                    **_OVERRIDE,
+                    "ready": 40,
+                    "leased": 5,
+                    "delayed": 0,
+                    "behind": 0,
+                    "dead": 1,
+                    "throttled_by": "key_max_in_flight",
+                },
+            )
+        },
+    ),
+    "PATCH /v1/queues/{name}/key": OperationDoc(
+        "Up to 1,000 keys of a queue can have such settings. They need feature level 6.",
+        {204: Reply("The settings are in effect.")},
+        request={"key": "acme", "max_in_flight": 5},
+        errors={409: "`not_fair`, `too_many_keys` or `feature_level`: nothing was changed."},
+    ),
+    "POST /v1/queues/{name}/key/purge": OperationDoc(
+        "The key's leased messages, dead letters and settings remain.",
+        {200: Reply("The messages were deleted.", {"count": 40})},
+        request={"key": "acme"},
+    ),
+    "GET /v1/queues/{name}/overrides": OperationDoc(
+        "The list includes keys that have no messages.",
+        {200: Reply("All such keys.", {"items": [_OVERRIDE]})},
+    ),
     "GET /v1/queues/{name}/keys": OperationDoc(
-        "Only a queue that was created with `fair` counts its messages by key.",
+        "Only a fair queue ranks its keys.",
         {
             200: Reply(
                 "The keys with the most ready and leased messages.",

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.api.cache import schemas as cache
-from dss.api.queues import browsing
+from dss.api.queues import browsing, controls
 from dss.api.queues.listing import ListRequest
 from dss.core.locks.commands import ListLocks
 
@@ -115,6 +115,10 @@ SIGNATURES: Final = {
     "POST /v1/queues/{name}/extend": Signature("extend_leases"),
     "POST /v1/queues/{name}/pause": Signature("pause_queue"),
     "POST /v1/queues/{name}/resume": Signature("resume_queue"),
+    "GET /v1/queues/{name}/key": Signature("get_key_stats", controls.KeyRequest),
+    "PATCH /v1/queues/{name}/key": Signature("change_key"),
+    "POST /v1/queues/{name}/key/purge": Signature("purge_key"),
+    "GET /v1/queues/{name}/overrides": Signature("list_key_overrides"),
     "GET /v1/queues/{name}/keys": Signature("list_busiest_keys", browsing.KeysRequest),
     "GET /v1/queues/{name}/dead": Signature("list_dead_letters", browsing.DeadPageRequest),
     "GET /v1/queues/{name}/dead/reasons": Signature(

@@ -16,6 +16,7 @@ from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.blocks import KEY, SEQUENCE
 from dss.core.queues.commands import decode_payload
 from dss.core.queues.fairness import NO_KEY, KeyState
+from dss.core.queues.flow import not_fair
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.records import LEASED
 from dss.services.queues.admin.peek import require_partitions
@@ -68,11 +69,7 @@ class BusiestKeys:
 
     async def collect(self, entry: QueueEntry, limit: int) -> BusyKeys:
         if not entry.settings.fair:
-            raise Conflict(
-                "not_fair",
-                f"queue {entry.name!r} does not count messages by key. Only a queue that was "
-                "created with `fair` does",
-            )
+            raise Conflict("not_fair", not_fair(entry.name))
         partitions, [partition] = self._partitions, entry.layout
         request = (entry.name, partition, limit)
         if partition not in partitions.led:

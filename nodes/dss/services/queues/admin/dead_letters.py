@@ -73,12 +73,18 @@ class _SelectRequest(msgspec.Struct, frozen=True, array_like=True):
     positions: dict[int, _Position | None]
     """The partitions to search. None begins the search."""
 
+    @property
+    def is_dead(self) -> bool:
+        return self.wanted.source is None and self.wanted.key is None
+
 
 _Selected = dict[int, tuple[tuple[int, ...], _Position | None]]
 """Each partition's matching sequence numbers, and its position unless its search is complete."""
 
 REASONS: Final = Method[tuple[str, str | None], _Summary]("queue.reasons")
 SELECT: Final = Method[_SelectRequest, _Selected]("queue.select")
+SELECT_KEY: Final = Method[_SelectRequest, _Selected]("queue.select_key")
+"""A separate RPC, because a node of an older release would ignore `Filter.key`."""
 
 
 class Letters:
@@ -91,7 +97,8 @@ class Letters:
     def start(self) -> None:
         transport, partitions = self._transport, self._partitions
         REASONS.serve(transport, lambda _, request: self._summarize(list(partitions.led), *request))
-        SELECT.serve(transport, lambda _, request: self._select_led(request))
+        for method in (SELECT, SELECT_KEY):
+            method.serve(transport, lambda _, request: self._select_led(request))
 
     async def groups(
         self, entry: QueueEntry, source: str | None, limit: int
@@ -141,6 +148,8 @@ class Letters:
         batch while consumers keep failing. A message in a dead-letter queue has no time of death,
         and is skipped if it was sent after all that were in that queue then.
 
+        A filter with a key selects messages instead of dead letters, under the same rule.
+
         Raises:
             Unavailable: a partition has no leader that can search it.
         """
@@ -156,12 +165,13 @@ class Letters:
         """Return the next batch of each partition in `positions`, from that partition's leader."""
         loop = asyncio.get_running_loop()
         found: _Selected = {}
+        method = SELECT if wanted.key is None else SELECT_KEY
         deadline_s = loop.time() + LEADER_WAIT_S
         while True:
             request = _SelectRequest(queue, wanted, positions)
             local, (responses, _) = await asyncio.gather(
                 self._select_led(request),
-                SELECT.call_each(self._transport, self._partitions.leaders(), request),
+                method.call_each(self._transport, self._partitions.leaders(), request),
             )
             for part in (local, *responses.values()):
                 found |= part
@@ -171,7 +181,7 @@ class Letters:
             if loop.time() >= deadline_s:
                 raise Unavailable(
                     f"partition {min(positions)} cannot be searched, because its leader is "
-                    "unreachable or runs an older release. Retry later, or select the dead letters "
+                    "unreachable or runs an older release. Retry later, or select the messages "
                     "by id",
                     retry_after_ms=1_000,
                 )
@@ -187,18 +197,17 @@ class Letters:
             for partition in compress(led, confirmed)
             if partition in self._partitions.led
         }
-        search = Search(self._partitions, request.queue, request.wanted, dead=True)
+        search = Search(self._partitions, request.queue, request.wanted, dead=request.is_dead)
         selected: _Selected = {}
         for partition, position in positions.items():
             records, after = await search.run(partition, position.after, BATCH_ITEMS_MAX)
             if partition not in self._partitions.led:
                 continue
-            is_moved = request.wanted.source is not None
             sequences = tuple(
                 record.sequence
                 for record in records
                 if record.sequence <= position.through
-                and (is_moved or record.died_ms <= position.began_ms)
+                and (not request.is_dead or record.died_ms <= position.began_ms)
             )
             following = None
             if after is not None and after < position.through:
@@ -208,7 +217,9 @@ class Letters:
 
     def _begin(self, request: _SelectRequest, partition: int) -> _Position:
         queue = self._partitions.machines[partition].queue(request.queue)
-        blocks = index_of(queue, True, request.wanted).blocks if queue is not None else []
+        blocks = (
+            index_of(queue, request.is_dead, request.wanted).blocks if queue is not None else []
+        )
         through = blocks[-1].columns[SEQUENCE][-1] if blocks else 0
         return _Position(0, through, self._partitions.log_ms(partition))
 

@@ -12,6 +12,7 @@ from dss.base.errors import RemoteError
 from dss.base.names import is_internal_queue
 from dss.core.queues.commands import BulkResult, DropDead, Purge, Redrive, Withdraw, Withdrawn
 from dss.core.queues.receipts import parse_id
+from dss.core.queues.records import key_hash
 from dss.core.queues.search import Filter
 from dss.services.queues.admin.dead_letters import Letters
 from dss.services.queues.admin.maintenance import Maintenance
@@ -64,11 +65,14 @@ class Management:
             set_outcomes(outcomes, [group[offset] for offset in withdrawn.leased], _LEASED)
         return outcomes
 
-    async def purge(self, queue: str) -> int:
-        """Delete all messages that are not leased, and return their number."""
+    async def purge(self, queue: str, key: str | None = None) -> int:
+        """Delete all messages that are not leased, or those with `key`, and return their number."""
         await self._touch(queue)
         if is_internal_queue(queue):  # An error would stop a script that purges every queue.
             return 0
+        if key is not None:
+            wanted = Filter(key=key_hash(key))
+            return await self._run_on_some(queue, wanted, lambda some: Withdraw(queue, some))
         return await self._run_on_all(lambda through: Purge(queue, through))
 
     async def redrive(self, queue: str, letters: Selection, to: str | None) -> int:

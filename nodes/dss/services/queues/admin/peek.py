@@ -137,6 +137,8 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
     """The sequence number up to which the partition was searched. 0 from an older node."""
     searched: bool = False
     """False from an older node, which ignores the request's `text`."""
+    knows_keys: bool = False
+    """False from an older node, which ignores `Filter.key`."""
 
     def end(self, start: int) -> int:
         """Return where the partition's next page starts, given where this one did."""
@@ -255,6 +257,8 @@ class Peeker:
         pages = {partition: page for part in responses.values() for partition, page in part.items()}
         if request.text:
             pages = {partition: page for partition, page in pages.items() if page.searched}
+        if request.wanted.key is not None:
+            pages = {partition: page for partition, page in pages.items() if page.knows_keys}
         if request.is_plain:
             older, _ = await PEEK.call_each(self._transport, refused, request)
             for part in older.values():
@@ -294,7 +298,7 @@ class Peeker:
                 continue
             page = await self._read_page(request, search, partition, start, budget)
             if page is not None:
-                pages[partition] = replace(page, searched=True)
+                pages[partition] = replace(page, searched=True, knows_keys=True)
         return pages
 
     async def _read_page(
@@ -412,12 +416,12 @@ async def _with_tasks(items: list[PeekedItem]) -> list[PeekedItem]:
 
 
 def _has_text(item: PeekedItem, text: str) -> bool:
-    """Return True if the casefolded `text` is the item's id, or occurs in its task or body."""
+    """Return True if the casefolded `text` is the item's id, or is in its key, task or body."""
     texts = (
         item.task.texts if item.task else [item.body[:TASK_TEXT_CHARS_MAX].decode(errors="ignore")]
     )
     is_id = text == message_id(item.partition, item.sequence)
-    return is_id or any(text in one.casefold() for one in texts)
+    return is_id or any(text in one.casefold() for one in (*texts, item.key or ""))
 
 
 def _shortened(item: PeekedItem, bytes_max: int | None) -> PeekedItem:

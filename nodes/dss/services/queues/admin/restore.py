@@ -24,7 +24,7 @@ from dss.services.metadata.view import MetadataView
 from dss.services.queues.admin.maintenance import Maintenance
 from dss.services.queues.registry import Registry
 from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.replicas.reconcile import configure
+from dss.services.queues.replicas.reconcile import submit_configure
 from dss.services.queues.types import as_kind
 
 
@@ -152,6 +152,6 @@ class Restorer:
         status, body = await self._partitions.submit(partition, command)
         if status >= 400:
             if body.get("code") == "not_configured":
-                await self._partitions.submit(partition, configure(entry))
+                await submit_configure(self._partitions, partition, entry)
             raise RemoteError(status, body)
         return as_kind(Restored, body)

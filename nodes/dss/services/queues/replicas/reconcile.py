@@ -20,6 +20,7 @@ from itertools import islice
 from typing import Final
 
 from dss.base.errors import ConfigProblem
+from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import TaskSet
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry, State
@@ -138,7 +139,14 @@ def reconcile_commands(
             yield Drop(name, incarnation)
     for name, entry in queues.items():
         if here.get(name, (0, 0)) < (entry.incarnation, entry.version):
-            yield configure(entry, drops)
+            yield configure(entry, drops if machine.level >= INSTALLATION_LEVEL else None)
+
+
+def submit_configure(
+    partitions: Partitions, partition: int, entry: QueueEntry
+) -> asyncio.Future[Result]:
+    drops = 0 if partitions.may_have_level(partition, INSTALLATION_LEVEL) else None
+    return partitions.submit(partition, configure(entry, drops))
 
 
 def configure(entry: QueueEntry, drops: int | None = 0) -> Configure:

@@ -36,7 +36,7 @@ from dss.core.queues.sizes import messages_memory
 from dss.services.admission.writes import WriteWindow
 from dss.services.queues.registry import Registry
 from dss.services.queues.replicas.partitions import Partitions, gather_results
-from dss.services.queues.replicas.reconcile import configure
+from dss.services.queues.replicas.reconcile import submit_configure
 from dss.services.queues.scheduler import AnySend, Scheduler
 from dss.services.queues.send.queue_limits import QueueLimits
 from dss.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
@@ -210,7 +210,7 @@ class Sender:
             for position in positions:
                 outcomes[position] = Outcome(status, body)
             if body.get("code") == "not_configured":
-                await self._partitions.submit(partition, configure(entry))
+                await submit_configure(self._partitions, partition, entry)
                 retry.append((partition, positions))
             elif status == 404:
                 # The queue was deleted and recreated, and this node's registry is stale.
