@@ -1514,7 +1514,8 @@ spec:
                   maxPerHour: 3
               healing:
                 type: object
-                description: How the operator recovers a pod whose volume is on a lost machine.
+                description: How the operator recovers from a lost machine, and spreads the members
+                  out again.
                 properties:
                   afterSeconds:
                     type: integer
@@ -1522,7 +1523,7 @@ spec:
                     minimum: 0
                     maximum: 604800
                     description: How long a machine must be deleted or out of service before the operator
-                      replaces its volumes. 0 means never.
+                      replaces its volumes, or free before it moves a member there. 0 means never.
                     default: 1800
                   redisVolume:
                     type: string

@@ -34,6 +34,7 @@ from dss.deploy.kube.secrets import with_reclaim_policy
 from dss.remediation import Record
 from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
+from dss_operator.changes.mover import Mover
 from dss_operator.changes.redis import RedisStep, current_stage, switch_over
 from dss_operator.changes.remediator import Remediator, policy_of, sample_interval_s
 from dss_operator.changes.replacer import MemberReplacer
@@ -160,6 +161,7 @@ class ClusterReconciler:
         self._roller = PodRoller(deps.kube, deps.clock)
         self._replacer = MemberReplacer(self._nodes, self._emit)
         self._healer = Healer(deps.kube)
+        self._mover = Mover(deps.kube, self._nodes)
         self._machines = MachineTracker(self.name)
         self._user_tokens = UserTokens(deps.kube, self._nodes)
         self._changes = Findings()
@@ -357,6 +359,8 @@ class ClusterReconciler:
         context = msgspec.structs.replace(context, ref=ref)
         if context.ever_ready and not resource.paused and not findings.members_changed:
             await self._healer.heal(context)
+            if not findings.members_changed:
+                await self._mover.reconcile(context, lambda: self._new_context(resource, observed))
         await check_restore(context, self._nodes, resource.created)
         self._changes = findings
         await self._emit(findings.events)

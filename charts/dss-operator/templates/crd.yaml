@@ -1349,14 +1349,14 @@ spec:
                   maxPerHour: 3
               healing:
                 type: object
-                description: How the operator recovers a pod whose volume is on a lost machine.
+                description: How the operator recovers from a lost machine, and spreads the members out again.
                 properties:
                   afterSeconds:
                     type: integer
                     format: int64
                     minimum: 0
                     maximum: 604800
-                    description: How long a machine must be deleted or out of service before the operator replaces its volumes. 0 means never.
+                    description: How long a machine must be deleted or out of service before the operator replaces its volumes, or free before it moves a member there. 0 means never.
                     default: 1800
                   redisVolume:
                     type: string

@@ -474,7 +474,7 @@ class PoliciesSpec(SpecSection, frozen=True, kw_only=True):
 
 
 class HealingSpec(SpecSection, frozen=True, kw_only=True):
-    """How the operator recovers a pod whose volume is on a lost machine."""
+    """How the operator recovers from a lost machine, and spreads the members out again."""
 
     after_seconds: Annotated[
         int,
@@ -482,7 +482,7 @@ class HealingSpec(SpecSection, frozen=True, kw_only=True):
             ge=0,
             le=604_800,
             description="How long a machine must be deleted or out of service before the operator "
-            "replaces its volumes. 0 means never.",
+            "replaces its volumes, or free before it moves a member there. 0 means never.",
         ),
     ] = 1_800
     # The default is empty, because an older operator ignores only unknown fields that are empty.

@@ -30,6 +30,8 @@ class Findings(msgspec.Struct, kw_only=True):
     """The machines that a MachineLost message names as not responding."""
     hints: dict[str, str] = {}
     """Advice for the administrator on each unschedulable pod, by pod name."""
+    unmoved: list[str] = []
+    """Why members that share a machine are not being moved."""
     layout: dict[str, int] = {}
     """The queue `partitions` and `replicationFactor` of the data on the volumes.
 

@@ -114,7 +114,7 @@ class Healer:
 
 def _pods_with_volumes(context: ReconcileContext) -> Iterator[tuple[str, Object, Object]]:
     """Yield the component, pod and PVC of each pod that has a bound PVC."""
-    for component in (*ROLES, "redis"):
+    for component in (*ROLES, "redis", "prometheus"):
         live = context.observed.owned.get(("StatefulSet", f"{context.ref.name}-{component}"))
         for name, pod in sorted(pods_of(context.observed, live).items()) if live else ():
             if (pvc := context.observed.pvcs.get(f"data-{name}")) and is_bound(pvc):
@@ -180,14 +180,20 @@ async def _reason_to_keep_volume(context: ReconcileContext, component: str, pod:
     if not context.spec.healing.after_seconds:
         return "spec.healing.afterSeconds is 0"
     member = pod["metadata"]["name"].removeprefix(f"{context.ref.name}-")
-    if component == "redis":
-        return await _reason_to_keep_redis_volume(context, member)
-    statuses = await context.poll()
-    for other, member_status in statuses.items():
+    for other, member_status in (await context.poll()).items() if component in ROLES else ():
         if member_status.body and (
             other == member or member_status.body["links"].get(member, {}).get("up")
         ):
             return "the node still runs"
+    return await reason_data_is_needed(context, component, member)
+
+
+async def reason_data_is_needed(context: ReconcileContext, component: str, member: str) -> str:
+    """Return why the cluster cannot do without the data on a member's volume, or "" if it can."""
+    if component == "prometheus":
+        return ""  # alerts matter more than the history of the metrics
+    if component == "redis":
+        return await _reason_to_keep_redis_volume(context, member)
     if component == "cache":
         return ""  # the cached values are also in the backing store
     if not tolerated_failures(with_current_members(context.spec, context.observed), component):
@@ -201,6 +207,7 @@ async def _reason_to_keep_volume(context: ReconcileContext, component: str, pod:
         m for m in others if m not in context.findings.in_transit
     ):
         return unhealthy
+    statuses = await context.poll()
     groups = {other: groups_of(statuses.get(other)) for other in others}
     for group in (group for own in groups.values() for group in own):
         if component == "queue" and len(group["voters"]) == 1:  # the data overrides the spec

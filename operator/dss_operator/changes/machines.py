@@ -1,4 +1,4 @@
-"""The state of the machine that holds a volume, from PersistentVolume and Node objects.
+"""The state of machines and the location of volumes, from PersistentVolume and Node objects.
 
 Scheduler messages are not used, because they are the same for a lost machine, a full machine and a
 mistyped node selector. If an object cannot be read or interpreted, the machine's state is unknown.
@@ -31,6 +31,16 @@ class Machine(NamedTuple):
 
 
 UNKNOWN: Final = Machine("unknown")
+
+
+class Volume(NamedTuple):
+    """Where a bound PersistentVolume can be used."""
+
+    terms: list[Object]
+    """The node selector terms of the machines that can mount it. Empty means all."""
+    is_local: bool
+    is_provisioned: bool
+    """True if it was created on demand for the machine that the scheduler chose."""
 
 
 def taint_advice(machine: str) -> str:
@@ -69,6 +79,41 @@ async def machine_named(kube: Kube, name: str) -> Machine:
         return Machine("unknown", name)
 
 
+async def volume_of(kube: Kube, pvc: Object | None) -> Volume | None:
+    """Return a PVC's volume, or None if it has none. May raise ApiError."""
+    name = pvc["spec"].get("volumeName") if pvc else None
+    volume = await kube.get(PERSISTENT_VOLUMES, "", name) if name else None
+    if pvc is None or volume is None:
+        return None
+    is_provisioned = _SELECTED_NODE in (pvc["metadata"].get("annotations") or {})
+    return Volume(_terms(volume), _pin(volume, pvc) is not None, is_provisioned)
+
+
+async def usable_machines(kube: Kube, stateful_set: Object) -> list[str]:
+    """Return the ready Nodes that may accept a StatefulSet's pods. May raise ApiError.
+
+    This rules out only the obvious cases. The scheduler has the last word.
+    """
+    pod = stateful_set["spec"]["template"]["spec"]
+    labels = ",".join(f"{key}={value}" for key, value in pod.get("nodeSelector", {}).items())
+    tolerated = {each.get("key") for each in pod.get("tolerations") or []}
+    usable = []
+    for node in await kube.list(NODES, "", labels=labels):
+        spec, machine = node.get("spec") or {}, _machine_state("", [node])
+        taints = {
+            t["key"] for t in spec.get("taints") or [] if t.get("effect") != "PreferNoSchedule"
+        }
+        is_tolerated = None in tolerated or taints <= tolerated
+        if machine.state == "up" and is_tolerated and not spec.get("unschedulable"):
+            usable.append(machine.name)
+    return usable
+
+
+def _terms(volume: Object) -> list[Object]:
+    affinity = (volume["spec"].get("nodeAffinity") or {}).get("required") or {}
+    return affinity.get("nodeSelectorTerms") or []
+
+
 def _pin(volume: Object, pvc: Object) -> tuple[str, str] | None:
     """Return the Node label and value that tie a volume to a single machine.
 
@@ -76,8 +121,7 @@ def _pin(volume: Object, pvc: Object) -> tuple[str, str] | None:
     label does not count, because an autoscaler may remove all of a zone's Nodes while the volume
     stays intact.
     """
-    affinity = (volume["spec"].get("nodeAffinity") or {}).get("required") or {}
-    terms = affinity.get("nodeSelectorTerms") or []
+    terms = _terms(volume)
     if len(terms) != 1:
         return None
     selected = (pvc["metadata"].get("annotations") or {}).get(_SELECTED_NODE)

@@ -51,6 +51,8 @@ def spread(inputs: StatusInputs) -> Verdict | None:
         for each in shared_machines(inputs)
     ]:
         message = f"losing one machine can stop a service: {summarize(shared)}"
+        if reasons := list(dict.fromkeys(inputs.changes.unmoved)):
+            message += f". No member is moving: {summarize(reasons)}"
         return Verdict("False", "SharedMachine", message)
     machines = [machine for each in COMPONENTS for machine in _machines(inputs, each)]
     if (machines and all(machines)) or previously_had(inputs.resource, "Spread", "True"):

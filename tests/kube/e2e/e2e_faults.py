@@ -25,7 +25,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-from e2e_kubectl import ROOT, log, log_banner
+from e2e_kubectl import ROOT, Kubectl, condition, log, log_banner
+from waiting import wait_until
 
 WRITES: Final = frozenset({"create", "update", "patch", "delete", "deletecollection"})
 FULL: Final = bool(os.environ.get("E2E_FULL"))
@@ -76,6 +77,21 @@ class Faults:
     def start(self, part: str) -> None:
         self("start", part)
         log(f"{part} started")
+
+    def start_node(self, kubectl: Kubectl, node: str) -> None:
+        """Start a killed machine, and wait until its Node is ready. A deleted one rejoins."""
+        number = node.rpartition("-")[2]
+
+        def is_ready() -> bool:
+            # The kubelet exits if containerd is not up yet.
+            for part in (f"containerd-{number}", f"kubelet-{number}"):
+                if not self.runs(part):
+                    self.start(part)
+                    time.sleep(2)
+            found = kubectl.items("nodes", f"--field-selector=metadata.name={node}")
+            return any(condition(each, "Ready") == "True" for each in found)
+
+        wait_until(f"{node} is ready", is_ready)
 
 
 @dataclass(frozen=True)

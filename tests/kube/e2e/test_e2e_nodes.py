@@ -100,20 +100,8 @@ def test_node_lost__quorum_holds_status_is_degraded_and_the_cluster_heals(
             assert traffic.longest_gap_s["queue"] < GAP_S
             assert_quorum(demo)
         finally:
-            faults.start(f"containerd-{number}")
-            time.sleep(2)
-            faults.start(f"kubelet-{number}")
-        began = time.monotonic()
-
-        def back() -> bool:
-            if _node_ready(kubectl, node):
-                return True
-            # the kubelet exits if containerd is not up yet
-            if not faults.runs(f"kubelet-{number}"):
-                faults.start(f"kubelet-{number}")
-            return False
-
-        wait_until("the node is back", back)
+            began = time.monotonic()
+            faults.start_node(kubectl, node)
         operator.wait()
         demo.wait_settled()
         log(f"all well {time.monotonic() - began:.0f} s after the node was started")

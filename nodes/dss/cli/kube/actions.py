@@ -14,7 +14,9 @@ from dss.cli.common.http import CliError, HttpClient, Problem
 from dss.cli.common.output import Output, escape_controls
 from dss.cli.kube.kubectl import BACKUPS, Cluster, Object, ready_condition
 from dss.cli.kube.views import leader
+from dss.deploy.kube.move import MOVE_TO, Move, recorded_move
 from dss.deploy.kube.names import ClusterRef, service_host
+from dss.deploy.model import ROLES
 
 POLL_INTERVAL_S: Final = 1.0
 _CLUSTER_CHARS_MAX: Final = 29
@@ -55,6 +57,51 @@ def _transfer(node: HttpClient, group: Object, to: str | None) -> Object:
 
 def replace(cluster: Cluster, args: argparse.Namespace) -> int:
     return cluster.dss("members", "replace", args.member, *(["--json"] if args.json else []))
+
+
+def move(cluster: Cluster, args: argparse.Namespace) -> int:
+    """Ask the operator to move a member, and wait for the result."""
+    members = [each for each in cluster.pods() if each.rpartition("-")[0] in (*ROLES, "redis")]
+    if args.member not in members:
+        raise CliError(f"{args.member}: expected one of {', '.join(members)}", EXIT_USAGE)
+    if cluster.resource["spec"].get("paused"):
+        raise CliError("the operator moves no member while spec.paused is true")
+    earlier, pod = _last_move(cluster), f"{cluster.name}-{args.member}"
+    # A repeated command follows the running move, instead of requesting a second one.
+    if (earlier.member, earlier.phase) == (args.member, "Running"):
+        earlier = Move()
+    else:
+        cluster.kubectl.output("annotate", "--overwrite", "pod", pod, f"{MOVE_TO}={args.to}")
+    message = _wait_for_move(cluster, args, earlier) if args.wait else "the move is requested"
+    Output(args.json).show({"member": args.member, "message": message}, message)
+    return 0
+
+
+def _last_move(cluster: Cluster) -> Move:
+    return recorded_move(cluster.kubectl.get("configmap", f"{cluster.name}-peers"))
+
+
+def _wait_for_move(cluster: Cluster, args: argparse.Namespace, earlier: Move) -> str:
+    deadline, last_state = time.monotonic() + args.wait, ""
+    while True:
+        found, state = _last_move(cluster), "waiting for the operator"
+        if found.member == args.member and found.started != earlier.started:
+            state = escape_controls(found.message)
+            if found.phase == "Succeeded":
+                return state
+            if found.phase == "Failed":
+                raise CliError(state)
+        elif found.phase == "Running":
+            state = escape_controls(f"waiting for the move of {found.member}")
+        if time.monotonic() >= deadline:
+            raise CliError(
+                f"{state}; not finished after {args.wait:g} s. To withdraw the request: "
+                f"kubectl annotate pod {cluster.name}-{args.member} {MOVE_TO}-",
+                EXIT_TRY_AGAIN,
+            )
+        if state != last_state:
+            print(last_state := state, file=sys.stderr)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def promote(cluster: Cluster, args: argparse.Namespace) -> int:

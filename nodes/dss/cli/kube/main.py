@@ -76,6 +76,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_hand_over(commands)
     replace = _add_command(commands, actions.replace, "replace a member that lost its disk")
     replace.add_argument("member", metavar="MEMBER", help="member id, such as lock-2 or queue-1")
+    _add_move(commands)
     _add_promote(commands)
     _add_backup(commands)
     _add_recover(commands)
@@ -138,6 +139,18 @@ def _add_hand_over(commands: Commands) -> None:
                            "nodes)")  # fmt: skip
     hand_over.add_argument("--to", metavar="MEMBER",
                            help="the new leader (default: the most up-to-date voter)")  # fmt: skip
+
+
+def _add_move(commands: Commands) -> None:
+    move = _add_command(
+        commands, actions.move, "move a member to another machine",
+        "A local volume is replaced, and filled from the other members. Exits with 1 if the "
+        "operator finds that unsafe, or finds no machine.",
+    )  # fmt: skip
+    move.add_argument("member", metavar="MEMBER", help="member id, such as lock-2 or redis-1")
+    move.add_argument("--to", default="", metavar="NODE",
+                      help="the new machine (default: any free machine)")  # fmt: skip
+    add_wait(move, 900.0, "how long to wait for the move; 0 returns immediately")
 
 
 def _add_promote(commands: Commands) -> None:

@@ -10,7 +10,7 @@ from dss.deploy.kube.names import Object
 MAIN: Final = "main"
 """The container name that stands for a pod's own container, whatever the component."""
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
-_REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _ITEM_KEYS: Final = {
     "containers": "name",
     "initContainers": "name",
@@ -49,8 +49,8 @@ def for_members(override: Object, selector: Mapping[str, str]) -> Object:
     if constraints := spec.get("topologySpreadConstraints"):
         spec["topologySpreadConstraints"] = [default | each for each in constraints]
     anti = dict(spec.get("affinity", {}).get("podAntiAffinity", {}))
-    if _REQUIRED in anti:
-        anti[_REQUIRED] = [default | term for term in anti[_REQUIRED]]
+    if REQUIRED in anti:
+        anti[REQUIRED] = [default | term for term in anti[REQUIRED]]
     if PREFERRED in anti:
         anti[PREFERRED] = [
             each | {"podAffinityTerm": default | each["podAffinityTerm"]}

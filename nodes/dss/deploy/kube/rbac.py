@@ -61,15 +61,15 @@ GRANTS: Final = (
     Grant("", "secrets", ("get", "create", "patch", "delete"), "credentials, read by name"),
     Grant(
         "", "pods", ("get", "list", "create", "patch", "delete"),
-        "check health; update labels; restart unready pods; run trial pods for new images; "
+        "check health; update labels; restart unready pods; try new images and machines; "
         "stop the sidecars of failed backups",
     ),
     Grant("", "pods/eviction", ("create",), "restarts within the disruption budgets"),
     Grant(
         "", "persistentvolumeclaims", ("list", "patch", "delete"),
         "explain Pending pods; expand volumes; record the node image; remove Argo CD's label; "
-        "delete PVCs on lost machines, unbound PVCs with an outdated spec, and a removed Redis "
-        "standby's PVC",
+        "delete PVCs on lost machines, unbound PVCs with an outdated spec, and the PVC of a moved "
+        "member or a removed Redis standby",
     ),
     Grant("", "events", ("create", "list"), "report changes; diagnose pods that fail to start"),
     Grant(
@@ -82,7 +82,7 @@ GRANTS: Final = (
         "leader election", scope="own",
     ),
     Grant("", "persistentvolumes", ("get",), "find a volume's machine", scope="everywhere"),
-    Grant("", "nodes", ("list",), "detect lost machines", scope="everywhere"),
+    Grant("", "nodes", ("list",), "find lost and free machines", scope="everywhere"),
     *(
         Grant(
             version.partition("/")[0], plural, ("create", "patch"),

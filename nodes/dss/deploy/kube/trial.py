@@ -48,11 +48,12 @@ def trial_pod(cluster: DSSCluster, ref: ClusterRef) -> Object:
     spec |= {"containers": [container], "restartPolicy": "Never"}
     pod = manifest(ref, "v1", "Pod", resource_name(ref, TRIAL), TRIAL, spec=spec)
     digest = hashlib.sha256(msgspec.json.encode(spec, order="sorted")).hexdigest()[:16]
-    notes = {
-        name: value
-        for name, value in template["metadata"]["annotations"].items()
-        if not name.startswith(_NODE_ANNOTATIONS)
-    }
     pod["metadata"]["labels"] = template["metadata"]["labels"] | pod["metadata"]["labels"]
-    pod["metadata"]["annotations"] = notes | {TRIED: digest}
+    pod["metadata"]["annotations"] = user_annotations(template) | {TRIED: digest}
     return pod
+
+
+def user_annotations(template: Object) -> dict[str, str]:
+    """Return a pod template's annotations without the operator's own."""
+    annotations = template["metadata"]["annotations"]
+    return {k: v for k, v in annotations.items() if not k.startswith(_NODE_ANNOTATIONS)}

@@ -1,0 +1,375 @@
+"""Moves a member to another machine, on request or to restore the spread, as moves.py allows.
+
+| Step    | Action                                     | Ends when                           |
+|---------|--------------------------------------------|-------------------------------------|
+| probe   | run the probe pod on a free machine        | it is ready, which gives the target |
+| guide   | replace it with the guide pod              | the guide is ready                  |
+| release | evict the member, then delete a local PVC  | at once                             |
+| rejoin  | none: replacer.py admits the empty member  | the component is healthy            |
+
+The step follows from the recorded `Move` and the live objects, so a new operator process resumes
+it. Until the PVC is deleted, a move that fails costs at most a restart of the member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from dss.deploy.kube.move import (
+    MOVE,
+    MOVE_TO,
+    PREPARE_S,
+    RECORD,
+    Move,
+    guide_pod,
+    is_guide,
+    probe_pod,
+    recorded_move,
+    requested_machine,
+    terms_for,
+)
+from dss_operator.changes.context import ReconcileContext
+from dss_operator.changes.machines import machine_of_volume, usable_machines, volume_of
+from dss_operator.changes.moves import (
+    COMPONENTS,
+    FAILURES_MAX,
+    Component,
+    cluster_problem,
+    reason_to_stay,
+)
+from dss_operator.changes.redis import switch_over
+from dss_operator.clients.events import Event
+from dss_operator.clients.kube import PODS, PVCS, ApiError, Kube
+from dss_operator.clients.node_client import NodeClient
+from dss_operator.observe.members import pod_ready, unschedulable
+from dss_operator.observe.observe import api_of
+from dss_operator.observe.pod_problems import describe_pod
+from dss_operator.observe.redis_pair import newest_report, other_server, serving_primary
+from dss_operator.state import Object, owner_uid
+
+SCHEDULE_S: Final = 60.0
+"""How long the probe may be unschedulable. It always is until Kubernetes has created its PVC."""
+RETRY_S: Final = 600.0
+"""The backoff before a machine that could not run the probe is tried again."""
+
+
+class _Refused(Exception):
+    """The move cannot start or continue, for the reason in the message."""
+
+
+class Mover:
+    """Moves the members of one cluster."""
+
+    def __init__(self, kube: Kube, nodes: NodeClient) -> None:
+        self._kube, self._nodes = kube, nodes
+        self._free_since: dict[str, dict[str, float]] = {}
+        """For each crowded component, when each machine was first found free."""
+
+    async def reconcile(
+        self, context: ReconcileContext, new_context: Callable[[], ReconcileContext]
+    ) -> None:
+        """Start a move, or take its next step. May raise ApiError or LeaseNotHeld.
+
+        Args:
+            new_context: returns a context that polls the members again.
+        """
+        peers = context.observed.owned.get(("ConfigMap", f"{context.ref.name}-peers"))
+        if peers is None:
+            return
+        move = before = recorded_move(peers)
+        if move.phase == "Running":
+            move = await _MoveStep(context, self._kube, self._nodes, move).take(new_context)
+            if move.phase == "Failed" and not move.target and not move.requested:
+                tried = self._free_since.get(move.component, {})
+                tried.update(dict.fromkeys(tried, context.now + RETRY_S))
+        elif not await _delete_helper(context, self._kube):
+            move = await self._start(context, move)
+        if move != before:
+            await self._store(context, peers, move)
+        text = f"moving {move.member} from {move.source}: {move.message}"
+        if move.phase == "Running":
+            context.findings.in_progress.append(("Moving", text))
+        if (move.phase, move.started) != (before.phase, before.started):
+            events = {
+                "Running": Event("Normal", "MoveStarted", text),
+                "Succeeded": Event("Normal", "Moved", move.message),
+                "Failed": Event("Warning", "MoveFailed", move.message),
+            }
+            context.findings.events.append(events[move.phase])
+
+    async def _store(self, context: ReconcileContext, peers: Object, move: Move) -> None:
+        namespace, meta = context.ref.namespace, peers["metadata"]
+        pod = Component(context, move.component).pods.get(move.member)
+        if move.phase != "Running" and move.requested and _is_live(pod, move.pod_uid):
+            done = {"metadata": {"annotations": {MOVE_TO: None}}}
+            await self._kube.merge(PODS, namespace, f"{context.ref.name}-{move.member}", done)
+        record = {RECORD: msgspec.json.encode(move).decode()}
+        patch = {"metadata": {"annotations": record, "resourceVersion": meta["resourceVersion"]}}
+        await self._kube.merge(api_of("ConfigMap"), namespace, meta["name"], patch)
+
+    async def _start(self, context: ReconcileContext, last: Move) -> Move:
+        """Return a new move, or else the last one. Requested moves come first."""
+        components = [Component(context, name) for name in COMPONENTS]
+        for component in components:
+            for member, pod in component.pods.items():
+                if requested_machine(pod) is not None:
+                    return await self._new_move(context, component, member, last)
+        unspread = {each.name for each in components if not each.is_spread}
+        last = replace(last, failures={k: v for k, v in last.failures.items() if k in unspread})
+        self._free_since = {k: v for k, v in self._free_since.items() if k in unspread}
+        due = []
+        for component in (each for each in components if each.crowded):
+            try:
+                due.append((component, await self._due_member(context, component, last)))
+            except _Refused as refusal:
+                context.findings.unmoved.append(str(refusal))
+            except ApiError as error:  # this must not hold up the rest of the reconcile
+                context.findings.unmoved.append(error.message)
+        return await self._new_move(context, *due[0], last) if due else last
+
+    async def _due_member(self, context: ReconcileContext, component: Component, last: Move) -> str:
+        """Return the member of a crowded component to move now, or raise _Refused."""
+        after_s, failures = (
+            context.spec.healing.after_seconds,
+            last.failures.get(component.name, []),
+        )
+        if not after_s:
+            raise _Refused("spec.healing.afterSeconds is 0, so use kubectl dss move")
+        machines = await usable_machines(self._kube, component.stateful_set)
+        known = self._free_since.get(component.name, {})
+        self._free_since[component.name] = free = {
+            each: known.get(each, context.now)
+            for each in machines
+            if component.is_free(each) and each not in failures
+        }
+        if len(failures) >= FAILURES_MAX or (any(failures) and not free):
+            raise _Refused(f"moving a {component.name} pod has failed, so use kubectl dss move")
+        if not free:
+            raise _Refused("no machine is free")
+        if context.now < min(free.values()):
+            raise _Refused(
+                "the last attempt failed (see the MoveFailed Event), and will be retried"
+            )
+        if context.now < min(free.values()) + after_s:
+            raise _Refused(f"a machine must be free for {after_s} s (spec.healing.afterSeconds)")
+        member = await component.next_to_move()
+        if problem := await cluster_problem(context) or await reason_to_stay(context, member):
+            raise _Refused(problem)
+        volume = await volume_of(self._kube, component.pvc(member))
+        if volume is None or (volume.is_local and not volume.is_provisioned):
+            raise _Refused("the volumes are not provisioned on demand, so use kubectl dss move")
+        return member
+
+    async def _new_move(
+        self, context: ReconcileContext, component: Component, member: str, last: Move
+    ) -> Move:
+        pod, pvc = component.pods[member], component.pvc(member)
+        source = component.machines[member]
+        if pvc and not source:
+            source = (await machine_of_volume(self._kube, pvc)).name
+        return Move(
+            phase="Running",
+            member=member,
+            requested=requested_machine(pod) is not None,
+            started=context.now,
+            pod_uid=pod["metadata"]["uid"],
+            source=source or "its machine",
+            message="looking for a machine",
+            failures=last.failures,
+        )
+
+
+class _MoveStep:
+    """The work that one reconcile does for a running move."""
+
+    def __init__(
+        self, context: ReconcileContext, kube: Kube, nodes: NodeClient, move: Move
+    ) -> None:
+        self._context, self._kube, self._nodes, self._move = context, kube, nodes, move
+        self._component = Component(context, move.component)
+        self._pod = self._component.pods.get(move.member)
+        self._pvc = self._component.pvc(move.member)
+        self._name = f"{context.ref.name}-{move.member}"
+
+    async def take(self, new_context: Callable[[], ReconcileContext]) -> Move:
+        """Take the next step, and return the move to record."""
+        move = self._move
+        is_stopped = not _is_live(self._pod, move.pod_uid)
+        is_released = not _is_live(self._pvc, move.pvc_uid) if move.pvc_uid else is_stopped
+        try:
+            if move.target and is_released:
+                return await self._rejoin()
+            if is_stopped:
+                return self._failed("it restarted with its volume", "" if move.target else None)
+            self._check_wanted()
+            if not move.target:
+                return await self._probe()
+            return replace(move, message=await self._guide() or await self._release(new_context))
+        except _Refused as refusal:
+            return self._failed(str(refusal))
+        except ApiError as error:
+            if error.status == HTTPStatus.FORBIDDEN and not move.target:
+                return self._failed(error.message)
+            return replace(move, message=error.message)
+
+    def _failed(self, reason: str, target: str | None = None) -> Move:
+        """End the move. With `target`, it has restarted the member, and counts as a failure."""
+        move, failures = self._move, dict(self._move.failures)
+        if target is not None and not move.requested:
+            failures[move.component] = [*failures.get(move.component, []), target]
+        message = f"cannot move {move.member}: {reason}"
+        return replace(move, phase="Failed", message=message, failures=failures)
+
+    def _check_wanted(self) -> None:
+        assert self._pod is not None
+        move, context = self._move, self._context
+        if move.requested and requested_machine(self._pod) is None:
+            raise _Refused("the request was withdrawn")
+        if not move.requested and not context.spec.healing.after_seconds:
+            raise _Refused("spec.healing.afterSeconds is 0")
+        if not move.requested and move.member not in self._component.crowded:
+            raise _Refused("the other members have left its machine")
+        if context.now > move.started + PREPARE_S:
+            raise _Refused(f"timed out after {PREPARE_S} s: {move.message}")
+
+    async def _probe(self) -> Move:
+        context, move, probe = self._context, self._move, _helper(self._context)
+        volume = await volume_of(self._kube, self._pvc)
+        if self._pvc is None or volume is None:
+            raise _Refused("it has no volume yet")
+        if probe is None:
+            if not await self._is_primary() and (why := await reason_to_stay(context, move.member)):
+                raise _Refused(why)
+            probe = probe_pod(
+                context.ref,
+                self._component.stateful_set,
+                terms_for(await self._candidates()),
+                [] if volume.is_local else volume.terms,
+                # The probe must not use up a volume that an administrator has prepared.
+                with_volume=volume.is_local and volume.is_provisioned,
+            )
+            await self._kube.create(PODS, context.ref.namespace, probe)
+        elif pod_ready(probe):
+            pvc_uid = self._pvc["metadata"]["uid"] if volume.is_local else ""
+            return replace(move, target=probe["spec"]["nodeName"], pvc_uid=pvc_uid)
+        elif context.now > move.started + SCHEDULE_S:
+            problem = f"no free machine can run it: {describe_pod(probe)[0] or 'still starting'}"
+            if unschedulable(probe):
+                raise _Refused(problem)
+            return replace(move, message=problem)
+        return move
+
+    async def _candidates(self) -> list[str]:
+        assert self._pod is not None
+        move, component = self._move, self._component
+        machines = await usable_machines(self._kube, component.stateful_set)
+        if named := requested_machine(self._pod):
+            if named == move.source:
+                raise _Refused(f"it is already on {named}")
+            if named not in machines:
+                raise _Refused(f"{named[:253]} is not a ready Node that accepts this pod")
+            return [named]
+        excluded = [move.source, *([] if move.requested else move.failures.get(component.name, []))]
+        if free := [each for each in machines if component.is_free(each) and each not in excluded]:
+            return free
+        raise _Refused("no machine is free. Add one, or name one with kubectl dss move --to")
+
+    async def _guide(self) -> str:
+        """Replace the probe with the guide. Return what is awaited, or "" once the guide runs."""
+        context, helper = self._context, _helper(self._context)
+        if helper is None:
+            await self._create_guide()
+        elif not is_guide(helper):
+            await _delete_helper(context, self._kube)
+        elif pod_ready(helper):
+            return ""
+        return f"preparing {self._move.target}"
+
+    async def _create_guide(self) -> None:
+        ref, live = self._context.ref, self._component.stateful_set
+        try:
+            await self._kube.create(PODS, ref.namespace, guide_pod(ref, live, self._move))
+        except ApiError as error:
+            if error.status != HTTPStatus.FORBIDDEN:
+                raise
+            # A LimitRange may refuse so small a pod, but it accepts the member's resources.
+            guide = guide_pod(ref, live, self._move, small=False)
+            await self._kube.create(PODS, ref.namespace, guide)
+
+    async def _is_primary(self) -> bool:
+        pair = newest_report(await self._context.poll())
+        is_replicated = pair is not None and pair.state == "replicated"
+        return is_replicated and serving_primary(pair) == self._move.member
+
+    async def _release(self, new_context: Callable[[], ReconcileContext]) -> str:
+        """Evict the member and delete its local volume, if that is safe. Return the progress."""
+        context, move = self._context, self._move
+        if move.target not in await self._candidates():
+            raise _Refused(f"{move.target} is no longer free")
+        if not move.requested and (problem := await cluster_problem(context)):
+            return problem
+        if await self._is_primary():
+            context.findings.members_changed = True
+            problem = await switch_over(context, self._nodes, other_server(move.member))
+            return problem or "making it the standby"
+        if problem := await reason_to_stay(context, move.member):
+            return problem
+        # The eviction comes first: it can be refused, and unlike the deletion it can be undone.
+        context.findings.members_changed = True
+        await self._kube.evict(context.ref.namespace, self._name, move.pod_uid)
+        if move.pvc_uid and not await reason_to_stay(new_context(), move.member):
+            pvc = f"data-{self._name}"
+            await self._kube.delete(PVCS, context.ref.namespace, pvc, uid=move.pvc_uid)
+        return "stopping it"
+
+    async def _rejoin(self) -> Move:
+        move, component, pod = self._move, self._component, self._pod
+        if component.members and move.member not in component.members:
+            raise _Refused("it is no longer a member")
+        machine = component.machines.get(move.member)
+        if pod is None or not machine or pod["metadata"].get("deletionTimestamp"):
+            return replace(move, message="waiting for its new pod")
+        if self._pvc and self._pvc["metadata"]["uid"] == move.pvc_uid:
+            return replace(move, message=await self._unblock_deletion(pod))
+        await _delete_helper(self._context, self._kube)
+        if problem := await component.problem():
+            return replace(move, message=f"it is rejoining on {machine}: {problem}")
+        if machine != move.target and (machine == move.source or move.member in component.crowded):
+            is_usable = move.target in await usable_machines(self._kube, component.stateful_set)
+            reason = f"the scheduler chose {machine}, not {move.target}"
+            return self._failed(reason, move.target if is_usable else "")
+        message = f"moved {move.member} from {move.source} to {machine}"
+        return replace(move, phase="Succeeded", message=message)
+
+    async def _unblock_deletion(self, pod: Object) -> str:
+        """Remove a pod that was created just before its PVC's deletion, and so holds it up."""
+        context, uid = self._context, pod["metadata"]["uid"]
+        if problem := await reason_to_stay(context, self._move.member):
+            return problem
+        context.findings.members_changed = True
+        await self._kube.evict(context.ref.namespace, self._name, uid)
+        return "stopping it"
+
+
+def _is_live(obj: Object | None, uid: str) -> bool:
+    meta = obj["metadata"] if obj else {}
+    return meta.get("uid") == uid and not meta.get("deletionTimestamp")
+
+
+def _helper(context: ReconcileContext) -> Object | None:
+    """Return the probe or the guide, whichever exists."""
+    pod = context.observed.pods.get(f"{context.ref.name}-{MOVE}")
+    return pod if pod and owner_uid(pod) == context.ref.uid else None
+
+
+async def _delete_helper(context: ReconcileContext, kube: Kube) -> bool:
+    """Delete the probe or the guide. Return False if there was none."""
+    if pod := _helper(context):
+        name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
+        await kube.delete(PODS, context.ref.namespace, name, uid=uid, immediate=True)
+    return pod is not None
