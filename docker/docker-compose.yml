@@ -177,6 +177,17 @@ services:
     extends: {file: settings-guard.yml, service: "settings${REDIS_PASSWORD:+-present}"}
     image: prom/prometheus:v2.53.3
     user: "65534:65534"
+    # Prometheus reads no variables, so it discovers the Alertmanagers in a file.
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        urls=$$(echo "$$PROMETHEUS_ALERTMANAGERS" | sed -E 's/[^, ]+/"&"/g')
+        echo "- targets: [$$urls]" > /tmp/alertmanagers.yml
+        exec /bin/prometheus "$$@"
+      - prometheus
+    environment:
+      PROMETHEUS_ALERTMANAGERS: "${PROMETHEUS_ALERTMANAGERS-}"
     command:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus

@@ -176,7 +176,7 @@ spec:
                 default: 3600
               resources:
                 type: object
-                description: Container resources. Empty requests or limits use the operator's defaults.
+                description: Container resources. A request or limit that is not named keeps its default.
                 properties:
                   requests:
                     type: object

@@ -40,3 +40,24 @@ scrape_configs:
     - __address__
     regex: ([^:]+):.*
     target_label: node
+alerting:
+  alertmanagers:
+  - file_sd_configs:
+    - files:
+      - /tmp/alertmanagers.yml
+    relabel_configs:
+    - source_labels:
+      - __address__
+      regex: (https?)://([^/]+)(.*?)/*
+      target_label: __scheme__
+      replacement: $1
+    - source_labels:
+      - __address__
+      regex: (https?)://([^/]+)(.*?)/*
+      target_label: __alerts_path__
+      replacement: $3/api/v2/alerts
+    - source_labels:
+      - __address__
+      regex: (https?)://([^/]+)(.*?)/*
+      target_label: __address__
+      replacement: $2

@@ -88,6 +88,7 @@ spec:
         annotations: {}
         loadBalancerSourceRanges: []
       podTemplate: {}
+      alertmanagers: []
     grafana:
       enabled: true
       image: grafana/grafana:12.4.15

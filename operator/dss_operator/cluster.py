@@ -29,8 +29,10 @@ from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem
 from dss.config.variables import TEST_MODES
 from dss.deploy.kube import ClusterRef
-from dss.deploy.kube.restore import predates_session_token
+from dss.deploy.kube.pods import without_memory_limit
+from dss.deploy.kube.restore import predates_session_token, restore_containers
 from dss.deploy.kube.secrets import with_reclaim_policy
+from dss.deploy.kube.spec_warnings import spec_warnings
 from dss.remediation import Record
 from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
@@ -406,6 +408,8 @@ class ClusterReconciler:
             polled = True
             return self._sampler.statuses
 
+        live = (*observed.owned.values(), *observed.pods.values())
+        restoring = restore_containers(live)
         ref = ClusterRef(
             name=self.name,
             namespace=self.namespace,
@@ -416,9 +420,9 @@ class ClusterReconciler:
             restarted_at=resource.annotations.get(RESTARTED_AT, ""),
             secret_rotation=resource.annotations.get(ROTATE_CLUSTER_SECRET, ""),
             redis_stage=current_stage(resource, observed),
-            restore_predates_token=predates_session_token(
-                (*observed.owned.values(), *observed.pods.values())
-            ),
+            restore_predates_token=predates_session_token(restoring),
+            restore_in_use=bool(restoring),
+            without_memory_limit=without_memory_limit(resource.spec, live),
             unavailable=max_unavailable(
                 self.name, with_current_members(resource.spec, observed), observed, wall
             ),
@@ -433,7 +437,7 @@ class ClusterReconciler:
             poll=poll,
             token=self._secrets.operator_token,
             now=wall,
-            findings=Findings(),
+            findings=Findings(warnings=spec_warnings(resource.spec, ref)),
         )
 
     async def _roll(self, context: ReconcileContext) -> None:

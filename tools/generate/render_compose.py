@@ -21,7 +21,7 @@ from dss.deploy.model import (
     Member,
     ensure_valid,
 )
-from dss.deploy.monitoring.render_prometheus import HEADER
+from dss.deploy.monitoring.render_prometheus import ALERTMANAGERS_FILE, HEADER
 
 GUARD_FILE: Final = "settings-guard.yml"
 
@@ -139,6 +139,17 @@ _SUPPORT: Final = """\
     extends: {redis_guard}
     image: {prometheus}
     user: "65534:65534"
+    # Prometheus reads no variables, so it discovers the Alertmanagers in a file.
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        urls=$$(echo "$$PROMETHEUS_ALERTMANAGERS" | sed -E 's/[^, ]+/"&"/g')
+        echo "- targets: [$$urls]" > {alertmanagers}
+        exec /bin/prometheus "$$@"
+      - prometheus
+    environment:
+      PROMETHEUS_ALERTMANAGERS: "${{PROMETHEUS_ALERTMANAGERS-}}"
     command:
       - --config.file=/etc/prometheus/prometheus.yml
 {prometheus_storage}
@@ -287,6 +298,7 @@ def render_compose(cluster: DSSCluster) -> str:
         policy=_setting("REDIS_MAXMEMORY_POLICY"),
         redis_limit=_setting("REDIS_CONTAINER_MIB"),
         prometheus=cluster.monitoring.prometheus.image,
+        alertmanagers=ALERTMANAGERS_FILE,
         grafana=cluster.monitoring.grafana.image,
         prometheus_port=PROMETHEUS_PORT,
         prometheus_storage=_PROMETHEUS_STORAGE,

@@ -109,7 +109,7 @@ _SECTIONS = (
     (
         "stack",
         "Compose stack settings",
-        "These settings configure the Compose stack's Redis and Grafana.",
+        "These settings configure the Compose stack's Redis, Prometheus and Grafana.",
     ),
 )
 

@@ -37,6 +37,13 @@ spec:
           message: 'spec.redis.maxmemoryMiB cannot shrink: Redis loads its whole data set at startup; put the old value back'
           reason: FieldValueForbidden
           fieldPath: .spec.redis.maxmemoryMiB
+        - rule: (!('memory' in self.spec.redis.resources.limits) || quantity(string(self.spec.redis.resources.limits['memory'])).asApproximateFloat() >= double(self.spec.redis.maxmemoryMiB) * 2097152.0 || quantity(string(self.spec.redis.resources.limits['memory'])).asApproximateFloat() * 2.0 >= quantity(self.spec.redis.storage.size).asApproximateFloat()) || !(!('memory' in oldSelf.spec.redis.resources.limits) || quantity(string(oldSelf.spec.redis.resources.limits['memory'])).asApproximateFloat() >= double(oldSelf.spec.redis.maxmemoryMiB) * 2097152.0 || quantity(string(oldSelf.spec.redis.resources.limits['memory'])).asApproximateFloat() * 2.0 >= quantity(oldSelf.spec.redis.storage.size).asApproximateFloat()) || !self.spec.redis.enabled
+          message: 'spec.redis.resources.limits: expected at least twice maxmemoryMiB of memory: Redis would be OOM-killed; raise the limit, or put the old value back'
+          fieldPath: .spec.redis.resources.limits
+        - rule: self.spec.restoreFrom == oldSelf.spec.restoreFrom || (self.spec.restoreFrom.path == '' && has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && c.reason != 'Forming'))
+          message: 'spec.restoreFrom cannot change: only a new cluster can be restored, and only a ready one can drop the field; put the old value back'
+          reason: FieldValueForbidden
+          fieldPath: .spec.restoreFrom
         - rule: '!quantity(self.spec.lock.storage.size).isLessThan(quantity(oldSelf.spec.lock.storage.size)) || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == ''Ready'' && c.reason != ''Forming'')) || oldSelf.status.conditions.exists(c, c.reason in [''ApplyRefused'', ''Growing''])'
           message: 'spec.lock.storage.size cannot shrink: volumes only grow; put the old value back'
           reason: FieldValueForbidden
@@ -169,7 +176,7 @@ spec:
                       storageClassName: ''
                   resources:
                     type: object
-                    description: Container resources. Empty requests or limits use the operator's defaults.
+                    description: Container resources. A request or limit that is not named keeps its default.
                     properties:
                       requests:
                         type: object
@@ -327,7 +334,7 @@ spec:
                       storageClassName: ''
                   resources:
                     type: object
-                    description: Container resources. Empty requests or limits use the operator's defaults.
+                    description: Container resources. A request or limit that is not named keeps its default.
                     properties:
                       requests:
                         type: object
@@ -496,7 +503,7 @@ spec:
                       storageClassName: ''
                   resources:
                     type: object
-                    description: Container resources. Empty requests or limits use the operator's defaults.
+                    description: Container resources. A request or limit that is not named keeps its default.
                     properties:
                       requests:
                         type: object
@@ -637,7 +644,7 @@ spec:
                       storageClassName: ''
                   resources:
                     type: object
-                    description: Container resources. Empty requests or limits use the operator's defaults.
+                    description: Container resources. A request or limit that is not named keeps its default.
                     properties:
                       requests:
                         type: object
@@ -715,7 +722,7 @@ spec:
                     format: int64
                     minimum: 32
                     maximum: 65536
-                    description: The managed Redis's maxmemory, in MiB, capped at a quarter of storage.size. It can only grow.
+                    description: The managed Redis's maxmemory, in MiB, capped at a quarter of storage.size and at half of the memory limit. It can only grow.
                     default: 256
                   maxmemoryPolicy:
                     type: string
@@ -813,7 +820,7 @@ spec:
                           storageClassName: ''
                       resources:
                         type: object
-                        description: Container resources. Empty requests or limits use the operator's defaults.
+                        description: Container resources. A request or limit that is not named keeps its default.
                         properties:
                           requests:
                             type: object
@@ -891,6 +898,49 @@ spec:
                         description: A partial pod template, which is merged into the operator's. The container name main stands for the pod's own container.
                         x-kubernetes-preserve-unknown-fields: true
                         default: {}
+                      alertmanagers:
+                        type: array
+                        x-kubernetes-list-type: atomic
+                        maxItems: 8
+                        items:
+                          type: object
+                          description: One Alertmanager instance.
+                          required:
+                          - url
+                          properties:
+                            url:
+                              type: string
+                              maxLength: 512
+                              x-kubernetes-validations:
+                              - rule: self.matches(r'^https?://([-._A-Za-z0-9]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?(/[-./\w]*)?$')
+                                message: 'spec.monitoring.prometheus.alertmanagers.url: expected a URL like http://alertmanager:9093, without a password'
+                              description: The base URL, such as http://alertmanager.monitoring.svc:9093.
+                            caSecretName:
+                              type: string
+                              maxLength: 253
+                              x-kubernetes-validations:
+                              - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                                message: 'spec.monitoring.prometheus.alertmanagers.caSecretName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                              description: A Secret whose ca.crt verifies the server. Empty means public CAs.
+                              default: ''
+                            secretName:
+                              type: string
+                              maxLength: 253
+                              x-kubernetes-validations:
+                              - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                                message: 'spec.monitoring.prometheus.alertmanagers.secretName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                              description: A Secret with the key password if username is set, or else token.
+                              default: ''
+                            username:
+                              type: string
+                              maxLength: 256
+                              description: The user for basic authentication.
+                              default: ''
+                          x-kubernetes-validations:
+                          - rule: (self.username == '' || self.secretName != '') && (self.caSecretName == '' || self.url.startsWith('https'))
+                            message: 'spec.monitoring.prometheus.alertmanagers: expected secretName with username, and an https:// URL with caSecretName'
+                        description: The Alertmanagers, each of which receives every alert.
+                        default: []
                     default:
                       enabled: true
                       image: prom/prometheus:v2.53.3
@@ -905,6 +955,7 @@ spec:
                         annotations: {}
                         loadBalancerSourceRanges: []
                       podTemplate: {}
+                      alertmanagers: []
                   grafana:
                     type: object
                     description: A Grafana server with the DSS dashboards, which query this cluster's Prometheus.
@@ -923,7 +974,7 @@ spec:
                         default: grafana/grafana:12.4.15
                       resources:
                         type: object
-                        description: Container resources. Empty requests or limits use the operator's defaults.
+                        description: Container resources. A request or limit that is not named keeps its default.
                         properties:
                           requests:
                             type: object
@@ -1035,6 +1086,7 @@ spec:
                       annotations: {}
                       loadBalancerSourceRanges: []
                     podTemplate: {}
+                    alertmanagers: []
                   grafana:
                     enabled: true
                     image: grafana/grafana:12.4.15
@@ -2168,7 +2220,7 @@ spec:
                 default: Retain
               restoreFrom:
                 type: object
-                description: The backup to initialize a new cluster from. Immutable.
+                description: The backup to initialize a new cluster from. It can be removed once the cluster is ready.
                 properties:
                   claimName:
                     type: string
@@ -2239,9 +2291,6 @@ spec:
                 x-kubernetes-validations:
                 - rule: '(self.claimName != '''' ? 1 : 0) + (self.s3.bucket != '''' ? 1 : 0) == (self.path != '''' ? 1 : 0)'
                   message: 'spec.restoreFrom: expected the path of one backup, with either claimName or s3.bucket'
-                - rule: self == oldSelf
-                  message: 'spec.restoreFrom cannot change: only a new cluster can be restored; put the old value back'
-                  reason: FieldValueForbidden
                 default:
                   claimName: ''
                   s3:
@@ -2357,6 +2406,7 @@ spec:
                     annotations: {}
                     loadBalancerSourceRanges: []
                   podTemplate: {}
+                  alertmanagers: []
                 grafana:
                   enabled: true
                   image: grafana/grafana:12.4.15
@@ -2453,7 +2503,7 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: 'The condition type: Ready, Progressing, Degraded, ElectionStuck, MonitoringReady, Spread, or Restored with spec.restoreFrom.'
+                      description: 'The condition type: Ready, Progressing, Degraded, ElectionStuck, MonitoringReady, Spread, SpecWarning, or Restored with spec.restoreFrom.'
                     status:
                       type: string
                       description: Whether the condition is true.
@@ -3008,7 +3058,7 @@ spec:
                 default: 3600
               resources:
                 type: object
-                description: Container resources. Empty requests or limits use the operator's defaults.
+                description: Container resources. A request or limit that is not named keeps its default.
                 properties:
                   requests:
                     type: object

@@ -71,6 +71,10 @@ class Variable(msgspec.Struct, frozen=True, kw_only=True):
     field: str = ""
 
 
+ALERTMANAGER_URL: Final = r"https?://([-._A-Za-z0-9]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?(/[-./\w]*)?"
+_ALERTMANAGERS: Final = "comma-separated http:// or https:// URLs without passwords"
+
+
 def _integer(low: int, high: int) -> Callable[[str], int]:
     def parse(text: str) -> int:
         if not re.fullmatch(r"[+-]?[0-9]{1,18}", text):
@@ -384,6 +388,12 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         expected=f"{2 * REDIS_MIB_MIN} to {2 * MEMORY_MIB_MAX}",
         description="The memory limit of the Redis container. Must be at least twice "
         "REDIS_MAXMEMORY_MIB.",
+    ),
+    Variable(
+        name="PROMETHEUS_ALERTMANAGERS", scope="stack", default="", expected=_ALERTMANAGERS,
+        parse=_pattern(f"{ALERTMANAGER_URL}(, *{ALERTMANAGER_URL})*", _ALERTMANAGERS, secret=True),
+        example="http://alertmanager.example.com:9093",
+        description="The Alertmanagers to which Prometheus sends every alert.",
     ),
     Variable(
         name="GRAFANA_ADMIN_USER", scope="stack", default="admin",

@@ -111,7 +111,11 @@ class DSSCluster(SpecSection, frozen=True, kw_only=True):
         ),
     ] = "Retain"
     restore_from: Annotated[
-        BackupLocation, Meta(description="The backup to initialize a new cluster from. Immutable.")
+        BackupLocation,
+        Meta(
+            description="The backup to initialize a new cluster from. It can be removed "
+            "once the cluster is ready."
+        ),
     ] = msgspec.field(default=BackupLocation(), name="restoreFrom")
     pod_template: PodTemplate = msgspec.field(default_factory=dict)
     policies: PoliciesSpec = PoliciesSpec()

@@ -22,7 +22,7 @@ from dss.base.limits import (
     SCOPE_PREFIXES_MAX,
 )
 from dss.config.scopes import ACTION_PATTERNS
-from dss.config.variables import REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
+from dss.config.variables import ALERTMANAGER_URL, REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
 
 REDIS_IMAGE: Final = "redis:7.2.15-bookworm"
 PROMETHEUS_IMAGE: Final = "prom/prometheus:v2.53.3"
@@ -140,7 +140,7 @@ class ServiceSpec(SpecSection, frozen=True, kw_only=True):
 
 
 class ResourcesSpec(SpecSection, frozen=True, kw_only=True):
-    """Container resources. Empty requests or limits use the operator's defaults."""
+    """Container resources. A request or limit that is not named keeps its default."""
 
     requests: Annotated[Amounts, Meta(description="The container's resource requests.")] = {}
     limits: Annotated[
@@ -295,7 +295,7 @@ class RedisSpec(SpecSection, frozen=True, kw_only=True):
             ge=REDIS_MIB_MIN,
             le=MEMORY_MIB_MAX,
             description="The managed Redis's maxmemory, in MiB, capped at a quarter of "
-            "storage.size. It can only grow.",
+            "storage.size and at half of the memory limit. It can only grow.",
         ),
     ] = msgspec.field(default=REDIS_MIB, name="maxmemoryMiB")
     maxmemory_policy: Annotated[
@@ -316,6 +316,31 @@ class RedisSpec(SpecSection, frozen=True, kw_only=True):
     pod_template: PodTemplate = {}
 
 
+class AlertmanagerSpec(SpecSection, frozen=True, kw_only=True):
+    """One Alertmanager instance."""
+
+    url: Annotated[
+        str,
+        Meta(
+            max_length=512,
+            pattern=f"^{ALERTMANAGER_URL}$",
+            description="The base URL, such as http://alertmanager.monitoring.svc:9093.",
+            extra={"message": "a URL like http://alertmanager:9093, without a password"},
+        ),
+    ]
+    ca_secret_name: Annotated[
+        Name,
+        Meta(description="A Secret whose ca.crt verifies the server. Empty means public CAs."),
+    ] = ""
+    secret_name: Annotated[
+        Name,
+        Meta(description="A Secret with the key password if username is set, or else token."),
+    ] = ""
+    username: Annotated[
+        str, Meta(max_length=256, description="The user for basic authentication.")
+    ] = ""
+
+
 class PrometheusSpec(SpecSection, frozen=True, kw_only=True):
     """A Prometheus server that scrapes this cluster's nodes and evaluates the alert rules."""
 
@@ -327,6 +352,10 @@ class PrometheusSpec(SpecSection, frozen=True, kw_only=True):
     resources: ResourcesSpec = ResourcesSpec()
     service: ServiceSpec = ServiceSpec()
     pod_template: PodTemplate = {}
+    alertmanagers: Annotated[
+        list[AlertmanagerSpec],
+        Meta(max_length=8, description="The Alertmanagers, each of which receives every alert."),
+    ] = []
 
 
 class GrafanaSpec(SpecSection, frozen=True, kw_only=True):

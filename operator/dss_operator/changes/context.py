@@ -24,6 +24,8 @@ class Findings(msgspec.Struct, kw_only=True):
     in_progress: list[tuple[str, str]] = []
     """The changes in progress, as (reason, message) for the Progressing condition."""
     refused: list[str] = []
+    warnings: list[str] = []
+    """The settings that are accepted, but should be corrected."""
     degraded: list[tuple[str, str]] = []
     """The problems found, as (reason, message) for the Degraded condition."""
     lost_machines: set[str] = set()

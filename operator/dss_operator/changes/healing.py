@@ -4,7 +4,7 @@ A PVC is deleted only after `spec.healing.afterSeconds`, and only if other membe
 For all that time, either its machine was gone (machines.py) and its pod unschedulable, or its node
 refused it as reverted. In every other case the operator keeps the volume and reports what to do. A
 member whose PVC was deleted starts with an empty volume, and rejoins the cluster through member
-replacement (replacement.py).
+replacement (replacement.py). Prometheus gets a new volume too, and loses its history.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from dss.deploy.kube.pods import CONFIG_CHECKSUM, RESTARTED_AT, without_spreading
+from dss.deploy.kube.restore import without_restore
 from dss_operator.changes.rollout import (
     REVISION,
     generation_unobserved,
@@ -108,9 +109,13 @@ def _needs_restart(old_template: Object, newest: Object) -> bool:
 
 
 def _restart_fields(template: Object) -> tuple[Any, ...]:
-    """Return the parts of a pod template whose change requires a restart."""
+    """Return the parts of a pod template whose change requires a restart.
+
+    The restore init container changes on its own only by being removed, once it has no more work.
+    """
     notes = template["metadata"].get("annotations") or {}
-    return without_spreading(template["spec"]), [notes.get(name) for name in RESTART_ANNOTATIONS]
+    spec = without_restore(without_spreading(template["spec"]))
+    return spec, [notes.get(name) for name in RESTART_ANNOTATIONS]
 
 
 def _patch(old_template: Object, newest: Object, revision: str) -> Object:

@@ -34,6 +34,7 @@ from dss.deploy.kube.move import (
     terms_for,
 )
 from dss_operator.changes.context import ReconcileContext
+from dss_operator.changes.healing import reason_data_is_needed
 from dss_operator.changes.machines import machine_of_volume, usable_machines, volume_of
 from dss_operator.changes.moves import (
     COMPONENTS,
@@ -55,7 +56,7 @@ from dss_operator.state import Object, owner_uid
 SCHEDULE_S: Final = 60.0
 """How long the probe may be unschedulable. It always is until Kubernetes has created its PVC."""
 RETRY_S: Final = 600.0
-"""The backoff before a machine that could not run the probe is tried again."""
+"""The backoff after an automatic move has failed."""
 
 
 class _Refused(Exception):
@@ -84,7 +85,7 @@ class Mover:
         move = before = recorded_move(peers)
         if move.phase == "Running":
             move = await _MoveStep(context, self._kube, self._nodes, move).take(new_context)
-            if move.phase == "Failed" and not move.target and not move.requested:
+            if move.phase == "Failed" and not move.requested:
                 tried = self._free_since.get(move.component, {})
                 tried.update(dict.fromkeys(tried, context.now + RETRY_S))
         elif not await _delete_helper(context, self._kube):
@@ -147,7 +148,7 @@ class Mover:
             for each in machines
             if component.is_free(each) and each not in failures
         }
-        if len(failures) >= FAILURES_MAX or (any(failures) and not free):
+        if sum(map(bool, failures)) >= FAILURES_MAX or (any(failures) and not free):
             raise _Refused(f"moving a {component.name} pod has failed, so use kubectl dss move")
         if not free:
             raise _Refused("no machine is free")
@@ -155,8 +156,9 @@ class Mover:
             raise _Refused(
                 "the last attempt failed (see the MoveFailed Event), and will be retried"
             )
-        if context.now < min(free.values()) + after_s:
-            raise _Refused(f"a machine must be free for {after_s} s (spec.healing.afterSeconds)")
+        wait_s = after_s * 2 ** len(failures)
+        if context.now < min(free.values()) + wait_s:
+            raise _Refused(f"a machine must be free for {wait_s} s (see spec.healing.afterSeconds)")
         member = await component.next_to_move()
         if problem := await cluster_problem(context) or await reason_to_stay(context, member):
             raise _Refused(problem)
@@ -322,7 +324,9 @@ class _MoveStep:
         # The eviction comes first: it can be refused, and unlike the deletion it can be undone.
         context.findings.members_changed = True
         await self._kube.evict(context.ref.namespace, self._name, move.pod_uid)
-        if move.pvc_uid and not await reason_to_stay(new_context(), move.member):
+        if move.pvc_uid and not await reason_data_is_needed(
+            new_context(), move.component, move.member
+        ):
             pvc = f"data-{self._name}"
             await self._kube.delete(PVCS, context.ref.namespace, pvc, uid=move.pvc_uid)
         return "stopping it"

@@ -11,7 +11,8 @@ Progress:
 
 * While a machine holds more members than their component can lose, and a free machine can run one
   of them, one of them moves. A machine is *free* if it would not then hold too many itself.
-* Each automatic move either reduces that excess, or counts towards `FAILURES_MAX`.
+* An automatic move that restarts a member without reducing that excess doubles the wait for the
+  next one. If the scheduler was the cause, its target is not tried again.
 """
 
 from __future__ import annotations
@@ -20,20 +21,18 @@ from collections import Counter
 from typing import Final
 
 from dss.base.node_problems import CATCH_UP_STUCK, DISK_FULL, DISK_STALLED
-from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.healing import reason_data_is_needed
-from dss_operator.changes.rollout import is_rolling, pods_of, tolerated_failures
+from dss_operator.changes.rollout import is_rolling, pods_of
 from dss_operator.observe.members import groups_of, pod_ready, replicas_of
 from dss_operator.observe.redis_pair import newest_report, serving_primary
 from dss_operator.observe.store_health import PROMOTE
-from dss_operator.plan.last_applied import with_current_members
 from dss_operator.state import Object
 
 COMPONENTS: Final = ("lock", "queue", "redis", "cache")
 """The components whose members can move, the most urgent first."""
 FAILURES_MAX: Final = 3
-"""How many automatic moves may restart a component's members without spreading them."""
+"""How many targets the scheduler may ignore before a component's automatic moves stop."""
 _IMPAIRED: Final = frozenset({CATCH_UP_STUCK, DISK_FULL, DISK_STALLED})
 """The problems with which a ready member cannot be counted on for a quorum."""
 
@@ -50,9 +49,11 @@ class Component:
         self.pods = {m: pod for m in self.members if (pod := pods.get(f"{cluster}-{m}"))}
         self.machines = {m: pod["spec"].get("nodeName", "") for m, pod in self.pods.items()}
         self._counts = Counter(filter(None, self.machines.values()))
-        self._tolerated = len(self.members) - 1
-        if name in ROLES:
-            self._tolerated = tolerated_failures(with_current_members(context.spec, observed), name)
+        self._replicas = len(self.members)
+        if name == "queue":  # the data overrides the spec
+            declared = context.spec.queue.replication_factor
+            self._replicas = context.status.get("queue", {}).get("replicationFactor", declared)
+        self._tolerated = (self._replicas - 1) // (2 if name in ("lock", "queue") else 1)
 
     def pvc(self, member: str) -> Object | None:
         return self._context.observed.pvcs.get(f"data-{self._context.ref.name}-{member}")
@@ -94,10 +95,6 @@ class Component:
             return "" if is_standby_missing else "the Redis pair has no standby"
         if unhealthy := await context.describe_unhealthy(members):
             return unhealthy
-        voters = len(self.members)
-        if self.name == "queue":
-            declared = context.spec.queue.replication_factor
-            voters = context.status.get("queue", {}).get("replicationFactor", declared)
         for member in members:
             for cause in sorted(_IMPAIRED & set((statuses[member].body or {}).get("problems", ()))):
                 return f"{member} reports {cause}"
@@ -105,7 +102,7 @@ class Component:
                 joining = set(group.get("learners") or ())
                 if not group.get("leader"):
                     return f"Raft group {group['group_id']} has no leader"
-                if joining - {without} or len(joining.union(group["voters"])) < voters:
+                if joining - {without} or len(joining.union(group["voters"])) < self._replicas:
                     return f"Raft group {group['group_id']} is still copying its data"
         return ""
 

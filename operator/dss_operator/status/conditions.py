@@ -49,6 +49,7 @@ GOOD: Final[Mapping[str, State]] = {
     "MonitoringReady": "True",
     "Restored": "True",
     "Spread": "True",
+    "SpecWarning": "False",
 }
 LEADERLESS_GRACE_MS: Final = 5_000
 """How long the Ready condition stays True while a Raft group of the lock nodes has no leader.
@@ -83,6 +84,8 @@ def compute(inputs: StatusInputs, now: str) -> dict[str, Any]:
         verdicts["Restored"] = restored
     if placement := spread(inputs):
         verdicts["Spread"] = placement
+    if warnings := inputs.changes.warnings:
+        verdicts["SpecWarning"] = Verdict("True", "UnsafeResources", summarize(warnings))
     settled = verdicts["Progressing"].reason == "Settled"
     if inputs.outcome.refused and (settled or verdicts["Degraded"].reason != "ApplyRefused"):
         # The CRD lets the user revert a volume size only while some condition has this reason.
@@ -331,7 +334,7 @@ def _unschedulable(inputs: StatusInputs) -> list[str]:
 
 
 def _restored(inputs: StatusInputs) -> Verdict | None:
-    """Evaluate the Restored condition, which exists only if `spec.restoreFrom` is set.
+    """Evaluate the Restored condition, which exists only if `spec.restoreFrom` was set.
 
     Once the condition is True or False, it never changes.
     """

@@ -13,7 +13,7 @@ from dss_operator.observe.members import (
     replicas_of,
     unschedulable,
 )
-from dss_operator.state import ever_ready
+from dss_operator.state import ever_ready, previous_condition
 from dss_operator.status.inputs import (
     StatusInputs,
     Verdict,
@@ -141,11 +141,12 @@ def _data_mismatch(inputs: StatusInputs) -> list[tuple[str, str]]:
         "partitions": spec.queue.partitions,
         "replicationFactor": spec.queue.replication_factor,
     }
+    is_restored = spec.restore_from.path or previous_condition(inputs.resource, "Restored")
     differences = [
         f"spec.queue.{key} is {desired[key]}, but the data on the volumes has {value}"
         for key, value in queue_layout(inputs).items()
         # A restored cluster takes its number of partitions from the backup.
-        if value != desired[key] and not (key == "partitions" and spec.restore_from.path)
+        if value != desired[key] and not (key == "partitions" and is_restored)
     ]
     if not differences:
         return []

@@ -157,6 +157,15 @@ INVALID: list[tuple[dict[str, Any], str]] = [
      "weight in body should be greater than or equal to 1"),
     ({"image": ""}, "spec.image in body should be at least 1 chars long"),
     ({"image": "dss node"}, "spec.image: expected an image reference like"),
+    *(
+        ({"monitoring": {"prometheus": {"alertmanagers": [{"url": "https://am"} | given]}}}, text)
+        for given, text in (
+            ({"url": "http://user:password@am"}, "alertmanagers.url: expected a URL"),
+            ({"username": "dss"}, "alertmanagers: expected secretName with username"),
+            ({"secretName": "S"}, "alertmanagers.secretName: expected lower-case"),
+            ({"caSecretName": "S"}, "alertmanagers.caSecretName: expected lower-case"),
+        )
+    ),
     ({"restoreFrom": {"claimName": "b"}}, "spec.restoreFrom: expected the path of one backup"),
     ({"restoreFrom": {"path": "a"}}, "spec.restoreFrom: expected the path of one backup"),
     ({"restoreFrom": {"claimName": "b", "path": "a/../b"}}, "restoreFrom.path: expected a path"),
@@ -192,6 +201,7 @@ INVALID: list[tuple[dict[str, Any], str]] = [
 ]  # fmt: skip
 
 IMMUTABLE: list[tuple[dict[str, Any], str]] = [
+    ({"redis": {"resources": {"limits": {"memory": "511Mi"}}}}, "at least twice maxmemoryMiB"),
     ({"restoreFrom": {"claimName": "b", "path": "a"}}, "spec.restoreFrom cannot change"),
     ({"queue": {"partitions": 64}}, "spec.queue.partitions cannot change: messages would land"),
     ({"queue": {"replicationFactor": 1}}, "spec.queue.replicationFactor cannot change"),

@@ -89,7 +89,21 @@ def test_cluster_never_ready__storage_class_and_size_can_be_corrected(namespace:
     kubectl_ok("-n", namespace, "patch", "dss", "forming", "--type=merge", "-p", patch)
 
 
+def test_redis_limit_was_too_low_already__other_changes_are_accepted(namespace: str) -> None:
+    for policy in ("noeviction", "allkeys-lru"):
+        redis = {"resources": {"limits": {"memory": "128Mi"}}, "maxmemoryPolicy": policy}
+        kubectl_ok("apply", "-f", "-", document=cluster(namespace, {"redis": redis}, "small"))
+
+
+def test_restore_is_unfinished__its_source_cannot_be_removed(namespace: str) -> None:
+    spec = {"restoreFrom": {"claimName": "b", "path": "a"}}
+    kubectl_ok("apply", "-f", "-", document=cluster(namespace, spec, "restoring"))
+    result = kubectl("apply", "-f", "-", document=cluster(namespace, {}, "restoring"))
+    assert "only a ready one can drop" in result.stderr
+
+
 MUTABLE = [
+    {"redis": {"maxmemoryMiB": 4096, "resources": {"limits": {"memory": 2**29}}}},
     {"image": "dss-node:9.9.9"},
     {"lock": {"replicas": 5, "heartbeatMs": 150}},
     {"queue": {"replicas": 5, "storage": {"size": "10Gi"}}},

@@ -1,13 +1,17 @@
-"""Run SDK clients in a pod to generate load while a test changes the cluster."""
+"""Run SDK clients in a pod, or Locust, to generate load while a test changes the cluster."""
 
 import contextlib
+import csv
 import json
+import os
 import subprocess
+import sys
 import time
 from pathlib import Path
 
-from e2e_kubectl import kubectl_command, log
+from e2e_kubectl import ROOT, kubectl_command, log
 from e2e_operator import NODE_IMAGE
+from waiting import wait_until
 
 from dss.deploy.kube.pods import container_security, security_context
 
@@ -65,3 +69,31 @@ def clients(cluster, description):
     for failure in failures[:8]:
         log(f"  {failure}")
     assert (noticed["lost"], len(noticed["gaps"])) == (0, 3)
+
+
+@contextlib.contextmanager
+def locust(cluster, ingress, folder, users):
+    """Run the load test through the ingress during the block. Fail if any request failed."""
+
+    def total():
+        path = folder / "load_stats.csv"
+        rows = csv.DictReader(path.read_text().splitlines() if path.exists() else [])
+        return next((row for row in rows if row["Name"] == "Aggregated"), {})
+
+    env = os.environ | {"DSS_HOST_HEADER": cluster.host, "DSS_TOKEN": cluster.token("client")}
+    command = [
+        sys.executable, "-m", "locust", "-f", "loadtest/load_test_scenarios.py", "--headless",
+        f"--users={users}", "-r", "10", "--host", ingress, f"--csv={folder}/load", "--only-summary",
+    ]  # fmt: skip
+    with subprocess.Popen(command, env=env, cwd=ROOT, stdin=subprocess.DEVNULL) as process:
+        try:
+            wait_until("Locust runs", lambda: int(total().get("Request Count") or 0) >= users)
+            yield
+            assert process.poll() is None, "Locust stopped early"
+            process.terminate()
+            process.wait(120)
+        finally:
+            process.kill()
+    found = total()
+    log(f"Locust: {found['Request Count']} requests, p99 {found['99%']} ms")
+    assert (process.returncode, found["Failure Count"]) == (0, "0")

@@ -98,6 +98,11 @@ def test_mistyped_pvc_corrected__backed_up_and_restored_under_another_name(
     made = wait_for_backup(demo, "once", "Succeeded")["lastSuccessfulBackup"]
     log(f"backed up to a claim: {made['bytes']} bytes, {time.monotonic() - began:.1f} s")
     restore(copy, ledger, PVC | {"path": made["path"]})
+    copy.wait_settled()
+    before = {pod["metadata"]["uid"] for pod in copy.pods().values()}
+    copy.patch({"restoreFrom": None})
+    copy.wait_settled()
+    assert {pod["metadata"]["uid"] for pod in copy.pods().values()} == before
 
 
 @full

@@ -7,10 +7,10 @@ import secrets
 import subprocess
 
 import pytest
-from e2e_clients import POD, clients, make_pod
+from e2e_clients import POD, clients, locust, make_pod
 from e2e_dss import ROLES, Cluster, Ledger, manifest, small_spec
 from e2e_faults import full, require_env
-from e2e_kubectl import ROOT, KubectlFailed, condition, log
+from e2e_kubectl import ROOT, KubectlFailed, log
 from e2e_operator import NODE_IMAGE
 from waiting import wait_until
 
@@ -19,7 +19,7 @@ from dss.deploy.spec import REDIS_IMAGE
 
 pytestmark = pytest.mark.kube
 
-RELEASED, UNPAIRED = "5fd9fb0", "b578516"
+RELEASED, UNPAIRED, PREVIOUS = "5fd9fb0", "b578516", "d3ef886"
 
 
 @contextlib.contextmanager
@@ -29,7 +29,7 @@ def cluster_with_data(kubectl, name, quota, **spec):
     kubectl.delete_namespace(namespace)
     kubectl.namespace(namespace)
     kubectl("-n", namespace, "create", "quota", "limits", f"--hard={quota}")
-    cluster = Cluster(kubectl, name, namespace)
+    cluster = Cluster(kubectl, name, namespace, spec.get("ingress", {}).get("host", ""))
     cluster.apply(small_spec(lock={}, queue={"partitions": 8}, cache={"capacityMiB": 16}, **spec))
     cluster.wait_settled()
     make_pod(cluster)
@@ -101,6 +101,41 @@ def test_released_cluster__new_operator_restarts_nothing(kubectl, operator):
                     "the new operator has reconciled", lambda: cluster.status().get("featureLevel")
                 )
             assert (uids(cluster), failures) == (before, [])
+
+
+@full
+def test_previous_release__operator_and_nodes_are_upgraded_without_a_client_error(
+    kubectl, operator, tmp_path
+):
+    purpose = "the previous release is upgraded under load"
+    ingress = require_env("E2E_INGRESS", purpose)
+    spec = {
+        "image": require_env("E2E_PREVIOUS_NODE_IMAGE", purpose),
+        "ingress": {"enabled": True, "host": "last.dss.test"},
+        "redis": {"resources": {"limits": {"memory": "300Mi"}}},
+    }
+    crd = subprocess.check_output(["git", "show", f"{PREVIOUS}:manifests/crd.yaml"], cwd=ROOT)
+    with operator.downgraded(require_env("E2E_PREVIOUS_OPERATOR_IMAGE", purpose), "dss-e2e-last"):
+        kubectl("apply", "-f", "-", stdin=crd.decode())
+        with (
+            cluster_with_data(kubectl, "last", "limits.memory=16Gi", **spec) as cluster,
+            locust(cluster, ingress, tmp_path, users=9),
+        ):
+            before, stored = uids(cluster), cluster.resource()["spec"]
+            with clients(cluster, "a new operator") as failures:
+                operator.install()
+                cluster.wait("SpecWarning")
+                cluster.apply(stored)
+            assert (uids(cluster), failures) == (before, [])
+            with clients(cluster, "new nodes") as failures:
+                cluster.apply(stored | {"image": NODE_IMAGE})
+                wait_until(
+                    "the level", lambda: cluster.status()["featureLevel"] == FEATURE_LEVEL, 600
+                )
+            assert ({member["image"] for member in members(cluster)}, failures) == (
+                {NODE_IMAGE},
+                [],
+            )
 
 
 @full
@@ -283,11 +318,6 @@ def test_machine_lost_permanently__its_members_are_replaced_elsewhere(
     def machine(pod):
         return kubectl.get("-n", live_cluster.namespace, "pod", pod)["spec"]["nodeName"]
 
-    def back():
-        if not faults.runs(f"kubelet-{number}"):  # the kubelet exits if containerd is not up yet
-            faults.start(f"kubelet-{number}")
-        return condition(kubectl.get("node", lost), "Ready") == "True"
-
     lost = next(
         m for m in map(machine, ["life-redis-1", *live_cluster.pods("lock")]) if m != machine(POD)
     )
@@ -312,5 +342,5 @@ def test_machine_lost_permanently__its_members_are_replaced_elsewhere(
         assert failures == []
     finally:
         kubectl("taint", "node", lost, f"{taint}-")
-        faults.start(f"containerd-{number}")
-        wait_until("the machine is back", back)
+        live_cluster.patch({"healing": {"afterSeconds": 0}})
+        faults.start_node(kubectl, lost)

@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import csv
-import os
-import subprocess
-import sys
 import time
 import urllib.error
 import urllib.request
@@ -18,9 +14,9 @@ import aiohttp
 import msgspec
 import pytest
 from console_check import check_console
+from e2e_clients import locust
 from e2e_dss import HOST, NAMESPACE, Cluster, retry_until_ok
 from e2e_faults import require_env
-from e2e_kubectl import ROOT, log
 
 from tools.cluster.http import http
 
@@ -188,19 +184,5 @@ async def _idle_stream(
 def test_locust__thirty_seconds_through_the_ingress_zero_failures(
     demo: Cluster, ingress: str, tmp_path: Path
 ) -> None:
-    environment = {**os.environ, "DSS_HOST_HEADER": HOST, "DSS_TOKEN": demo.token("client")}
-    done = subprocess.run(
-        [sys.executable, "-m", "locust", "-f", "loadtest/load_test_scenarios.py", "--headless",
-         "-u", "20", "-r", "10", "-t", "30s", "--host", ingress,
-         "--csv", str(tmp_path / "load"), "--only-summary"],
-        capture_output=True, text=True, timeout=300, env=environment, cwd=ROOT, check=False,
-    )  # fmt: skip
-    print(done.stdout, done.stderr)  # the Locust version decides which one has the table
-    assert done.returncode == 0, done.stdout + done.stderr[-3000:]
-    with open(tmp_path / "load_stats.csv", newline="") as file:
-        rows = {row["Name"]: row for row in csv.DictReader(file)}
-    total = rows["Aggregated"]
-    assert int(total["Failure Count"]) == 0
-    assert int(total["Request Count"]) >= 20, "at least one request per user"
-    log(f"Locust: {total['Request Count']} requests, 0 failures, median "
-        f"{total['Median Response Time']} ms, p99 {total['99%']} ms")  # fmt: skip
+    with locust(demo, ingress, tmp_path, users=20):
+        time.sleep(30)

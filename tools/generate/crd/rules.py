@@ -130,6 +130,17 @@ def _bucket(path: str) -> Schema:
     )
 
 
+def _redis_fits(root: str) -> str:
+    """Return a CEL test that Redis's memory limit is twice its maxmemory, which the volume caps."""
+    redis = f"{root}.spec.redis"
+    limit = f"quantity(string({redis}.resources.limits['memory'])).asApproximateFloat()"
+    return (
+        f"(!('memory' in {redis}.resources.limits) || "
+        f"{limit} >= double({redis}.maxmemoryMiB) * 2097152.0 || "
+        f"{limit} * 2.0 >= quantity({redis}.storage.size).asApproximateFloat())"
+    )
+
+
 ROOT_RULES: Final = [
     _rule(
         f"self.metadata.name.matches('{NAME_PATTERN}')",
@@ -142,6 +153,20 @@ ROOT_RULES: Final = [
         "rule": f"self.spec.redis.maxmemoryMiB >= oldSelf.spec.redis.maxmemoryMiB || !({_SERVED})",
         "message": "spec.redis.maxmemoryMiB cannot shrink: Redis loads its whole data set at "
         "startup; put the old value back",
+    },
+    # Only a change is refused, so that the manifest of an existing cluster can still be applied.
+    _rule(
+        f"{_redis_fits('self')} || !{_redis_fits('oldSelf')} || !self.spec.redis.enabled",
+        "spec.redis.resources.limits: expected at least twice maxmemoryMiB of memory: Redis would "
+        "be OOM-killed; raise the limit, or put the old value back",
+        "spec.redis.resources.limits",
+    ),
+    _immutable_once_ready(
+        "restoreFrom", "only a new cluster can be restored, and only a ready one can drop the field"
+    )
+    | {
+        "rule": "self.spec.restoreFrom == oldSelf.spec.restoreFrom || "
+        f"(self.spec.restoreFrom.path == '' && {_SERVED})"
     },
     *(_grow_only(f"{part}.storage.size") for part in _WITH_VOLUMES),
     *(_storage_class(part) for part in _WITH_VOLUMES),
@@ -243,6 +268,14 @@ RULES: Final[Rules] = {
             "grafana.enabled",
         )
     ],
+    "monitoring.prometheus.alertmanagers[]": [
+        _rule(
+            "(self.username == '' || self.secretName != '') && "
+            "(self.caSecretName == '' || self.url.startsWith('https'))",
+            "spec.monitoring.prometheus.alertmanagers: expected secretName with username, and an "
+            "https:// URL with caSecretName",
+        )
+    ],
     "ingress": [
         _rule(
             "!self.enabled || self.host != ''",
@@ -262,7 +295,6 @@ RULES: Final[Rules] = {
             "(self.path != '' ? 1 : 0)",
             "spec.restoreFrom: expected the path of one backup, with either claimName or s3.bucket",
         ),
-        _immutable("restoreFrom", "only a new cluster can be restored"),
     ],
     "restoreFrom.s3": [_bucket("restoreFrom.s3")],
     "pod.nodeSelector": [

@@ -27,7 +27,8 @@ def _condition() -> Schema:
         "required": ["type", "status", "reason", "message", "lastTransitionTime"],
         "properties": {
             "type": _text(
-                f"The condition type: {', '.join(CONDITIONS)}, Spread, or Restored with "
+                f"The condition type: {', '.join(CONDITIONS)}, Spread, "
+                "SpecWarning, or Restored with "
                 "spec.restoreFrom."
             ),
             "status": _text("Whether the condition is true.")

@@ -42,7 +42,7 @@ from dss.deploy.monitoring.render_prometheus import (
     render_prometheus,
     render_rules,
 )
-from dss.deploy.spec import GRAFANA_IMAGE, PROMETHEUS_IMAGE
+from dss.deploy.spec import GRAFANA_IMAGE, PROMETHEUS_IMAGE, AlertmanagerSpec
 
 PROMETHEUS_UID: Final = 65_534
 GRAFANA_UID: Final = 472
@@ -60,12 +60,44 @@ def prometheus_config_map(cluster: DSSCluster, ref: ClusterRef) -> Object:
     if ref.operator_namespace:
         address = f"{OPERATOR_METRICS}.{ref.operator_namespace}.svc:{OPERATOR_METRICS_PORT}"
         jobs.append(operator_job(address, ref.namespace, ref.name))
+    targets = [
+        _alertmanager(*each) for each in enumerate(cluster.monitoring.prometheus.alertmanagers)
+    ]
     data = {
-        "prometheus.yml": render_prometheus(cluster, jobs=jobs, name=ref.cluster_id),
+        "prometheus.yml": render_prometheus(
+            cluster, jobs=jobs, name=ref.cluster_id, alertmanagers=targets
+        ),
         "rules.yml": render_rules(cluster, operator=bool(ref.operator_namespace)),
     }
     name = resource_name(ref, "prometheus")
     return manifest(ref, "v1", "ConfigMap", name, "prometheus", data=data)
+
+
+def _alertmanager(index: int, spec: AlertmanagerSpec) -> Object:
+    scheme, _, address, *path = spec.url.split("/")
+    config: Object = {
+        "scheme": scheme.removesuffix(":"),
+        "path_prefix": f"/{'/'.join(path)}",
+        "static_configs": [{"targets": [address]}],
+    }
+    for volume, _, key in _alertmanager_secrets(index, spec):
+        file = f"/etc/dss/{volume}/{key}"
+        if key == "password":
+            config["basic_auth"] = {"username": spec.username, "password_file": file}
+        elif key == "token":
+            config["authorization"] = {"credentials_file": file}
+        else:
+            config["tls_config"] = {"ca_file": file}
+    return config
+
+
+def _alertmanager_secrets(index: int, spec: AlertmanagerSpec) -> list[tuple[str, str, str]]:
+    """Return the volume, Secret and key of each file that Prometheus needs for an Alertmanager."""
+    files = [
+        (f"alertmanager-{index}-ca", spec.ca_secret_name, "ca.crt"),
+        (f"alertmanager-{index}-auth", spec.secret_name, "password" if spec.username else "token"),
+    ]
+    return [(volume, secret, key) for volume, secret, key in files if secret]
 
 
 def grafana_config_map(ref: ClusterRef) -> Object:
@@ -83,6 +115,12 @@ def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object
     """Return the Prometheus StatefulSet. It finds nodes by DNS, without the Kubernetes API."""
     spec = cluster.monitoring.prometheus
     name = resource_name(ref, "prometheus")
+    volumes = [config_volume("config", name), *[bundle_volume(ref)] * ref.https]
+    mounts = [mount("config", "/etc/prometheus"), *[tls_mount()] * ref.https]
+    for index, alertmanager in enumerate(spec.alertmanagers):
+        for volume, secret, key in _alertmanager_secrets(index, alertmanager):
+            volumes.append(secret_volume(volume, secret, key))
+            mounts.append(mount(volume, f"/etc/dss/{volume}"))
     workload = Workload(
         component="prometheus",
         replicas=1,
@@ -103,9 +141,9 @@ def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object
             "startupProbe": http_probe("/-/ready", "http", period=2, failures=300),
             "livenessProbe": http_probe("/-/healthy", "http", period=10, failures=6),
             "readinessProbe": http_probe("/-/ready", "http", period=5, failures=3),
-            "volumeMounts": [mount("config", "/etc/prometheus"), *[tls_mount()] * ref.https],
+            "volumeMounts": mounts,
         },
-        volumes=[config_volume("config", name), *[bundle_volume(ref)] * ref.https],
+        volumes=volumes,
         storage=spec.storage,
         data_path="/prometheus",
         grace_seconds=60,

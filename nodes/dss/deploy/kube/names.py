@@ -49,6 +49,8 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
         restore_predates_token: True if an earlier operator created the restore init containers,
             without the S3 session token. Adding the variable would restart the nodes.
         redis_stage: how far the managed Redis has moved towards `spec.redis.replicas`.
+        restore_in_use: True if a pod or pod template has the restore init container.
+        without_memory_limit: the components that an earlier operator created without one.
     """
 
     name: str
@@ -66,6 +68,8 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
     redis_predates_tls: bool = False
     redis_stage: RedisStage = "single"
     restore_predates_token: bool = False
+    restore_in_use: bool = False
+    without_memory_limit: frozenset[str] = frozenset()
 
     @property
     def redis_pods(self) -> int:

@@ -5,7 +5,7 @@ All pods meet the `restricted` Pod Security Standard.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -80,18 +80,41 @@ def container_security() -> Object:
 
 
 def resources(given: ResourcesSpec, requests: Amounts, limits: Amounts) -> Object:
-    """Return a container's resources, using the default `requests` or `limits` where unset.
+    """Return a container's resources, which are `given` merged into the defaults by name.
 
     The defaults are adjusted so that no request exceeds its limit. There is no default CPU limit,
     because throttling delays heartbeats and causes elections.
     """
     requests = {k: min(v, given.limits.get(k, v), key=value_of) for k, v in requests.items()}
     limits = {k: max(v, given.requests.get(k, v), key=value_of) for k, v in limits.items()}
-    parts = {"requests": given.requests or requests, "limits": given.limits or limits}
+    parts = {"requests": requests | given.requests, "limits": limits | given.limits}
     return {
         part: {name: canonical(amount) for name, amount in amounts.items()}
         for part, amounts in parts.items()
     }
+
+
+def without_memory_limit(cluster: DSSCluster, objects: Iterable[Object]) -> frozenset[str]:
+    """Return the components whose live `objects` have no memory limit, and must not get one.
+
+    Release 0.2.0 dropped the default if the spec named another limit. Such a node may hold more
+    data by now than the default would let it load.
+    """
+    limits = {name: part.resources.limits for name, part in cluster.components().items()}
+    affected = {name for name, given in limits.items() if given and "memory" not in given}
+    return frozenset(
+        container["name"]
+        for container in containers_of(objects, "containers")
+        if container["name"] in affected
+        and "memory" not in container.get("resources", {}).get("limits", {})
+    )
+
+
+def containers_of(objects: Iterable[Object], field: str) -> list[Object]:
+    """Return the `containers` or `initContainers` of the pods and StatefulSets among `objects`."""
+    specs = (obj.get("spec") or {} for obj in objects)
+    pods = (spec.get("template", {}).get("spec", spec) for spec in specs)
+    return [container for pod in pods for container in pod.get(field, ())]
 
 
 def with_cpu_limit(cluster: DSSCluster, given: Object) -> Object:
@@ -208,6 +231,8 @@ def _pod_spec(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Objec
         **workload.container,
         "resources": with_cpu_limit(cluster, workload.container["resources"]),
     }
+    if workload.component in ref.without_memory_limit:
+        del container["resources"]["limits"]["memory"]
     container["volumeMounts"] = [
         mount("data", workload.data_path, read_only=False),
         mount("tmp", "/tmp", read_only=False),  # noqa: S108 - a path in the container

@@ -31,6 +31,7 @@ from dss.deploy.kube.pods import (
     secret_volume,
     stateful_set,
 )
+from dss.deploy.kube.quantity import value_of
 from dss.deploy.kube.tls import (
     ANCHORS,
     CERTIFICATE,
@@ -103,6 +104,12 @@ def maxmemory_mib(redis: RedisSpec) -> int:
     return min(
         redis.maxmemory_mib, int(volume[:-2]) * _MIB[volume[-2:]] // VOLUME_TO_MAXMEMORY_RATIO
     )
+
+
+def affordable_mib(redis: RedisSpec) -> int:
+    """Return `maxmemory_mib`, capped at half of the memory limit that the spec sets."""
+    limit, mib = value_of(redis.resources.limits.get("memory", 0)), maxmemory_mib(redis)
+    return min(mib, max(1, int(limit) // 2**21)) if limit else mib
 
 
 def _redis_containers(pod: Object) -> list[Object]:
@@ -204,7 +211,7 @@ def _probes(*, pair: bool, mounts_certificate: bool) -> Object:
 def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
     """Return the Redis StatefulSet, with an append-only file and an fsync on every write."""
     pair = ref.pair_settings
-    mib = maxmemory_mib(cluster.redis)
+    mib = affordable_mib(cluster.redis)
     start = _PAIR_START if pair else _START
     start = start.replace("MAXMEMORY", str(mib)).replace("POLICY", cluster.redis.maxmemory_policy)
     ports = [{"name": "redis", "containerPort": REDIS_PORT, "protocol": "TCP"}]

@@ -1,8 +1,8 @@
 """Render `spec.restoreFrom`: an init container restores each lock and queue node's volume.
 
 The restore is needed only until the cluster first becomes ready, because by then every node has
-loaded the backup. Removing the init container at that point would restart the pods, so it stays in
-the pod template. It reads a ConfigMap that records whether the cluster has ever been ready, and if
+loaded the backup. The init container stays in the pod template until `spec.restoreFrom` is
+removed. It reads a ConfigMap that records whether the cluster has ever been ready, and if
 so exits immediately. A member with an empty volume then gets its data from the other members.
 
 The nodes do not mount the backup's PVC, because most PVCs attach to one machine and would force all
@@ -25,7 +25,14 @@ from dss.deploy.kube.backup import (
 )
 from dss.deploy.kube.names import ClusterRef, Object, manifest, resource_name, service_host
 from dss.deploy.kube.nodes import NODE_UID, SECRET_PATH
-from dss.deploy.kube.pods import Workload, http_probe, mount, secret_volume, stateful_set
+from dss.deploy.kube.pods import (
+    Workload,
+    containers_of,
+    http_probe,
+    mount,
+    secret_volume,
+    stateful_set,
+)
 from dss.deploy.kube.policies import nodes_only_policy
 from dss.deploy.kube.services import http_service
 from dss.deploy.kube.tls import identity_volume, tls_environment, tls_mount
@@ -48,13 +55,15 @@ _COPIED_CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "securityContext"
 
 
 def with_restore(objects: list[Object], cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
-    """Return `objects` extended for `spec.restoreFrom`, or unchanged if that is not set."""
-    if not cluster.restore_from.path:
+    """Return `objects` extended for `spec.restoreFrom`."""
+    if not cluster.restore_from.path and not ref.restore_in_use:
         return objects
     # Pods cannot start without this ConfigMap, so its absence is never read as "nothing to
     # restore".
-    data = {"state": "done" if ref.served else "pending"}
+    data = {"state": "done" if ref.served or not cluster.restore_from.path else "pending"}
     found = [manifest(ref, "v1", "ConfigMap", resource_name(ref, RESTORE), RESTORE, data=data)]
+    if not cluster.restore_from.path:  # a pod runs its init containers again after a reboot
+        return found + objects
     sets = {("StatefulSet", resource_name(ref, role)) for role in RESTORED_ROLES}
     for obj in objects:
         restored = (obj["kind"], obj["metadata"]["name"]) in sets
@@ -62,20 +71,27 @@ def with_restore(objects: list[Object], cluster: DSSCluster, ref: ClusterRef) ->
     return found if ref.served else found + _courier(cluster, ref)
 
 
-def predates_session_token(objects: Iterable[Object]) -> bool:
-    """Return True if live `objects` have restore init containers, but none with a session token.
+def restore_containers(objects: Iterable[Object]) -> list[Object]:
+    """Return the restore init containers of live `objects`.
 
     The objects must include the pods, which outlive a StatefulSet that is being recreated.
     """
-    specs = (obj.get("spec") or {} for obj in objects)
-    pods = (spec.get("template", {}).get("spec", spec) for spec in specs)
-    has_token = [
-        any(variable["name"] == "AWS_SESSION_TOKEN" for variable in container.get("env", ()))
-        for pod in pods
-        for container in pod.get("initContainers", ())
-        if container["name"] == RESTORE
-    ]
-    return bool(has_token) and not any(has_token)
+    return [each for each in containers_of(objects, "initContainers") if each["name"] == RESTORE]
+
+
+def predates_session_token(containers: list[Object]) -> bool:
+    """Return True if there are restore init containers, but none with a session token."""
+    names = {variable["name"] for each in containers for variable in each.get("env", ())}
+    return bool(containers) and "AWS_SESSION_TOKEN" not in names
+
+
+def without_restore(spec: Object) -> Object:
+    """Return a pod spec without the restore init container and its volumes."""
+    names = {"initContainers": (RESTORE,), "volumes": (RESTORE, "s3-ca")}
+    return spec | {
+        field: [each for each in spec.get(field, ()) if each["name"] not in own]
+        for field, own in names.items()
+    }
 
 
 def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) -> Object:

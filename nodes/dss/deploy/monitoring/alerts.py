@@ -606,12 +606,11 @@ ALERTS: Final = (
         summary="the {{ $labels.component }} pods depend on the machine {{ $labels.machine }}",
         meaning="One machine holds a quorum of the component's members, or both Redis servers. If "
         "it fails, the service stops. If its disk is lost too, so is data.",
-        check="`kubectl dss members` shows each member's machine. Check that the other machines "
-        "are schedulable, and have enough free CPU and memory.",
-        action="[Move a member](kubernetes.md#moving-a-member) while the cluster is healthy: "
-        "cordon the machine, delete the member's pod, and uncordon the machine once the member is "
-        "ready elsewhere. With a local volume, delete the member's PVC too. If Kubernetes has only "
-        "one machine, ignore or silence this alert.",
+        check="`kubectl dss members` shows each member's machine. The `Spread` condition in "
+        "`kubectl dss status` says why the operator has not moved a member yet.",
+        action="Add a machine, or free up CPU and memory on one. To skip the operator's wait, "
+        "[move a member](kubernetes.md#moving-a-member) with `kubectl dss move`. If Kubernetes "
+        "has too few machines by design, silence this alert.",
         operator=True,
     ),
     Alert(

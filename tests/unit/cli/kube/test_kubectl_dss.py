@@ -46,6 +46,10 @@ class FakeKubectl:
             ready = {"type": "Ready", "reason": self.state, "message": "its words"}
             status = {"conditions": [ready], "lastSuccessfulBackup": {"path": "p", "bytes": 1}}
             return {"items": self.backups, "status": status}
+        if "configmap" in command:  # the operator finishes a move as soon as it is requested
+            phase = self.state if self.done else "Succeeded"
+            move = {"member": "lock-1", "started": len(self.done), "phase": phase}
+            return {"metadata": {"annotations": {"dss.io/move": json.dumps(move)}}}
         if "secret" in command:
             return {"data": {"admin": "c2VzYW1l"}}
         return {"items": [{"metadata": {"name": "demo-lock-1"}, "status": {"phase": "Running"}}]}
@@ -104,7 +108,9 @@ def test_viewer_token_not_generated_yet__says_when_it_will_be(
     assert "once every node is ready and upgraded" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("words", ["logs locks", "hand-over cache-1", "tokens root", "backup"])
+@pytest.mark.parametrize(
+    "words", ["logs locks", "hand-over cache-1", "tokens root", "move lock-9", "backup"]
+)
 def test_unknown_or_missing_target__is_a_usage_error(kubectl: FakeKubectl, words: str) -> None:
     assert main(words.split()) == 2
     assert kubectl.done == []
@@ -120,6 +126,15 @@ def test_backup__uses_the_destination_of_the_schedule(
     kubectl.state = state
     assert main(["backup", "--wait=0.000001"]) == code
     assert json.loads(kubectl.done[0][1])["spec"] == spec | {"keep": 0}
+
+
+@pytest.mark.parametrize(("state", "code"), [("Succeeded", 0), ("Failed", 1), ("Running", 75)])
+def test_move__annotates_the_pod_and_reports_the_result(
+    kubectl: FakeKubectl, state: str, code: int
+) -> None:
+    kubectl.state = state
+    assert main(["move", "lock-1", "--to=m4", "--wait=0.000001"]) == code
+    assert "pod demo-lock-1 dss.io/move-to=m4" in kubectl.done[0][0]
 
 
 def test_port_forward__works_without_select_and_times_out(monkeypatch: pytest.MonkeyPatch) -> None:

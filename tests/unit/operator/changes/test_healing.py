@@ -51,6 +51,20 @@ async def test_machine_gone__the_volume_is_replaced_after_the_wait(member, machi
     assert len(lab.event_messages("VolumeGivenUp")) == 1
 
 
+@pytest.mark.slow
+@scenario
+async def test_machine_of_prometheus_is_gone__its_volume_is_replaced_after_the_wait():
+    lab = await serving()
+    lab.want(monitoring={"grafana": {"enabled": False}})
+    await lab.converge()
+    lab.pin_volume("prometheus-1")
+    lab.strand("prometheus-1")
+    await lab.run_rounds(3, every_s=890)
+    assert lab.event_messages("VolumeGivenUp") == []
+    await lab.run_rounds(4)
+    assert "demo-prometheus-1 gets a new" in lab.event_messages("VolumeGivenUp")[0]
+
+
 @pytest.mark.parametrize("taint", ["", "disk-pressure", "unschedulable", "out-of-service"])
 @scenario
 async def test_machine_ready__the_volume_is_kept_and_the_scheduler_is_quoted(taint):

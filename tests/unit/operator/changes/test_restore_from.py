@@ -52,6 +52,26 @@ def test_cluster_has_served__nothing_restarts_and_nothing_needs_the_backup(place
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("place", [CLAIM, BUCKET | {"s3": {"bucket": "b", "caSecretName": "ca"}}])
+def test_field_is_removed__nothing_restarts_and_old_pods_keep_their_config(place: Object) -> None:
+    async def scenario() -> None:
+        lab = Lab(restoreFrom=place, monitoring=UNWATCHED, queue={"partitions": 8})
+        await lab.settle()
+        lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].pop("restoreFrom"))
+        await lab.settle()
+        assert not _pod(lab, "lock").get("initContainers")
+        assert (lab.api.evictions, lab.condition("Progressing")[1]) == ([], "Settled")
+        assert lab.condition("Degraded") == ("False", "AsDeclared")
+        assert lab.api.get("configmaps", "demo-restore")["data"] == {"state": "done"}
+        for pod in lab.api.names("pods"):
+            lab.api.remove("pods", pod)
+        await lab.settle()
+        assert not lab.api.has("configmaps", "demo-restore")
+
+    run(scenario())
+
+
 def test_recreated_on_its_volumes_without_the_backup_pvc__gets_ready() -> None:
     async def scenario() -> None:
         lab = Lab(restoreFrom=CLAIM)

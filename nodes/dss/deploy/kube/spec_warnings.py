@@ -1,0 +1,23 @@
+"""Finds the unsafe settings that stay valid, because an earlier release accepted them."""
+
+from __future__ import annotations
+
+from dss.deploy.kube.names import ClusterRef
+from dss.deploy.kube.redis import affordable_mib, maxmemory_mib
+from dss.deploy.model import DSSCluster
+
+
+def spec_warnings(cluster: DSSCluster, ref: ClusterRef) -> list[str]:
+    """Return one message, with the remedy, for each such setting."""
+    warnings = [
+        f"the {component} pods have no memory limit: add one to their resources.limits"
+        for component in sorted(ref.without_memory_limit)
+    ]
+    redis = cluster.redis
+    if redis.enabled and affordable_mib(redis) < maxmemory_mib(redis):
+        warnings.append(
+            f"spec.redis.resources.limits allows only {affordable_mib(redis)} MiB of data. A new "
+            "Redis stores no more, and an older one can be OOM-killed: raise the memory limit to "
+            f"{2 * maxmemory_mib(redis)}Mi"
+        )
+    return warnings

@@ -1,0 +1,54 @@
+"""Partial `resources` keep the other defaults, and unsafe limits cause a warning."""
+
+import pytest
+from changes_lab import scenario, serving
+
+from dss.deploy.kube.redis import get_maxmemory
+
+pytestmark = pytest.mark.slow
+
+
+def pod(lab, member):
+    return lab.api.get("pods", f"demo-{member}")["spec"]
+
+
+def limits(**amounts):
+    return {"resources": {"limits": amounts}}
+
+
+@scenario
+async def test_one_request_and_one_limit__are_merged_into_the_defaults():
+    lab = await serving(queue={"resources": {"requests": {"memory": "1Gi"}, "limits": {"cpu": 2}}})
+    assert pod(lab, "queue-1")["containers"][0]["resources"] == {
+        "requests": {"cpu": "50m", "memory": "1Gi"},
+        "limits": {"cpu": "2", "memory": "1Gi"},
+    }
+    assert lab.event_messages("UnsafeResources") == []
+
+
+@scenario
+async def test_earlier_release_set_no_memory_limit__none_is_imposed_until_the_spec_has_one(
+    monkeypatch,
+):
+    monkeypatch.setattr("dss_operator.cluster.without_memory_limit", lambda *_: {"queue"})
+    lab = await serving(queue=limits(cpu=2))
+    monkeypatch.undo()
+    await lab.run_rounds(4)
+    assert lab.api.evictions == []
+    assert "queue pods have no memory limit" in lab.message("SpecWarning")
+    lab.want(queue=limits(cpu=2, memory="2Gi"))
+    await lab.converge()
+    assert pod(lab, "queue-1")["containers"][0]["resources"]["limits"]["memory"] == "2Gi"
+    assert "SpecWarning" not in str(lab.status)
+
+
+@scenario
+async def test_small_redis_limit__caps_maxmemory_but_never_lowers_it():
+    lab = await serving(redis=limits(memory="128Mi"))
+    assert get_maxmemory(pod(lab, "redis-1")) == 64
+    assert "raise the memory limit to 512Mi" in lab.event_messages("UnsafeResources")[0]
+    for limit, warns in (("512Mi", False), ("300Mi", True)):
+        lab.want(redis=limits(memory=limit))
+        await lab.converge()
+        assert get_maxmemory(pod(lab, "redis-1")) == 256
+        assert ("SpecWarning" in str(lab.status)) == warns
