@@ -57,6 +57,8 @@ REJECTED = (None, "wrong", "expired")
 NAME = "NAME"
 SESSION = {"session": 32 * "0"}
 HOLD = SESSION | {"token": 1}
+HEARTBEAT = {"worker": "w", "framework": "worker", "slots": 1}
+DELIVERY = {"id": "0-1", "deliveries": 1}
 RECEIPT = {"receipt": "0-1-1"}
 BATCH = ["own/first", NAME]
 ON_ANY_NAME = (
@@ -117,6 +119,11 @@ ROUTES = {
     **{f"POST /v1/queues/{{name}}/{op}": ("queue.receive", RECEIPT) for op in SETTLEMENTS},
     "POST /v1/queues/{name}/restore": (ADMIN, msgspec.msgpack.encode({"id": "x"})),
     "POST /v1/queues/{name}/purge": ("queue.manage", None),
+    "GET /v1/queues:workers?queue=NAME": ("queue.describe", None),
+    **{f"GET /v1/queues:{one}?queue=NAME": ("queue.peek", None) for one in ("running", "finished")},
+    "POST /v1/queues/{name}/heartbeat": ("queue.receive", HEARTBEAT),
+    "POST /v1/queues/{name}/interrupt": ("queue.manage", DELIVERY),
+    "POST /v1/queues/{name}/promote": ("queue.manage", {"ids": ["0-1"]}),
     "POST /v1/queues/{name}/withdraw": ("queue.manage", {"id": "0-1"}),
     "POST /v1/queues/{name}/dead/redrive": ("queue.manage", {"all": True}),
     "POST /v1/queues/{name}/dead/drop": ("queue.manage", {"all": True}),
@@ -177,6 +184,9 @@ STREAMS = {
         ("key.stats", "queue.peek", QUEUE | {"key": "a"}),
         *((op, "queue.manage", QUEUE | {"key": "a"}) for op in ("key.change", "key.purge")),
         ("resume", "queue.manage", QUEUE),
+        ("heartbeat", "queue.receive", QUEUE | HEARTBEAT),
+        ("interrupt", "queue.manage", QUEUE | DELIVERY),
+        ("promote", "queue.manage", QUEUE | {"ids": ["0-1"]}),
         ("withdraw", "queue.manage", QUEUE | {"id": "0-1"}),
         *((op, "queue.manage", QUEUE | {"all": True}) for op in ("dead.redrive", "dead.drop")),
         *((op, "queue.manage", QUEUE) for op in ("purge", "queue.delete")),

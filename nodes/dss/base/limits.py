@@ -900,6 +900,18 @@ node also notifies other nodes' long polls of new messages, for at most this man
 """
 DEAD_REASONS_MAX: Final = 200
 """How many groups of dead letters a summary lists. Each can have a reason of 1,024 characters."""
+HEARTBEAT_ITEMS_MAX: Final = 250
+"""How many running tasks, prefetched messages and task names a worker's heartbeat lists."""
+HEARTBEAT_CHARS_MAX: Final = 200
+"""The length of a name, id or reason in a heartbeat, so that the largest one fits in a request."""
+HEARTBEATS_BYTES_MAX: Final = 2 * MIB
+"""The running and prefetched tasks that one node keeps, which is about 15,000. Beyond that, it
+lists workers without their tasks.
+"""
+RECENT_TASKS_MAX: Final = 10
+"""How many successful attempts of a queue are listed, and how many others. It is not a history."""
+TASK_TOTALS_MAX: Final = 5_000
+"""How many (queue, task name) pairs one node counts. It forgets the least recently used."""
 CONSUMERS_MAX: Final = 10_000
 """How many (connection, queue) pairs one node lists as consumers. Each uses memory, and a metrics
 scrape visits them all. Further consumers work, but are not listed or counted.

@@ -293,6 +293,7 @@ class WebSocketConnection(FrameParser):
         "left_bytes",
         "loop",
         "on_partial",
+        "timed_out",
     )
 
     def __init__(
@@ -312,6 +313,7 @@ class WebSocketConnection(FrameParser):
         self._unread_bytes_max = unread_bytes_max
         self._heartbeat_s = heartbeat_s
         self._close_s = close_s
+        self.timed_out = False
         self.left_bytes = 0
         self.on_partial: Callable[[int], None] = _ignore
         self.loop = loop = asyncio.get_running_loop()
@@ -428,6 +430,7 @@ class WebSocketConnection(FrameParser):
             if not self._ignore_input:
                 self._set_timer(self._heartbeat_s / 2, self._check_heartbeat)
         else:
+            self.timed_out = True
             self.abort()
 
 
@@ -445,6 +448,11 @@ class Pongs:
         self._connection = connection
         self._pings = self.echoed = self.progress_reports = 0
         connection.on_pong = self._on_pong
+
+    @property
+    def timed_out(self) -> bool:
+        """True if the connection was aborted because its peer did not respond to a ping."""
+        return self._connection.timed_out
 
     def ping(self) -> int:
         """Send a ping behind all output so far, and return its number."""

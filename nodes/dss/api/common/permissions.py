@@ -144,6 +144,8 @@ QUEUES: Final[Mapping[str, Permission]] = {
     **dict.fromkeys(("resume", "key.change", "key.purge"), _on_queue(QUEUE_MANAGE)),
     **dict.fromkeys(("key.stats", "queue.overrides"), _on_queue(QUEUE_PEEK)),
     "dead.redrive": _redrive,
+    "heartbeat": _on_name(QUEUE_RECEIVE, "queue"),
+    **dict.fromkeys(("interrupt", "promote"), _on_queue(QUEUE_MANAGE)),
 }
 
 

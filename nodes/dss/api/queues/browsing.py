@@ -9,6 +9,8 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from dss.api.queues.schemas import ReceivedMessage
+from dss.api.queues.waiting import Waiting, explain
+from dss.api.queues.workers import RunningTask
 from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
@@ -195,6 +197,12 @@ class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
     set, and waits until they are removed. The pauses are `timed_pause`, `key_paused` and
     `key_timed_pause`, and `indexing` means that the queue is becoming fair. Otherwise absent.
     """
+    waiting: Waiting | None = None
+    """Why the message is not running. Absent for a leased message, unless it is only prefetched."""
+    running: RunningTask | None = None
+    """Where and for how long a leased message has been running, once its worker reports that."""
+    leased_by: str | None = None
+    """The `host:pid` of the worker that holds a leased message. Absent if that is not known."""
 
 
 class PeekedMessages(msgspec.Struct):
@@ -273,6 +281,8 @@ async def list_messages(
     )
     messages, positions = await service.peek(request)
     items = [_render_message(message, render_body) for message in messages]
+    for item, fields in zip(items, await explain(service, queue, messages), strict=True):
+        item |= fields
     cursor = ".".join(message_id(*each) for each in sorted((positions or {}).items()))
     return 200, {"items": items, "next": cursor or None}
 

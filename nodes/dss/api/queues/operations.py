@@ -31,6 +31,7 @@ from dss.api.queues.schemas import (
     render_settled,
 )
 from dss.base.errors import Invalid
+from dss.base.heartbeats import DeliveryId
 from dss.core.machine import Result
 from dss.services.queues.receive.consumers import Consumer
 from dss.services.queues.receive.settlements import Settlements
@@ -53,6 +54,13 @@ class WithdrawRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The ids of several messages. Null if `id` is set."""
     id: Id | None = None
     """The id of one message. Null if `ids` is set."""
+
+
+class PromoteMessagesRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The delayed messages to deliver now."""
+
+    ids: Ids
+    """The ids of the messages."""
 
 
 async def put(
@@ -107,6 +115,20 @@ async def _withdraw(
     return render_settled(await service.management.withdraw(queue, ids), args.id is not None)
 
 
+async def _interrupt(
+    service: QueueService, queue: str, args: DeliveryId, _: BodyRenderer
+) -> Result:
+    await service.get(queue)
+    await service.workers.interrupt(queue, args)
+    return 204, None
+
+
+async def _promote(
+    service: QueueService, queue: str, args: PromoteMessagesRequest, _: BodyRenderer
+) -> Result:
+    return 200, Count(await service.management.promote(queue, args.ids))
+
+
 async def _purge(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
     return 200, Count(await service.management.purge(queue))
 
@@ -142,6 +164,8 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "pause": Operation(controls.PauseRequest, controls.pause),
     "resume": Operation(NoArgs, controls.resume),
     "withdraw": Operation(WithdrawRequest, _withdraw, MESSAGES_WITHDRAWN),
+    "interrupt": Operation(DeliveryId, _interrupt, "task_interrupted"),
+    "promote": Operation(PromoteMessagesRequest, _promote),
     "purge": Operation(NoArgs, _purge, "queue_purged"),
     "peek": Operation(browsing.PeekRequest, browsing.list_messages),
     "dead.list": Operation(browsing.DeadPageRequest, browsing.list_dead),

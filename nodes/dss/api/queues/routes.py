@@ -20,7 +20,7 @@ from dss.api.common.callers import caller_of
 from dss.api.common.problem import result_response
 from dss.api.common.requests import is_disconnected, path_name, read_json, read_query
 from dss.api.common.routes import Handler, Route
-from dss.api.queues import controls
+from dss.api.queues import controls, workers
 from dss.api.queues import operations as queue_operations
 from dss.api.queues import ring as queue_ring
 from dss.api.queues.browsing import (
@@ -37,6 +37,7 @@ from dss.api.queues.operations import (
     OPERATIONS,
     SETTLEMENTS,
     NoArgs,
+    PromoteMessagesRequest,
     WithdrawRequest,
     note_settlement,
 )
@@ -59,6 +60,7 @@ from dss.api.queues.schemas import (
 from dss.api.queues.stream import stream_route
 from dss.api.queues.stream_schemas import SettingsArgs
 from dss.base.client_identity import PROCESS_HEADER, parse_identity
+from dss.base.heartbeats import DeliveryId, Heartbeat, Interruptions
 from dss.config.scopes import (
     QUEUE_CREATE,
     QUEUE_DESCRIBE,
@@ -178,6 +180,10 @@ class _Handlers:
             body.provisional,
         )
         return result_response(200, ReceivedMessages([render_received(one) for one in taken]))
+
+    async def heartbeat(self, request: web.Request) -> web.Response:
+        name, body = path_name(request), await read_json(request, Heartbeat)
+        return result_response(200, await self._service.heartbeat(name, _client(request), body))
 
     def settlement(self, op: str) -> Handler:
         """Return the HTTP handler for `op`, which is ack, nack, reject, release or extend."""
@@ -347,6 +353,23 @@ def routes(service: QueueService) -> list[Route]:
             request=DropDeadRequest, response=Count, errors=write_errors, action=QUEUE_MANAGE,
             summary="Delete dead letters",
         ),
+        Route(
+            method="POST", path=f"{queue}/promote", handler=handlers.operation("promote"),
+            request=PromoteMessagesRequest, response=Count, errors=write_errors,
+            action=QUEUE_MANAGE,
+            summary="End the delay of messages, so that they run now",
+        ),
+        Route(
+            method="POST", path=f"{queue}/interrupt", handler=handlers.operation("interrupt"),
+            request=DeliveryId, status=204, errors=write_errors, action=QUEUE_MANAGE, waits=True,
+            summary="Cancel a running task",
+        ),
+        Route(
+            method="POST", path=f"{queue}/heartbeat", handler=handlers.heartbeat,
+            request=Heartbeat, response=Interruptions, errors=read_errors, action=QUEUE_RECEIVE,
+            summary="Report a worker's slots and tasks",
+        ),
+        *workers.routes(service),
         restore_route(service),
         stream_route(service),
         *queue_ring.routes(service),

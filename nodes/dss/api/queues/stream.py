@@ -45,6 +45,7 @@ from dss.api.queues.schemas import BatchResults, parse_receipts, render_settled
 from dss.api.queues.stream_schemas import (
     SETTLEMENT_ARGS,
     CancelArgs,
+    HeartbeatArgs,
     ReceiveArgs,
     SendArgs,
     SettingsArgs,
@@ -140,6 +141,7 @@ class QueueStream(StreamDispatcher):
             "send": (SendArgs, self._send),
             "receive": (ReceiveArgs, self._receive),
             "cancel": (CancelArgs, self._cancel),
+            "heartbeat": (HeartbeatArgs, self._heartbeat),
             "queue.put": (SettingsArgs, self._put),
             "queue.change": (SettingsArgs, self._change),
             "queue.list": (ListRequest, self._list),
@@ -184,6 +186,13 @@ class QueueStream(StreamDispatcher):
     def _settle(self, op: str, request_id: int, args: Any, size: int) -> bool:
         request = _Request(request_id, parse_receipts(args), args.receipt is not None)
         return self._add_to_batch((op, args.queue, SETTLEMENTS[op].options(args)), request)
+
+    def _heartbeat(self, request_id: int, args: HeartbeatArgs, size: int) -> bool:
+        async def store() -> Result:
+            return 200, await self._service.heartbeat(args.queue, self._client, args)
+
+        check_name(args.queue)
+        return self._respond_later(request_id, store())
 
     def _put(self, request_id: int, args: SettingsArgs, size: int) -> bool:
         check_name(args.queue)

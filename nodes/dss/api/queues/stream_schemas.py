@@ -18,6 +18,7 @@ from dss.api.queues.schemas import (
     with_options,
 )
 from dss.base.errors import Invalid
+from dss.base.heartbeats import Heartbeat
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.core.queues.commands import Message
 from dss.core.queues.receipts import message_id, receipt
@@ -50,6 +51,10 @@ class SendArgs(StreamMessage, forbid_unknown_fields=True, kw_only=True):
 
 
 class ReceiveArgs(ReceiveRequest, forbid_unknown_fields=True, kw_only=True):
+    queue: str
+
+
+class HeartbeatArgs(Heartbeat, kw_only=True):
     queue: str
 
 

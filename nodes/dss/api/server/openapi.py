@@ -23,7 +23,7 @@ from dss.api.common.permissions import ANY_TOKEN
 from dss.api.common.problem import JSON_TYPE, PROBLEM_TYPE
 from dss.api.common.routes import Route
 from dss.api.server.http_admission import is_controlled
-from dss.api.server.reference import cache, cluster, locks, queues
+from dss.api.server.reference import cache, cluster, locks, queues, workers
 from dss.api.server.reference.catalog import routes_by_role
 from dss.api.server.reference.json_schemas import Schema, body_schemas, parameter_schema
 from dss.api.server.reference.model import (
@@ -42,7 +42,13 @@ from dss.api.server.reference.signatures import (
 )
 from dss.config.tokens import VIEWER
 
-OPERATIONS: Final = locks.OPERATIONS | queues.OPERATIONS | cache.OPERATIONS | cluster.OPERATIONS
+OPERATIONS: Final = (
+    locks.OPERATIONS
+    | queues.OPERATIONS
+    | workers.OPERATIONS
+    | cache.OPERATIONS
+    | cluster.OPERATIONS
+)
 """The description of each operation, by method and path, such as `GET /v1/locks`."""
 
 _UNDESCRIBED: Final = OperationDoc("", {})

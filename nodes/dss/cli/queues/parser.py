@@ -68,6 +68,15 @@ _COMMANDS = {
     "cancel": ("tasks:cancel", "cancel a task that is not running",
                "The result of a Worker or Django task becomes a failure, and that of a Celery task "
                "becomes REVOKED. Dramatiq is not notified."),
+    "run-now": ("tasks:run_now", "end the delay of a task or message",
+                "This also ends the backoff before a retry. Limits and pauses still apply."),
+    "interrupt": ("activity:interrupt", "cancel a running task",
+                  "The task is not retried, and its result becomes a failure. `dss queue running` "
+                  "shows which tasks can be interrupted."),
+    "workers": ("activity:workers", "list the workers with their queues and slots", ""),
+    "running": ("activity:running", "list the running tasks with their processes", ""),
+    "finished": ("activity:finished", "show the counts and durations of finished tasks",
+                 "It counts the attempts since the queue nodes started, and lists the latest."),
     "schedules": ("tasks:schedules", "list the schedules of Worker and Django tasks",
                   "A schedule is overdue if no worker has sent its next run."),
     "purge": ("admin:purge", "delete all messages that are not leased",
@@ -94,7 +103,7 @@ def add_queue(commands: Commands) -> None:
                 "prefix", nargs="?", default="", metavar="PREFIX",
                 help="list only the names that start with PREFIX (default: all)",
             )  # fmt: skip
-        elif name in ("stats", "schedules"):
+        elif name in ("stats", "schedules", "workers", "running", "finished"):
             parser.add_argument("queue", nargs="?", metavar="QUEUE",
                                 help="queue name (default: all queues)")  # fmt: skip
         else:
@@ -283,13 +292,14 @@ def _add_admin_arguments(parsers: Parsers) -> None:
     peek.add_argument("--cursor", help="continue a search that has stopped before the end")
     peek.add_argument(
         "--details", action="store_true",
-        help="show each message in full, with the traceback and worker of its last failure",
+        help="show each message in full: where it runs or why it waits, and its last failure",
     )  # fmt: skip
-    parsers["cancel"].add_argument("id", metavar="ID", help="the id of the task or of its message")
-    parsers["cancel"].add_argument(
-        "--by", choices=("task", "message"),
-        help="the kind of ID (default: either, but an ambiguous ID is refused)",
-    )  # fmt: skip
+    for name in ("cancel", "run-now", "interrupt"):
+        parsers[name].add_argument("id", metavar="ID", help="the id of the task or of its message")
+        parsers[name].add_argument(
+            "--by", choices=("task", "message"),
+            help="the kind of ID (default: either, but an ambiguous ID is refused)",
+        )  # fmt: skip
     for name in ("delete", "purge", "drop"):
         add_yes(parsers[name])
     for parser in (peek, redrive, parsers["drop"]):

@@ -90,7 +90,7 @@ def _empty(args: argparse.Namespace, is_dead: bool, is_stopped: bool) -> str:
 
 _HEADER: Final = (
     "id", "state", "cause", "reason", "attempts", "age", "dead for", "key", "task id", "body",
-    "last failure", "throttled by",
+    "last failure", "throttled by", "status",
 )  # fmt: skip
 
 
@@ -100,7 +100,18 @@ def _row(message: Item) -> dict[str, object]:
         row["last failure"] = truncate(reason, _BODY_CHARS)
     if limit := message.get("throttled_by"):
         row["throttled by"] = limit
+    if sys.stdout.isatty() and (status := _status(message)):  # Scripts rely on the last column.
+        row["status"] = truncate(status, 2 * _BODY_CHARS)
     return row
+
+
+def _status(message: Item) -> str | None:
+    """Say where a message runs, or why it does not."""
+    if running := message.get("running"):
+        return f"running in {running['process']} for {duration(running['running_ms'])}"
+    if waiting := message.get("waiting"):
+        return str(waiting["detail"])
+    return f"held by {message['leased_by']}" if "leased_by" in message else None
 
 
 def _dead_row(message: Item) -> dict[str, object]:
@@ -132,7 +143,8 @@ def _cause(message: Item) -> str | None:
 
 
 def _retry_reason(message: Item) -> str | None:
-    return message.get("retry_reason") or _RETRY_CAUSES.get(message.get("retry_cause", ""))
+    reason = message.get("retry_reason") or _RETRY_CAUSES.get(message.get("retry_cause", ""))
+    return reason or (None if "cause" in message else message.get("task", {}).get("error"))
 
 
 def _details(message: Item) -> Iterator[str]:
@@ -141,6 +153,7 @@ def _details(message: Item) -> Iterator[str]:
     facts = {
         "id": message["id"],
         "state": _state(message) if "state" in message else "dead",
+        "status": _status(message),
         "throttled by": message.get("throttled_by"),
         "attempts": message["tries"],
         "age": duration(message["age_ms"]),

@@ -1,4 +1,4 @@
-"""The `dss queue` commands for tasks: cancel them, and list their schedules."""
+"""The `dss queue` commands for tasks: cancel them, run them now, and list their schedules."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NOTIFY_BACKOFF_S: Final = 0.5
 OVERDUE_S: Final = 60.0
 """A schedule is overdue once its next run is this late."""
 _MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
-_RUNNING: Final = "a worker has received it. Wait for the task to end, or stop that worker"
+_RUNNING: Final = "a worker has received it. Wait for the task to end, or cancel it with"
 _WORKFLOW_ENDS: Final = "the rest of the task's chain or chord does not run"
 _DRAMATIQ: Final = "Dramatiq is not notified, so a caller that waits for the result times out"
 
@@ -48,13 +48,25 @@ def cancel(args: argparse.Namespace) -> int:
         QueueClient(args).request("POST", args.queue, "/withdraw", {"id": message["id"]})
     except Problem as problem:
         if problem.code == "leased":
-            problem.args = (f"message {message['id']} was not cancelled: {_RUNNING}",)
+            advice = command(args, "queue", "interrupt", args.queue, message["id"])
+            problem.args = (f"message {message['id']} was not cancelled: {_RUNNING}: {advice}",)
         raise
     task = message.get("task")
     what = f"task {task['name']} (message {message['id']})" if task else f"message {message['id']}"
     Output(args.json).show({"id": message["id"], "task": task}, f"cancelled {what}")
     for warning in filter(None, _notify_callers(args, message) if task else ()):
         print(escape_controls(f"warning: {warning}"), file=sys.stderr)
+    return 0
+
+
+def run_now(args: argparse.Namespace) -> int:
+    """End the delay of a task."""
+    message_id = _find(args)["id"]
+    found = QueueClient(args).request("POST", args.queue, "/promote", {"ids": [message_id]}).json()
+    if not found["count"]:
+        peek = command(args, "queue", "peek", args.queue, "--details", "--search", message_id)
+        raise CliError(f"message {message_id} is not delayed. For its state: {peek}", EXIT_FAILED)
+    Output(args.json).show({"id": message_id}, f"message {message_id} is due now")
     return 0
 
 
@@ -71,14 +83,14 @@ def _find(args: argparse.Namespace) -> Item:
         return message
     if message and (others := [one for one in tasks if one["id"] != message["id"]]):
         raise CliError(
-            f"nothing was cancelled: {args.id} is the task id of {others[0]['task']['name']}, and "
+            f"nothing was changed: {args.id} is the task id of {others[0]['task']['name']}, and "
             "also the id of another message. Add --by task or --by message",
             EXIT_FAILED,
             "ambiguous_id",
         )
     if len(tasks) > 1:
         ids = ", ".join(one["id"] for one in tasks[:10])
-        raise CliError(f"several messages have this task id: cancel each of {ids}", EXIT_FAILED)
+        raise CliError(f"several messages have this task id: name each of {ids}", EXIT_FAILED)
     if message or tasks:
         return message or tasks[0]
     dead = command(args, "queue", "peek", args.queue, "--dead", "--search", args.id)

@@ -155,6 +155,8 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "queue.keys": Operation("GET", _QUEUE + "/keys", idempotent=True, codec=http_codecs.QUERY),
     "queue.consumers": Operation("GET", _QUEUE + "/consumers", idempotent=True),
     "queue.delete": Operation("DELETE", _QUEUE, idempotent=True, deletes=True),
+    # Not idempotent: a retry would count the finished tasks twice.
+    "heartbeat": Operation("POST", _QUEUE + "/heartbeat"),
     "dead.list": Operation("GET", _QUEUE + "/dead", idempotent=True, codec=http_codecs.QUERY),
     "dead.redrive": Operation("POST", _QUEUE + "/dead/redrive", wait_ms=SWEEP_WAIT_MS),
     "dead.drop": Operation("POST", _QUEUE + "/dead/drop", wait_ms=SWEEP_WAIT_MS),

@@ -13,6 +13,7 @@ import { Queue } from "./pages/queue.js";
 import { Queues } from "./pages/queues.js";
 import { Raft } from "./pages/raft.js";
 import { Schedules } from "./pages/schedules.js";
+import { Workers } from "./pages/workers.js";
 import { html, render, useEffect, useRef, useState } from "./preact.js";
 import { nodeProblems } from "./problems.js";
 import { link, useRoute } from "./router.js";
@@ -22,6 +23,7 @@ const SECTIONS = new Map([
   ["overview", ["Overview", Overview, null, "M3 12h4l3-8 4 16 3-8h4"]],
   ["locks", ["Locks", Locks, Lock, "M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3"]],
   ["queues", ["Queues", Queues, Queue, "M4 6h16M4 12h16M4 18h10"]],
+  ["workers", ["Workers", Workers, null, "M4 5h16v6H4zM4 13h16v6H4zM8 8h.01M8 16h.01"]],
   ["schedules", ["Schedules", Schedules, null, "M12 4a8 8 0 1 0 0 16 8 8 0 0 0 0-16M12 8v4l3 2"]],
   ["cache", ["Cache", CachePage, CacheKey, "M13 3 5 13h6l-1 8 8-10h-6z"]],
   ["raft", ["Raft", Raft, null, "M12 5 5 18h14zM12 3v4M3 19l4-2M21 19l-4-2"]],

@@ -574,6 +574,15 @@ class ChangeKey(msgspec.Struct, frozen=True, omit_defaults=True):
     named: tuple[Literal["paused", "max_in_flight", "rate"], ...]
 
 
+class Promote(msgspec.Struct, frozen=True, omit_defaults=True):
+    """End the delay of those of the messages that are in the state `delayed`."""
+
+    since_level: ClassVar[int] = KEY_CONTROL_LEVEL
+
+    queue: Name
+    sequences: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
+
+
 class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
     """Requeue dead letters, so that they are delivered again.
 
@@ -659,6 +668,7 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "pause": Pause,
     "resume": Resume,
     "change_key": ChangeKey,
+    "promote": Promote,
 }
 
 

@@ -36,11 +36,13 @@ from dss.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
+    BulkResult,
     Delivery,
     Expire,
     Extend,
     Fail,
     Nack,
+    Promote,
     Reject,
     Release,
     SetClock,
@@ -55,6 +57,7 @@ from dss.core.queues.receipts import ReceiptRange
 from dss.core.queues.records import (
     BEHIND,
     COUNTED,
+    DELAYED,
     DRAINING,
     EXPIRED,
     FINAL_DELIVERY,
@@ -221,6 +224,20 @@ class Settlements(DeadLetters):
                 record.lease_kind |= DRAINING
             queue.messages.update(record)
         return 200, Settled(stale)
+
+    def _promote(self, command: Promote) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        count = 0
+        for sequence in command.sequences:
+            record = queue.messages.get(sequence)
+            if record is not None and record.state == DELAYED:
+                record.not_before_ms = 0
+                self._end_delay(queue, record)
+                count += 1
+        self.effort += ROW_EFFORT * len(command.sequences)
+        return 200, BulkResult(count)
 
     def _expire(self, command: Expire) -> Result:
         return DONE  # `apply` has already fired the timers.

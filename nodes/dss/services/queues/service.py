@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from dss.base.errors import Conflict
+from dss.base.heartbeats import Heartbeat, Interruptions
 from dss.base.limits import MIB
 from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import QueueEntry
@@ -20,6 +21,7 @@ from dss.services.admission.control import AdmissionControl
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admin.busiest_keys import BusiestKeys
 from dss.services.queues.admin.dead_letters import Group, Letters
+from dss.services.queues.admin.finished import Finished
 from dss.services.queues.admin.history import History, QueueSample
 from dss.services.queues.admin.key_stats import KeyReader
 from dss.services.queues.admin.maintenance import Maintenance
@@ -35,6 +37,7 @@ from dss.services.queues.receive.consumers import NO_CLIENT, Client, Consumers
 from dss.services.queues.receive.downlinks import Downlinks
 from dss.services.queues.receive.receiver import Receiver, ReceiveRequest
 from dss.services.queues.receive.settlements import Settlements
+from dss.services.queues.receive.workers import Workers
 from dss.services.queues.registry import PRESERVED_SETTINGS, Registry
 from dss.services.queues.replicas.leadership import LeaderBalancer
 from dss.services.queues.replicas.moves import Moves
@@ -107,6 +110,8 @@ class QueueService:
         self._statistics = Statistics(transport, partitions, self._layout)
         self.history = History(consensus, transport, partitions, lambda: view.queue_nodes)
         self.consumers = Consumers(transport, view, config.node_id)
+        self.workers = Workers(transport, view, self.consumers, config.node_id)
+        self.finished = Finished(transport, view)
         self._leaders = LeaderBalancer(consensus, transport, view, partitions, config.node_id)
         self._reconciler = Reconciler(view, partitions)
         self._view = view
@@ -149,6 +154,8 @@ class QueueService:
         self._maintenance.start()
         self._statistics.start()
         self.consumers.start()
+        self.workers.start()
+        self.finished.start()
         self.polls.start()
         await self.partitions.start()
         await self.history.start()
@@ -302,17 +309,26 @@ class QueueService:
         )
         consumer, leased = self.consumers.of(queue, client), []
         consumer.waiting += 1
+        consumer.is_worker |= provisional
         try:
             leased = await self._receiver.receive(request, wait_ms, self._view, disconnected)
         finally:
             consumer.end_receive(len(leased), visibility_ms)
         if leased:
+            if provisional:
+                consumer.remember(leased)
             lease_ms = visibility_ms or entry.settings.visibility_ms
             self._downlinks.track(client, provisional, queue, leased, lease_ms)
             counts = self.counts[queue]
             counts.received += len(leased)
             counts.redelivered += len([one for one in leased if one.delivered.deliveries > 1])
         return leased
+
+    async def heartbeat(self, queue: str, client: Client, heartbeat: Heartbeat) -> Interruptions:
+        """Store a worker's heartbeat, and return the attempts that it is to cancel."""
+        await self._registry.get(queue)
+        self.finished.record(queue, client.process or client.host, heartbeat)
+        return Interruptions(self.workers.record(queue, client, heartbeat))
 
     def release_undelivered(self, queue: str, leased: Sequence[Leased]) -> None:
         """Requeue messages that `receive` leased but that never reached the client."""

@@ -12,6 +12,7 @@ import msgspec
 from dss.api.cache import schemas as cache
 from dss.api.queues import browsing, controls
 from dss.api.queues.listing import ListRequest
+from dss.api.queues.workers import QueueFilter
 from dss.core.locks.commands import ListLocks
 
 OCTETS: Final = "application/octet-stream"
@@ -127,6 +128,12 @@ SIGNATURES: Final = {
     "POST /v1/queues/{name}/dead/redrive": Signature("redrive_dead_letters"),
     "POST /v1/queues/{name}/restore": Signature("restore_queue"),
     "POST /v1/queues/{name}/dead/drop": Signature("drop_dead_letters"),
+    "POST /v1/queues/{name}/promote": Signature("promote_messages"),
+    "POST /v1/queues/{name}/interrupt": Signature("interrupt_task"),
+    "POST /v1/queues/{name}/heartbeat": Signature("send_heartbeat"),
+    "GET /v1/queues:workers": Signature("list_workers", QueueFilter),
+    "GET /v1/queues:running": Signature("list_running_tasks", QueueFilter),
+    "GET /v1/queues:finished": Signature("list_finished_tasks", QueueFilter),
     "GET /v1/queues:stream": Signature("open_queue_stream"),
     "GET /v1/ring": Signature("get_ring", {"detail": bool}),
     "GET /v1/partitions": Signature("list_partitions", {"detail": bool}),

@@ -1,4 +1,4 @@
-// A queue's limits and busiest keys, and why its messages wait.
+// A queue's limits and busiest keys.
 
 import { queues, usePoll } from "../api.js";
 import { badge, Card, Empty, Facts, Loaded, muted, Table } from "../components.js";
@@ -28,15 +28,6 @@ export const limitBadges = (settings) => [
   settings.fair && badge("Fair"),
   isLimited(settings) && badge("Limited"),
 ];
-
-/** Returns why a message has not been delivered, or nothing for one in flight. */
-export function waitReason(message, { settings, consumers }) {
-  if (message.state === "delayed") return `in ${duration(message.due_ms)}`;
-  if (message.state === "behind") return "After an earlier message";
-  if (message.state !== "ready") return null;
-  if (settings.paused) return "The queue is paused";
-  return causeOf(message) ?? (consumers.total ? "No free consumer" : "No consumer");
-}
 
 function limitText(limit) {
   if (!limit?.count) return limit && `${number(limit)} in flight`;

@@ -1,20 +1,28 @@
 // Browses and searches a queue's messages without receiving them.
 
+import { Action } from "../actions.js";
 import { firstFilledPage, POLL_MS, queues, usePoll } from "../api.js";
 import { badge, Card, Choice, Empty, Facts, Loaded, Pager, Search, Table } from "../components.js";
 import { ago, bytes, duration, shorten } from "../format.js";
 import { html, useState } from "../preact.js";
-import { waitReason } from "./limits.js";
 import { Cancel, taskFacts, taskLines } from "./tasks.js";
+import { interruptAction } from "./workers.js";
 
 const PAGE = { limit: 25, body_bytes_max: 16384 };
 /** Each request of a search reads thousands of messages, so a search is repeated less often. */
 const SEARCH_POLL_MS = 30000;
 const SEARCH_REQUESTS_MAX = 5;
 const STATES = { ready: "Ready", leased: "In flight", delayed: "Delayed", behind: "Behind a key" };
+const WAITS = {
+  retry: ["Retrying", "warn"],
+  snoozed: ["Snoozed", "info"],
+  unknown_task: ["Unknown task", "bad"],
+  wrong_arguments: ["Wrong arguments", "bad"],
+  prefetched: ["Prefetched", "info"],
+};
 const RETRY_CAUSES = { nacked: "No reason given", expired: "Its lease expired" };
 
-const retryReason = (message) => message.retry_reason ?? RETRY_CAUSES[message.retry_cause];
+const retryReason = (message) => message.retry_reason ?? RETRY_CAUSES[message.retry_cause] ?? (message.cause ? null : message.task?.error);
 
 async function searchPage(route, query) {
   const page = { items: [], next: query.cursor };
@@ -58,6 +66,7 @@ function details(message) {
   const { body_size: size, body_base64, task, report = {} } = message;
   const facts = [
     ...(task ? taskFacts(task) : []),
+    ["Waits because", message.waiting && shorten(message.waiting.detail, 1024)],
     ["Reason", message.reason],
     ["Last failure", retryReason(message)],
     ["Failed in worker", workerOf(report)],
@@ -109,27 +118,46 @@ export function MessageTable({ items, before = [], after, empty }) {
     detail=${(message) => isOpen(message) && details(message)} />`;
 }
 
-function stateOf(message, queue) {
-  const { gone, state, retry_cause, throttled_by } = message;
+/** Says where a message runs, or why it does not. A node of an older release says neither. */
+function statusOf({ state, due_ms, waiting, running, leased_by, throttled_by }) {
+  if (running) return `for ${duration(running.running_ms)} in ${running.process}`;
+  if (state !== "delayed") return waiting?.detail ?? throttled_by ?? (leased_by && `held by ${leased_by}`);
+  const isPlain = !waiting || ["delay", "retry"].includes(waiting.reason);
+  return `in ${duration(due_ms)}${isPlain ? "" : `; ${waiting.detail}`}`;
+}
+
+function stateOf(message) {
+  const { gone, state, waiting, running, throttled_by } = message;
   if (gone) return badge("Gone");
-  const isRetry = state === "delayed" && retry_cause;
-  const label = throttled_by && !queue.settings.paused ? "Throttled" : STATES[state];
-  const reason = waitReason(message, queue);
+  const isPaused = waiting?.reason.includes("pause");
+  const label = isPaused ? "Paused" : throttled_by ? "Throttled" : STATES[state];
+  const status = statusOf(message);
   return html`<div class="lines">
-    ${isRetry ? badge("Retrying", "warn") : badge(label, "info")}
-    ${reason && html`<small>${reason}</small>`}
+    ${running ? badge("Running", "good") : badge(...(WAITS[waiting?.reason] ?? [label, "info"]))}
+    ${status && html`<small>${shorten(status, 100)}</small>`}
+  </div>`;
+}
+
+function actionsOf(message, queue) {
+  const { id, gone, state, running } = message;
+  if (gone || state === "leased") return !gone && running && interruptAction(running);
+  async function promote() {
+    const { count } = await queues.post(`${queue.route}/promote`, { ids: [id] });
+    return `Message ${id} is ${count ? "due now" : "no longer delayed"}`;
+  }
+  const runNow = html`<${Action} label="Run now" scope=${["queue.manage", queue.name]} run=${promote} />`;
+  return html`<div class="row-actions">
+    ${state === "delayed" && runNow}<${Cancel} queue=${queue} message=${message} />
   </div>`;
 }
 
 export function Messages({ queue, parameters: { state, search, cursor } }) {
   const poll = usePage(`${queue.route}/messages`, { state, search, cursor });
-  const cancel = (one) =>
-    !one.gone && one.state !== "leased" && html`<${Cancel} queue=${queue} message=${one} />`;
   const columns = [
-    ["State", (one) => stateOf(one, queue)],
+    ["State", stateOf],
     ["Attempts", ({ tries }) => tries, "number wide"],
     ["Sent", ({ age_ms }) => ago(age_ms), "number wide"],
-    ["Action", cancel, "number"],
+    ["Action", (one) => actionsOf(one, queue), "number"],
   ];
   const filters = html`${searchField(search)}
     <${Choice} label="State" parameter="state" value=${state}

@@ -26,9 +26,11 @@ import { DeadLetters } from "./dead_letters.js";
 import { BusiestKeys, Limits, limitBadges } from "./limits.js";
 import { Messages } from "./messages.js";
 import { withRates } from "./queues.js";
+import { Workers } from "./workers.js";
 
 const TABS = new Map([
   ["messages", Messages],
+  ["workers", Workers],
   ["dead", DeadLetters],
 ]);
 /** After a longer pause, such as in a hidden tab, the charts are reloaded from the nodes. */
@@ -100,6 +102,7 @@ export function Queue({ name, parameters }) {
     const tabs = [
       [null, "Summary"],
       ["messages", "Messages"],
+      ["workers", "Workers"],
       ["dead", "Dead letters", queue.dead],
     ];
     return html`

@@ -21,6 +21,8 @@ const CAVEATS = {
   dramatiq: "Dramatiq is not notified, so a caller that waits for the result times out.",
 };
 
+export const frameworkName = (id) => (Object.hasOwn(FRAMEWORKS, id) ? FRAMEWORKS[id] : id);
+
 function argumentsOf({ args, kwargs }) {
   if (!args && !kwargs) return "(arguments not shown)";
   return [args, kwargs].filter((text) => text && !NO_ARGUMENTS.includes(text)).join(" ");
@@ -36,8 +38,9 @@ export function taskLines({ id, task }) {
 
 export function taskFacts(task) {
   return [
-    ["Task", `${task.name} (${FRAMEWORKS[task.framework] ?? task.framework})`],
+    ["Task", `${task.name} (${frameworkName(task.framework)})`],
     ["Task id", task.id],
+    ["Retries", task.retries],
     ["Arguments", withoutOverrides(task.args) ?? (task.kwargs ? null : NOT_SHOWN)],
     ["Keyword arguments", task.kwargs === "{}" ? null : withoutOverrides(task.kwargs)],
   ];

@@ -10,12 +10,22 @@ import msgspec
 
 from dss.base.errors import RemoteError
 from dss.base.names import is_internal_queue
-from dss.core.queues.commands import BulkResult, DropDead, Purge, Redrive, Withdraw, Withdrawn
+from dss.core.queues.commands import (
+    BulkResult,
+    DropDead,
+    Promote,
+    Purge,
+    Redrive,
+    Withdraw,
+    Withdrawn,
+)
 from dss.core.queues.receipts import parse_id
 from dss.core.queues.records import key_hash
 from dss.core.queues.search import Filter
+from dss.engine.levels import is_too_new
 from dss.services.queues.admin.dead_letters import Letters
 from dss.services.queues.admin.maintenance import Maintenance
+from dss.services.queues.levels import level_error
 from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.types import Outcome, as_kind, group_by_partition, set_outcomes
 
@@ -74,6 +84,11 @@ class Management:
             wanted = Filter(key=key_hash(key))
             return await self._run_on_some(queue, wanted, lambda some: Withdraw(queue, some))
         return await self._run_on_all(lambda through: Purge(queue, through))
+
+    async def promote(self, queue: str, ids: Sequence[str]) -> int:
+        """End the delay of the given messages, and return how many were delayed."""
+        await self._touch(queue)
+        return await self._run_on_some(queue, ids, lambda some: Promote(queue, some))
 
     async def redrive(self, queue: str, letters: Selection, to: str | None) -> int:
         """Requeue the selected dead letters, and return their number.
@@ -147,6 +162,8 @@ class Management:
         safely retry its whole request.
         """
         status, body = await self._partitions.submit(partition, command)
+        if isinstance(command, Promote) and is_too_new(status, body):
+            raise level_error("ending a delay", Promote.since_level)
         if status >= 400:
             raise RemoteError(status, body)
         if isinstance(command, Withdraw):

@@ -126,6 +126,8 @@ class PeekedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     retried: tuple[str, str] | None = None
     """The cause and reason of the last failed attempt of a message that is being retried."""
     throttled_by: str | None = None
+    released: str | None = None
+    """The reason that a consumer gave when it released the message."""
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True):
@@ -456,9 +458,10 @@ def _item(
         due_ms=None if until_ms is None else max(0, until_ms - log_ms),
         dead_ms=max(0, log_ms - record.died_ms) if is_dead and record.died_ms else None,
         cause=moved.cause if moved else None if retried else cause,
-        reason=(moved.reason if moved else "" if retried else failure.reason) or None,
+        reason=(moved.reason if moved else failure.reason if is_dead else "") or None,
         source=moved.source if moved else None,
         report=failure.report,
         retried=retried,
+        released=None if cause or is_dead else failure.reason or None,
         throttled_by=machine.throttled_by(queue, record.key) if record.state == READY else None,
     )

@@ -36,10 +36,14 @@ class TaskView(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """
     kwargs: str | None = None
     """The keyword arguments, in the same form as `args`."""
+    retries: int = 0
+    """How often Celery or Dramatiq has retried the task, each time in a new message."""
+    error: str | None = None
+    """The last line of the traceback that has caused a Dramatiq retry."""
 
     @property
     def texts(self) -> list[str]:
-        return [text for text in (self.name, self.id, self.args, self.kwargs) if text]
+        return [text for text in (self.name, self.id, self.args, self.kwargs, self.error) if text]
 
 
 class _WorkerBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -54,11 +58,17 @@ class _DjangoHeader(msgspec.Struct):
     id: str
 
 
+class _DramatiqOptions(msgspec.Struct):
+    retries: object = 0
+    traceback: object = None
+
+
 class _DramatiqBody(msgspec.Struct):
     actor_name: str
     message_id: str
     args: Raw
     kwargs: Raw
+    options: _DramatiqOptions | None = None
 
 
 class _CeleryHeaders(msgspec.Struct):
@@ -67,6 +77,7 @@ class _CeleryHeaders(msgspec.Struct):
     argsrepr: str | None = None
     kwargsrepr: str | None = None
     compression: str | None = None
+    retries: object = 0
 
 
 class _CeleryHead(msgspec.Struct, array_like=True):
@@ -98,7 +109,9 @@ def task_of(
             return _worker_task(body, headers, message_id)
         if "actor" in headers:
             call = msgspec.json.decode(body, type=_DramatiqBody)
-            return _view("dramatiq", call.actor_name, call.message_id, call.args, call.kwargs)
+            view = _view("dramatiq", call.actor_name, call.message_id, call.args, call.kwargs)
+            options = call.options or _DramatiqOptions()
+            return _retried(view, options.retries, options.traceback)
         if body.startswith(b"["):
             return _celery_task(body)
     return _task_in_headers(body, headers) if is_binary else None
@@ -123,11 +136,22 @@ def _celery_task(envelope: bytes) -> TaskView | None:
         return _view("celery", old.task, old.id, old.args, old.kwargs)
     # An application hides secret arguments with these two headers, so they take precedence.
     if headers.argsrepr is not None or headers.kwargsrepr is not None:
-        return _view("celery", headers.task, headers.id, headers.argsrepr, headers.kwargsrepr)
+        view = _view("celery", headers.task, headers.id, headers.argsrepr, headers.kwargsrepr)
+        return _retried(view, headers.retries)
     call = _CeleryBodyV2()
     with suppress(*_MALFORMED):
         call = msgspec.json.decode(_celery_json(head, body), type=_CeleryBodyV2)
-    return _view("celery", headers.task, headers.id, call.args, call.kwargs)
+    view = _view("celery", headers.task, headers.id, call.args, call.kwargs)
+    return _retried(view, headers.retries)
+
+
+def _retried(view: TaskView, retries: object, traceback: object = None) -> TaskView:
+    if type(retries) is not int or not 0 < retries < 2**31:
+        return view
+    lines = traceback.rstrip() if isinstance(traceback, str) else ""
+    return msgspec.structs.replace(
+        view, retries=retries, error=_cut(lines.rpartition("\n")[2]) or None
+    )
 
 
 def _celery_json(head: _CeleryHead, body: bytes) -> bytes:

@@ -22,6 +22,7 @@ import msgspec
 from dss.base.limits import CONSUMERS_MAX, LIST_ITEMS_MAX
 from dss.base.websocket import Pongs
 from dss.services.metadata.view import MetadataView
+from dss.services.queues.types import Leased
 from dss.transport.ports import Transport
 from dss.transport.rpc import Method
 
@@ -31,6 +32,8 @@ RECONNECT_S: Final = 5.0
 """The same period for a closed HTTP connection. Many HTTP clients connect for each request."""
 SUCCESSOR_SEARCH: Final = 64
 """How many of a queue's newest consumers are searched for one that an HTTP client resumes."""
+LATEST_MAX: Final = 8
+"""How many messages of a worker's last receive are remembered."""
 SWEEP_INTERVAL_S: Final = 10.0
 """The least time between two passes that delete former consumers."""
 
@@ -104,15 +107,31 @@ class Consumer:
 
     Attributes:
         waiting: the number of receives in progress.
+        is_worker: True if it takes provisional leases, as the SDK's workers do.
+        latest: the (partition, sequence, deliveries) of the messages that a worker received last.
+        listed_until_s: until when its last heartbeat keeps it listed, or 0 if it has sent none.
     """
 
-    __slots__ = ("active_s", "client", "leases", "received", "since_s", "waiting")
+    __slots__ = (
+        "active_s", "client", "is_worker", "latest", "leases", "listed_until_s", "received",
+        "since_s", "waiting",
+    )  # fmt: skip
 
     def __init__(self, client: Client, leases: Leases) -> None:
         self.client = client
         self.leases = leases
         self.since_s = self.active_s = monotonic()
         self.waiting = self.received = 0
+        self.is_worker = False
+        self.latest: list[tuple[int, int, int]] = []
+        self.listed_until_s = 0.0
+
+    def remember(self, leased: Sequence[Leased]) -> None:
+        """Record which messages a worker has just received."""
+        self.latest = [
+            (one.partition, one.delivered.sequence, one.delivered.deliveries)
+            for one in leased[:LATEST_MAX]
+        ]
 
     def end_receive(self, count: int, visibility_ms: int | None) -> None:
         """Record that a receive has ended with `count` messages."""
@@ -145,6 +164,8 @@ class Consumer:
                 leases.count = 0
         if self.waiting or not (connected or self.client.protocol == "http"):
             return connected
+        if connected and now_s < self.listed_until_s:
+            return True
         return leases.count > 0 or now_s - self.active_s < (IDLE_S if connected else RECONNECT_S)
 
 
@@ -238,7 +259,7 @@ class Consumers:
         self._queues = {
             queue: {one.client.connection: one for one in active}
             for queue in self._queues
-            if (active := self._active(queue))
+            if (active := self._active(queue) + self.silent_workers(queue))
         }
         self._count = sum(map(len, self._queues.values()))
 
@@ -249,12 +270,21 @@ class Consumers:
         now_s, visibility_ms = monotonic(), entry.settings.visibility_ms
         return [one for one in consumers.values() if one.is_active(now_s, visibility_ms)]
 
-    def _id(self, consumer: Consumer) -> str:
+    def silent_workers(self, queue: str) -> list[Consumer]:
+        """Return the connected workers that send no heartbeats. They may be busy for hours."""
+        consumers = self._queues.get(queue, {}) if queue in self._view.queues else {}
+        return [
+            one
+            for one in consumers.values()
+            if one.is_worker and not one.listed_until_s and one.client.is_connected
+        ]
+
+    def id_of(self, consumer: Consumer) -> str:
         return consumer.client.id or f"{self._me}/{int(consumer.since_s * 1e9):x}"
 
     def local_ids(self, queue: str) -> set[str]:
         """Return the ids of the queue's consumers on this node."""
-        return set(map(self._id, self._active(queue)))
+        return set(map(self.id_of, self._active(queue)))
 
     def _local_ids(self, queues: Sequence[str]) -> dict[str, list[str]]:
         return {queue: list(self.local_ids(queue)) for queue in queues if queue in self._queues}
@@ -264,7 +294,7 @@ class Consumers:
         now_s = monotonic()
         return [
             ConsumerView(
-                self._id(one),
+                self.id_of(one),
                 self._me,
                 one.client.name or None,
                 _address(one.client),
@@ -288,10 +318,10 @@ class Consumers:
                 ids.setdefault(queue, set()).update(some)
         return {queue: len(ids.get(queue, ())) for queue in queues}
 
-    async def collect(self, queue: str) -> ConsumerList:
+    async def collect(self, queue: str, timeout_ms: int | None = None) -> ConsumerList:
         """Return the queue's consumers on the nodes that respond."""
         nodes = self._view.queue_nodes
-        responses, _ = await LIST.call_each(self._transport, nodes, queue)
+        responses, _ = await LIST.call_each(self._transport, nodes, queue, timeout_ms)
         parts = [self._local_views(queue), *responses.values()]
         items = _merged(one for part in parts for one in part)
         items.sort(key=lambda one: (one.name is None, one.name, -one.connected_ms))

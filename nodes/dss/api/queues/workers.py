@@ -1,0 +1,151 @@
+"""The routes that list workers and their running and finished tasks, for one queue or for all."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from heapq import nlargest
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from dss.api.common.callers import caller_of
+from dss.api.common.permissions import for_route
+from dss.api.common.problem import result_response
+from dss.api.common.requests import check_name, read_query
+from dss.api.common.routes import Route
+from dss.base.heartbeats import RunningAttempt
+from dss.base.limits import LIST_ITEMS_MAX
+from dss.config.scopes import QUEUE_DESCRIBE, QUEUE_PEEK
+from dss.services.queues.admin.finished import FinishedTasks
+from dss.services.queues.receive.workers import WorkerRecord
+from dss.services.queues.service import QueueService
+
+
+class QueueFilter(msgspec.Struct, forbid_unknown_fields=True):
+    queue: str | None = None
+
+
+class WorkerView(msgspec.Struct):
+    """A process that runs tasks, or a `consume()` loop."""
+
+    id: str
+    """An id that stays the same while the worker runs."""
+    name: str | None
+    """The name of the worker's client, or null."""
+    process: str
+    """The worker's `host:pid`, or its address if it has not sent that."""
+    queues: list[str]
+    """The worker's queues, among those that the request covers."""
+    state: str
+    """`running`, `stopping`, `blocked` (its event loop is), `unresponsive` (its heartbeat is
+    overdue), or `unknown` if it sends no heartbeats, like the workers of older releases.
+    """
+    silent_ms: int
+    """The time since the worker's last heartbeat, or else since its last request, in ms."""
+    framework: str | None = None
+    """`worker`, `django`, `celery`, `dramatiq` or `consume`. Null if the state is `unknown`."""
+    slots: int | None = None
+    """How many tasks the worker can run at once. Null if the state is `unknown`."""
+    used: int | None = None
+    """How many slots are in use, by any queue. Null if the state is `unknown`."""
+    free: int | None = None
+    """How many more tasks the worker can start now. Null if the state is `unknown`."""
+
+
+class WorkerList(msgspec.Struct):
+    """The workers that are connected to any queue node."""
+
+    items: list[WorkerView]
+    """Up to 1,000 workers, sorted by process."""
+    total: int
+    """The number of workers, including those beyond the limit."""
+    missing_nodes: list[str]
+    """The queue nodes whose workers are unknown, because they are down or run an older release."""
+
+
+class RunningTask(RunningAttempt, frozen=True, kw_only=True, forbid_unknown_fields=False):
+    """An attempt that was in progress at its worker's last heartbeat."""
+
+    queue: str
+    """The queue's name."""
+    worker: str
+    """The worker's id."""
+    process: str
+    """The `host:pid` of the process that runs the task, which may be a child of the worker."""
+
+
+class RunningTasks(msgspec.Struct):
+    """The tasks that workers are running."""
+
+    items: list[RunningTask]
+    """Up to 1,000 tasks, the longest-running first."""
+    total: int
+    """The number of reported tasks, including those beyond the limit."""
+    missing_nodes: list[str]
+    """The queue nodes whose workers are unknown, because they are down or run an older release."""
+
+
+def worker_view(one: WorkerRecord) -> WorkerView:
+    view = WorkerView(one.id, one.name or None, one.process, [], one.state, one.silent_ms)
+    if (heartbeat := one.heartbeat) is not None:
+        view.framework, view.slots, view.used = heartbeat.framework, heartbeat.slots, heartbeat.used
+        view.free = max(0, heartbeat.slots - heartbeat.used) if one.state == "running" else 0
+    return view
+
+
+def running_task(worker: WorkerRecord, attempt: RunningAttempt) -> RunningTask:
+    fields = msgspec.structs.asdict(attempt) | {"running_ms": attempt.running_ms + worker.silent_ms}
+    host = worker.process.rpartition(":")[0] or worker.process
+    process = f"{host}:{attempt.pid}" if attempt.pid else worker.process
+    return RunningTask(**fields, queue=worker.queue, worker=worker.id, process=process)
+
+
+def routes(service: QueueService) -> list[Route]:
+    async def workers(queues: list[str]) -> WorkerList:
+        records, missing = await service.workers.collect(queues)
+        views: dict[str, WorkerView] = {}
+        for one in records:
+            views.setdefault(one.id, worker_view(one)).queues.append(one.queue)
+        items = sorted(views.values(), key=lambda one: (one.process, one.id))[:LIST_ITEMS_MAX]
+        for view in items:
+            view.queues.sort()
+        return WorkerList(items, len(views), missing)
+
+    async def running(queues: list[str]) -> RunningTasks:
+        records, missing = await service.workers.collect(queues)
+        pairs = [(worker, attempt) for worker in records for attempt in worker.running]
+        oldest = nlargest(LIST_ITEMS_MAX, pairs, lambda one: one[0].silent_ms + one[1].running_ms)
+        return RunningTasks([running_task(*pair) for pair in oldest], len(pairs), missing)
+
+    async def finished(queues: list[str]) -> FinishedTasks:
+        return await service.finished.collect(queues)
+
+    def route(
+        name: str, read: Callable[[list[str]], Awaitable[object]], action: str, **more: Any
+    ) -> Route:
+        async def handle(request: web.Request) -> web.Response:
+            queue, caller = read_query(request, QueueFilter).queue, caller_of(request)
+            if queue is None:
+                prefixes = caller.prefixes(action)
+                queues = [one for one in service.queue_names() if one.startswith(prefixes)]
+            else:
+                check_name(queue)
+                caller.authorize(for_route(action), {"name": queue})
+                queues = [(await service.get(queue)).name]
+            return result_response(200, await read(queues))
+
+        return Route(
+            method="GET", path=f"/v1/queues:{name}", handler=handle, errors=(404, 503),
+            query={"queue": "Only this queue; by default all that the token may read"},
+            action=action, **more,
+        )  # fmt: skip
+
+    return [
+        route("workers", workers, QUEUE_DESCRIBE, response=WorkerList,
+              summary="List the workers with their queues and slots"),
+        route("running", running, QUEUE_PEEK, response=RunningTasks,
+              summary="List the running tasks with their processes"),
+        route("finished", finished, QUEUE_PEEK, response=FinishedTasks,
+              summary="Get the counts and durations of finished tasks, and the latest ones"),
+    ]  # fmt: skip

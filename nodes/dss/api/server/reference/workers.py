@@ -1,0 +1,59 @@
+"""The OpenAPI descriptions and examples of the routes for workers and tasks."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dss.api.server.reference.model import OperationDoc, Reply
+
+_DELIVERY: Final = {"id": "7-1042", "deliveries": 1}
+_TASK: Final = {"queue": "emails", "name": "send_welcome"}
+_SLOTS: Final = {"framework": "worker", "slots": 8, "used": 1}
+_PROCESS: Final = {"process": "mail-2:4711"}
+_WORKER: Final = {
+    "id": "5d1e7a90c3b2f468", "name": "mailer-7", **_PROCESS, "queues": ["emails"],
+    "state": "running", "silent_ms": 420, **_SLOTS, "free": 7,
+}  # fmt: skip
+_RUNNING: Final = {**_DELIVERY, **_TASK, **_PROCESS, "running_ms": 61_000, "worker": _WORKER["id"]}
+_TOTALS: Final = {
+    **_TASK, "succeeded": 1_000, "retried": 5, "failed": 1, "cancelled": 0, "mean_ms": 84.5,
+    "max_ms": 912.0,
+}  # fmt: skip
+_RECENT: Final = {
+    **_TASK, **_PROCESS, "task_id": "7-1041", "outcome": "retried", "duration_ms": 912.0,
+    "ago_ms": 3_000, "reason": "TimeoutError",
+}  # fmt: skip
+
+OPERATIONS: Final = {
+    "GET /v1/queues:workers": OperationDoc(
+        "A worker is listed until it stops or its connection closes, however busy it is.",
+        {200: Reply("The workers.", {"items": [_WORKER], "total": 1, "missing_nodes": []})},
+    ),
+    "GET /v1/queues:running": OperationDoc(
+        "Each worker reports its 250 oldest tasks of each queue once a second.",
+        {200: Reply("The tasks.", {"items": [_RUNNING], "total": 1, "missing_nodes": []})},
+    ),
+    "GET /v1/queues:finished": OperationDoc(
+        "The figures are best effort: a queue node loses its share when it restarts.",
+        {200: Reply("The tasks.", {"totals": [_TOTALS], "recent": [_RECENT], "missing_nodes": []})},
+    ),
+    "POST /v1/queues/{name}/heartbeat": OperationDoc(
+        "The SDK's workers send this every second while they have work, and otherwise every ten "
+        "seconds. It extends no lease, and is not replicated.",
+        {200: Reply("The attempts to cancel.", {"interrupt": [_DELIVERY]})},
+        request={"worker": _WORKER["id"], **_SLOTS},
+    ),
+    "POST /v1/queues/{name}/interrupt": OperationDoc(
+        "Take `id` and `deliveries` from the list of running tasks, so that the request cannot "
+        "affect a later attempt. The task gets a final result, and is not retried.",
+        {204: Reply("The worker has interrupted the task, which may still be cleaning up.")},
+        request=_DELIVERY,
+        errors={409: "`not_running`, or `uninterruptible` with the reason in `detail`."},
+    ),
+    "POST /v1/queues/{name}/promote": OperationDoc(
+        "Limits, pauses and the order of a key still apply. Other messages than delayed ones are "
+        "skipped.",
+        {200: Reply("The number of messages whose delay was ended.", {"count": 1})},
+        request={"ids": ["7-1042"]},
+    ),
+}

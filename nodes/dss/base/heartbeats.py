@@ -1,0 +1,110 @@
+"""The heartbeat in which a worker describes its work on one queue to a queue node."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+from dss.base.limits import HEARTBEAT_CHARS_MAX, HEARTBEAT_ITEMS_MAX, RECENT_TASKS_MAX
+
+IDLE_INTERVAL_S: Final = 10.0
+"""The longest time between two heartbeats."""
+
+Outcome = Literal["succeeded", "retried", "failed", "cancelled"]
+_Id = Annotated[str, Meta(max_length=64)]
+_Text = Annotated[str, Meta(max_length=HEARTBEAT_CHARS_MAX)]
+_Number = Annotated[int, Meta(ge=0, le=2**40)]
+_Millis = Annotated[float, Meta(ge=0, le=2**50)]
+_BOUNDED: Final = Meta(max_length=HEARTBEAT_ITEMS_MAX)
+
+
+class DeliveryId(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+    """Identifies one delivery of a message. Unlike a receipt, it cannot settle the message."""
+
+    id: _Id
+    """The message's id."""
+    deliveries: _Number
+    """The number of this delivery, starting at 1."""
+
+
+class RunningAttempt(DeliveryId, frozen=True, omit_defaults=True):
+    """An attempt that is in progress."""
+
+    running_ms: _Number
+    """The time since the attempt started, in ms."""
+    name: _Text = ""
+    """The task's name. Absent for a message of `consume()`."""
+    task_id: _Text = ""
+    """The id that the task's sender got. Absent if that is the message's id."""
+    pid: _Number = 0
+    """The process that runs the task."""
+    uninterruptible: _Text = ""
+    """Why the task cannot be cancelled. Absent if it can."""
+    cancelling: bool = False
+    """True if the task has been interrupted, and has not ended yet."""
+
+
+class FinishedAttempt(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """An attempt that has ended."""
+
+    name: _Text
+    """The task's name."""
+    task_id: _Text
+    """The id that the task's sender got."""
+    outcome: Outcome
+    """How the attempt ended. A `retried` task runs again, and a `failed` one does not."""
+    duration_ms: _Millis
+    """How long the attempt took, in ms."""
+    ago_ms: _Number
+    """The time since the attempt ended, in ms."""
+    reason: _Text
+    """Why the attempt did not succeed, or an empty text."""
+
+
+class AttemptCount(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """The attempts of one task that have ended in the same way."""
+
+    name: _Text
+    """The task's name."""
+    outcome: Outcome
+    """How the attempts ended."""
+    count: Annotated[int, Meta(ge=1, le=2**32)]
+    """The number of attempts."""
+    total_ms: _Millis
+    """The sum of their durations, in ms."""
+    max_ms: _Millis
+    """The longest duration, in ms."""
+
+
+class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """A worker's current state, and what it has finished since its previous heartbeat."""
+
+    worker: _Id
+    """An id that the worker uses for all its queues."""
+    framework: _Id
+    """`worker`, `django`, `celery`, `dramatiq`, `consume`, or the name of another library."""
+    slots: _Number
+    """How many tasks the worker can run at once."""
+    used: _Number = 0
+    """How many tasks it is running, from any queue."""
+    state: Literal["running", "blocked", "stopping", "ended"] = "running"
+    """`blocked` means that its event loop is blocked. `ended` removes it from the list."""
+    running: Annotated[list[RunningAttempt], _BOUNDED] = []
+    """The oldest attempts in progress."""
+    prefetched: Annotated[list[DeliveryId], _BOUNDED] = []
+    """The messages that the worker has received and not started."""
+    interrupted: Annotated[list[DeliveryId], _BOUNDED] = []
+    """The attempts that it has interrupted because of the previous response."""
+    counts: Annotated[list[AttemptCount], _BOUNDED] = []
+    """The finished attempts, by task and outcome."""
+    recent: Annotated[list[FinishedAttempt], Meta(max_length=2 * RECENT_TASKS_MAX)] = []
+    """The last finished attempts, oldest first."""
+
+
+class Interruptions(msgspec.Struct):
+    """The response to a heartbeat."""
+
+    interrupt: list[DeliveryId]
+    """The attempts that the worker is to cancel."""

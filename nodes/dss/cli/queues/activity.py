@@ -1,0 +1,107 @@
+"""The `dss queue` commands for workers, and for their running and finished tasks."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from typing import Any
+
+from dss.base.errors import EXIT_FAILED
+from dss.cli.common.http import CliError, query
+from dss.cli.common.output import GOOD, PENDING, Output, Styled, duration, escape_controls
+from dss.cli.common.suggestions import command
+from dss.cli.queues.nodes import QueueClient
+from dss.cli.queues.peek import Item
+
+
+def _read(args: argparse.Namespace, listing: str) -> dict[str, Any]:
+    path = f":{listing}{query(queue=args.queue)}"
+    found: dict[str, Any] = QueueClient(args).request("GET", "", path).json()
+    if nodes := ", ".join(found["missing_nodes"]):
+        warning = f"warning: this omits the workers of {nodes} (down, or of an older release)"
+        print(escape_controls(warning), file=sys.stderr)
+    if found.get("total", 0) > len(found.get("items", ())):
+        print(f"warning: showing {len(found['items']):,} of {found['total']:,}", file=sys.stderr)
+    return found
+
+
+def workers(args: argparse.Namespace) -> int:
+    """Print the workers."""
+    found = _read(args, "workers")
+    header = ("process", "name", "framework", "state", "used", "free", "queues")
+    for one in () if args.json else found["items"]:
+        one["state"] = Styled(one["state"], GOOD if one["state"] == "running" else PENDING)
+    rows = [[one[name] for name in header] for one in found["items"]]
+    Output(args.json).table(found, header, rows, "no worker is connected")
+    return 0
+
+
+def running(args: argparse.Namespace) -> int:
+    """Print the running tasks."""
+    found = _read(args, "running")
+    rows = [
+        (one["queue"], one.get("task_id", one["id"]), one.get("name"), one["process"],
+         duration(one["running_ms"]), _interruptible(one))
+        for one in found["items"]
+    ]  # fmt: skip
+    header = ("queue", "id", "task", "process", "running for", "interruptible")
+    Output(args.json).table(found, header, rows, "no worker reports a running task")
+    return 0
+
+
+def _interruptible(task: Item) -> str:
+    if task.get("cancelling"):
+        return Styled("interrupted, and not ended yet", PENDING)
+    return f"no: {task['uninterruptible']}" if "uninterruptible" in task else "yes"
+
+
+def finished(args: argparse.Namespace) -> int:
+    """Print the counts and durations of finished tasks, and the latest ones."""
+    found, output = _read(args, "finished"), Output(args.json)
+    counts = ("succeeded", "retried", "failed", "cancelled")
+    totals = [
+        (one["queue"], one["name"], *map(one.get, counts), duration(one["mean_ms"]),
+         duration(one["max_ms"]))
+        for one in found["totals"]
+    ]  # fmt: skip
+    header = ("queue", "task", *counts, "mean", "longest")
+    output.table(found, header, totals, "no worker has reported a finished task")
+    if found["recent"] and not args.json:
+        recent = [
+            (f"{duration(one['ago_ms'])} ago", one["queue"], one["name"], one["task_id"],
+             one["process"], duration(one["duration_ms"]), one["outcome"], one["reason"])
+            for one in found["recent"]
+        ]  # fmt: skip
+        output.show(None, "")
+        header = ("ended", "queue", "task", "id", "worker", "took", "outcome", "reason")
+        output.table(None, header, recent, "")
+    return 0
+
+
+def interrupt(args: argparse.Namespace) -> int:
+    """Cancel the running attempt of a task."""
+    tasks = [
+        one
+        for one in _read(args, "running")["items"]
+        if (args.by != "task" and one["id"] == args.id)
+        or (args.by != "message" and one.get("task_id", one["id"]) == args.id)
+    ]
+    if not tasks:
+        raise CliError(
+            f"no worker reports a running task with the id {args.id}. To cancel a waiting task: "
+            f"{command(args, 'queue', 'cancel', args.queue, args.id)}",
+            EXIT_FAILED,
+            "not_running",
+        )
+    if len(ids := sorted({one["id"] for one in tasks})) > 1:
+        raise CliError(
+            f"nothing was cancelled: {args.id} matches the messages {', '.join(ids[:10])}. "
+            "Name one of them, and add --by message",
+            EXIT_FAILED,
+            "ambiguous_id",
+        )
+    task = max(tasks, key=lambda one: one["deliveries"])  # Earlier ones have lost their leases.
+    delivery = {"id": task["id"], "deliveries": task["deliveries"]}
+    QueueClient(args).request("POST", args.queue, "/interrupt", delivery, wait_ms=10_000)
+    Output(args.json).show(task, f"interrupted task {task.get('name')} in {task['process']}")
+    return 0

@@ -1,0 +1,142 @@
+"""The attempts that workers have finished. Each node keeps in memory what was reported to it."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Collection, Iterable
+from heapq import nlargest, nsmallest
+from time import monotonic
+from typing import Final
+
+import msgspec
+from msgspec.structs import astuple, replace
+
+from dss.base.heartbeats import FinishedAttempt, Heartbeat
+from dss.base.limits import LIST_ITEMS_MAX, RECENT_TASKS_MAX, TASK_TOTALS_MAX
+from dss.services.metadata.view import MetadataView
+from dss.transport.ports import Transport
+from dss.transport.rpc import Method
+
+
+class TaskTotals(msgspec.Struct, gc=False):
+    """The finished attempts of the tasks with one name in one queue."""
+
+    queue: str
+    """The queue's name."""
+    name: str
+    """The task's name."""
+    succeeded: int = 0
+    """The number of attempts that succeeded."""
+    retried: int = 0
+    """The number of attempts after which the task was queued again."""
+    failed: int = 0
+    """The number of attempts that failed, and were not retried."""
+    cancelled: int = 0
+    """The number of attempts that were cancelled while they ran."""
+    mean_ms: float = 0.0
+    """The mean duration of all these attempts, in ms."""
+    max_ms: float = 0.0
+    """The longest duration, in ms."""
+
+    @property
+    def count(self) -> int:
+        return self.succeeded + self.retried + self.failed + self.cancelled
+
+    def add(self, other: TaskTotals) -> None:
+        self.succeeded += other.succeeded
+        self.retried += other.retried
+        self.failed += other.failed
+        self.cancelled += other.cancelled
+        self.mean_ms += (other.mean_ms - self.mean_ms) * other.count / self.count
+        self.max_ms = max(self.max_ms, other.max_ms)
+
+
+class FinishedTask(FinishedAttempt, forbid_unknown_fields=False):
+    """An attempt that has ended recently."""
+
+    queue: str
+    """The queue's name."""
+    process: str
+    """The `host:pid` of the worker."""
+
+
+class FinishedTasks(msgspec.Struct):
+    """The attempts that workers have reported to the queue nodes since those nodes started."""
+
+    totals: list[TaskTotals]
+    """The 1,000 most frequent tasks, most frequent first."""
+    recent: list[FinishedTask]
+    """The last 10 attempts that succeeded, and the last 10 that did not, newest first."""
+    missing_nodes: list[str]
+    """The queue nodes whose share is missing, because they are down or run an older release."""
+
+
+LIST: Final = Method[list[str], FinishedTasks]("queue.finished", 1_500)
+
+
+class Finished:
+    """Sums up the attempts in this node's heartbeats, and reads the sums of all nodes."""
+
+    def __init__(self, transport: Transport, view: MetadataView) -> None:
+        self._transport = transport
+        self._view = view
+        self._totals = OrderedDict[tuple[str, str], TaskTotals]()
+        """The totals by (queue, task name), least recently updated first."""
+        self._recent = defaultdict[tuple[str, bool], deque[tuple[float, FinishedTask]]](
+            lambda: deque(maxlen=RECENT_TASKS_MAX)
+        )
+        """The attempts and their end times, by queue and success, so that failures stay listed."""
+
+    def start(self) -> None:
+        LIST.serve(self._transport, lambda _, queues: self._local(set(queues)))
+        self._view.on_change(self._forget_deleted_queues)
+
+    def record(self, queue: str, process: str, heartbeat: Heartbeat) -> None:
+        for one in heartbeat.counts:
+            new = TaskTotals(queue, one.name, mean_ms=one.total_ms / one.count, max_ms=one.max_ms)
+            setattr(new, one.outcome, one.count)
+            self._totals.setdefault((queue, one.name), TaskTotals(queue, one.name)).add(new)
+            self._totals.move_to_end((queue, one.name))
+            if len(self._totals) > TASK_TOTALS_MAX:
+                self._totals.popitem(last=False)
+        for attempt in heartbeat.recent:
+            task = FinishedTask(*astuple(attempt), queue, process)  # type: ignore[call-arg]
+            ended_s = monotonic() - task.ago_ms / 1_000
+            self._recent[queue, task.outcome == "succeeded"].append((ended_s, task))
+
+    def _forget_deleted_queues(self) -> None:
+        for name in [key for key in self._totals if key[0] not in self._view.queues]:
+            del self._totals[name]
+        for kind in [key for key in self._recent if key[0] not in self._view.queues]:
+            del self._recent[kind]
+
+    def _local(self, queues: Collection[str]) -> FinishedTasks:
+        now_s = monotonic()
+        recent = [
+            replace(task, ago_ms=min(int(1_000 * (now_s - ended_s)), 2**40))
+            for (queue, _), tasks in self._recent.items()
+            if queue in queues
+            for ended_s, task in tasks
+        ]
+        return _bounded((one for one in self._totals.values() if one.queue in queues), recent, [])
+
+    async def collect(self, queues: list[str]) -> FinishedTasks:
+        """Return the finished attempts of the queues, from the nodes that respond."""
+        nodes = self._view.queue_nodes
+        responses, _ = await LIST.call_each(self._transport, nodes, queues)
+        totals: dict[tuple[str, str], TaskTotals] = {}
+        for one in (one for part in responses.values() for one in part.totals):
+            totals.setdefault((one.queue, one.name), TaskTotals(one.queue, one.name)).add(one)
+        recent = [one for part in responses.values() for one in part.recent]
+        return _bounded(totals.values(), recent, [one for one in nodes if one not in responses])
+
+
+def _bounded(
+    totals: Iterable[TaskTotals], recent: list[FinishedTask], missing: list[str]
+) -> FinishedTasks:
+    kept = []
+    for succeeded in (False, True):
+        alike = [one for one in recent if (one.outcome == "succeeded") == succeeded]
+        kept += nsmallest(RECENT_TASKS_MAX, alike, key=lambda one: one.ago_ms)
+    kept.sort(key=lambda one: one.ago_ms)
+    return FinishedTasks(nlargest(LIST_ITEMS_MAX, totals, key=lambda one: one.count), kept, missing)

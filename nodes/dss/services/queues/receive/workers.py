@@ -1,0 +1,212 @@
+"""The workers of each queue, as their heartbeats describe them.
+
+A node keeps the last heartbeat of each worker and queue in memory. Nothing is replicated: after a
+failover, the next heartbeat restores the state. A worker can move between nodes, so a reader takes
+its newest record, and nodes keep the record of an ended worker to override older ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from time import monotonic
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from dss.base.errors import Conflict, Indeterminate
+from dss.base.heartbeats import IDLE_INTERVAL_S, DeliveryId, Heartbeat, RunningAttempt
+from dss.base.limits import CONSUMERS_MAX, HEARTBEATS_BYTES_MAX
+from dss.services.metadata.view import MetadataView
+from dss.services.queues.receive.consumers import Client, Consumer, Consumers
+from dss.transport.ports import Transport
+from dss.transport.rpc import Method
+
+EXPIRY_S: Final = 3 * IDLE_INTERVAL_S
+"""How long a worker is listed after its last heartbeat, unless its stream closes."""
+LATE_S: Final = 5.0
+"""A worker is unresponsive once its heartbeat is this late."""
+UNRESPONSIVE_S: Final = 300.0
+"""How long a worker is listed if its stream has timed out. A task may be holding the GIL."""
+INTERRUPT_S: Final = 5.0
+"""How long a cancellation waits for the worker's confirmation."""
+
+
+class WorkerRecord(msgspec.Struct, array_like=True):
+    """What one node knows about one worker on one queue."""
+
+    queue: str
+    node: str
+    client: str
+    name: str
+    process: str
+    state: str
+    """A heartbeat's state, `unresponsive`, or `unknown` for a worker that sends no heartbeats."""
+    silent_ms: int
+    heartbeat: Heartbeat | None
+    received: list[tuple[int, int, int]]
+    """See `Consumer.latest`. It is known even if the worker has hung before its next heartbeat."""
+
+    @property
+    def id(self) -> str:
+        return self.heartbeat.worker if self.heartbeat else self.client
+
+    @property
+    def running(self) -> list[RunningAttempt]:
+        return self.heartbeat.running if self.heartbeat else []
+
+
+class WorkerRecords(NamedTuple):
+    items: list[WorkerRecord]
+    missing_nodes: list[str]
+
+
+class _Entry(NamedTuple):
+    heartbeat: Heartbeat
+    consumer: Consumer
+    arrived_s: float
+    size: int
+
+    def state(self, now_s: float) -> str:
+        heartbeat, client, silent_s = self.heartbeat, self.consumer.client, now_s - self.arrived_s
+        if client.pongs is not None and not client.is_connected:
+            expiry_s = UNRESPONSIVE_S if client.pongs.timed_out else 0
+        else:
+            expiry_s = 2 * LATE_S if heartbeat.state == "blocked" else EXPIRY_S
+        if silent_s >= expiry_s or heartbeat.state == "ended":
+            return "ended"
+        is_late = silent_s > LATE_S + (0 if heartbeat.running else IDLE_INTERVAL_S)
+        return "unresponsive" if is_late else heartbeat.state
+
+
+LIST: Final = Method[list[str], list[WorkerRecord]]("queue.workers", 1_500)
+INTERRUPT: Final = Method[tuple[str, str, DeliveryId], bool | None]("queue.interrupt", 8_000)
+
+
+class Workers:
+    """Stores this node's heartbeats, reads those of all nodes, and relays cancellations."""
+
+    def __init__(
+        self, transport: Transport, view: MetadataView, consumers: Consumers, node_id: str
+    ) -> None:
+        self._transport = transport
+        self._view = view
+        self._consumers = consumers
+        self._me = node_id
+        self._entries = OrderedDict[tuple[str, str], _Entry]()
+        """The heartbeats by (queue, worker), oldest first."""
+        self._bytes = 0
+        self._interrupts: dict[asyncio.Future[bool], tuple[str, str, DeliveryId]] = {}
+
+    def start(self) -> None:
+        LIST.serve(self._transport, lambda _, queues: list(self._local(set(queues))))
+        INTERRUPT.serve(self._transport, lambda _, request: self._interrupt_local(request))
+
+    def record(self, queue: str, client: Client, heartbeat: Heartbeat) -> list[DeliveryId]:
+        """Store a heartbeat, and return the attempts that its worker is to interrupt."""
+        now_s, key, entries = monotonic(), (queue, heartbeat.worker), self._entries
+        consumer = self._consumers.of(queue, client)
+        consumer.listed_until_s = now_s + (0 if heartbeat.state == "ended" else EXPIRY_S)
+        if key in entries:
+            self._bytes -= entries.pop(key).size
+        while entries and (
+            len(entries) >= CONSUMERS_MAX
+            or next(iter(entries.values())).arrived_s < now_s - UNRESPONSIVE_S
+        ):
+            self._bytes -= entries.popitem(last=False)[1].size
+        kept = Heartbeat(
+            heartbeat.worker, heartbeat.framework, heartbeat.slots, heartbeat.used, heartbeat.state,
+            heartbeat.running, heartbeat.prefetched,
+        )  # fmt: skip
+        size = len(msgspec.msgpack.encode((kept.running, kept.prefetched)))
+        if self._bytes + size > HEARTBEATS_BYTES_MAX:
+            kept, size = replace(kept, running=[], prefetched=[]), 0
+        entries[key] = _Entry(kept, consumer, now_s, size)
+        self._bytes += size
+        return list(set(self._pending_interrupts(queue, heartbeat)))
+
+    def _pending_interrupts(self, queue: str, heartbeat: Heartbeat) -> Iterator[DeliveryId]:
+        for confirmed, (*worker, delivery) in self._interrupts.items():
+            if worker == [queue, heartbeat.worker] and not confirmed.done():
+                attempt = _attempt_of(heartbeat.running, delivery)
+                if delivery in heartbeat.interrupted or attempt is None:
+                    confirmed.set_result(delivery in heartbeat.interrupted)
+                else:
+                    yield delivery
+
+    def _local(self, queues: Collection[str]) -> Iterator[WorkerRecord]:
+        now_s = monotonic()
+
+        def record(
+            queue: str, one: Consumer, state: str, seen_s: float, heartbeat: Heartbeat | None
+        ) -> WorkerRecord:
+            return WorkerRecord(
+                queue, self._me, self._consumers.id_of(one), one.client.name,
+                one.client.process or one.client.host, state, int(1_000 * (now_s - seen_s)),
+                heartbeat, one.latest,
+            )  # fmt: skip
+
+        for (queue, _), entry in self._entries.items():
+            if queue in queues:
+                state = entry.state(now_s)
+                yield record(queue, entry.consumer, state, entry.arrived_s, entry.heartbeat)
+        for queue in queues:
+            for one in self._consumers.silent_workers(queue):
+                yield record(queue, one, "unknown", one.active_s, None)
+
+    async def collect(self, queues: list[str]) -> WorkerRecords:
+        """Return one record for each worker and queue, newest first."""
+        nodes = [node for node in self._view.queue_nodes if node != self._me]
+        responses, _ = await LIST.call_each(self._transport, nodes, queues)
+        records = [one for part in (self._local(set(queues)), *responses.values()) for one in part]
+        reporting = {one.client for one in records if one.heartbeat}
+        newest: dict[tuple[str, str], WorkerRecord] = {}
+        for one in sorted(records, key=lambda one: one.silent_ms):
+            if one.heartbeat or one.client not in reporting:
+                newest.setdefault((one.queue, one.id), one)
+        return WorkerRecords(
+            [one for one in newest.values() if one.state != "ended"],
+            [node for node in nodes if node not in responses],
+        )
+
+    async def interrupt(self, queue: str, delivery: DeliveryId) -> None:
+        """Have a worker cancel a running attempt, and wait until it has interrupted the task."""
+        for worker in (await self.collect([queue])).items:
+            if (attempt := _attempt_of(worker.running, delivery)) is None:
+                continue
+            if attempt.uninterruptible:
+                raise Conflict(
+                    "uninterruptible", f"the task was not cancelled: {attempt.uninterruptible}"
+                )
+            request = queue, worker.id, delivery
+            if confirmed := await INTERRUPT.call(self._transport, worker.node, request):
+                return
+            if confirmed is None:
+                raise Indeterminate(
+                    f"worker {worker.process} has not confirmed the cancellation within "
+                    f"{INTERRUPT_S:g} s. Check whether the task still runs, and try again"
+                )
+        raise Conflict(
+            "not_running",
+            f"nothing was cancelled: no worker reports delivery {delivery.deliveries} of message "
+            f"{delivery.id} as running. The attempt may have ended: list the running tasks again",
+        )
+
+    async def _interrupt_local(self, request: tuple[str, str, DeliveryId]) -> bool | None:
+        """Return False if the attempt ended first, and None if the worker does not confirm."""
+        confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._interrupts[confirmed] = request
+        try:
+            with suppress(TimeoutError):
+                return await asyncio.wait_for(confirmed, INTERRUPT_S)
+            return None
+        finally:
+            del self._interrupts[confirmed]
+
+
+def _attempt_of(running: list[RunningAttempt], delivery: DeliveryId) -> RunningAttempt | None:
+    wanted = delivery.id, delivery.deliveries
+    return next((one for one in running if (one.id, one.deliveries) == wanted), None)
