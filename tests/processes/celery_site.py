@@ -5,7 +5,7 @@ import os
 import signal
 import time
 
-from celery import Celery, signals
+from celery import Celery, group, signals
 from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Reject
 
@@ -59,6 +59,13 @@ def create_app(settings):
             add.delay(0, 0)
             time.sleep(3_600)
         return 1
+
+    @app.task(name="keyed", bind=True, shared=False)
+    def keyed(self, name):
+        record(f"{name}={self.request.get('dss_key')}")
+        if name == "replaced":
+            keyed.delay("child")
+            raise self.replace(group(keyed.si("part"), keyed.si("part")))
 
     @app.task(name="stop", shared=False)
     def stop():

@@ -41,27 +41,29 @@ class Site:
         self._env["ATTEMPTS"] = str(attempts)
         self._producer = self._start("client", 15, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
-    def worker(self, lease_s=15):
-        return self._start("work", lease_s)
+    def worker(self, lease_s=15, **env):
+        """Start a worker. `env` can set SLOTS, and OTHER to consume a second, plain queue."""
+        return self._start("work", lease_s, env)
 
-    def _start(self, role, lease_s, **pipes):
+    def _start(self, role, lease_s, env=None, **pipes):
+        env = self._env | {"LEASE": str(lease_s)} | (env or {})
         code = f"import consumer_site; consumer_site.main({role!r})"
         if role == "work" and self.kind == "celery-gevent":
             code = f"from gevent import monkey; monkey.patch_all(); {code}"
         process = subprocess.Popen(
-            [sys.executable, "-c", code], cwd=self.folder, env=self._env | {"LEASE": str(lease_s)},
+            [sys.executable, "-c", code], cwd=self.folder, env=env,
             text=True, start_new_session=True, **pipes,
         )  # fmt: skip
         self._processes.append(process)
         return process
 
-    def call(self, *command):
-        print(json.dumps(command), file=self._producer.stdin, flush=True)
+    def call(self, *command, **options):
+        print(json.dumps([*command, options]), file=self._producer.stdin, flush=True)
         return json.loads(self._producer.stdout.readline())
 
-    def send(self, *names):
+    def send(self, *names, **options):
         for name in names:
-            self.call("send", name)
+            self.call("send", name, **options)
 
     def runs(self, worker=None):
         lines = map(str.split, (self.folder / "runs").read_text().splitlines())
@@ -76,8 +78,8 @@ class Site:
     def wait_for(self, **counts):
         wait_until(f"the queue has {counts}", lambda: self.has(**counts), TIMEOUT_S)
 
-    def open_gate(self):
-        (self.folder / "gate").touch()
+    def open_gate(self, suffix=""):
+        (self.folder / f"gate{suffix}").touch()
 
     def close(self):
         for process in self._processes:

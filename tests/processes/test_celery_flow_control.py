@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from celery import chain, chord
+from celery import chain, chord, group
 from celery.exceptions import ImproperlyConfigured
 from celery_lab import TIMEOUT_S, Lab
 from kombu.utils import json
@@ -76,18 +76,17 @@ def test_one_slot_and_a_delayed_unique_task__retries_and_chords_still_finish(lab
 
 
 @pytest.mark.slow
-def test_limit_set_under_a_default_worker__warns_once_about_each_setting(lab):
+def test_limit_set_under_a_default_worker__warns_once_about_early_acks(lab):
     worker = lab.worker()
 
     def warnings():
         lab.task("add", 1, 2).delay().get(TIMEOUT_S)
-        names = ("task_acks_late", "worker_prefetch_multiplier")
-        return [lab.output(worker).count(f"Set {name}") for name in names]
+        return lab.output(worker).count("Set task_acks_late")
 
-    assert warnings() == [0, 0]
+    assert warnings() == 0
     lab.queue().create(max_in_flight=1)
-    wait_until("the worker warns", lambda: all(warnings()), TIMEOUT_S)
-    assert warnings() == [1, 1]
+    wait_until("the worker warns", warnings, TIMEOUT_S)
+    assert warnings() == 1
 
 
 @pytest.mark.slow
@@ -100,3 +99,20 @@ def test_worker_busy_with_another_queue__does_not_waste_a_token(lab):
     time.sleep(3 * EXCESS_S)
     (lab.folder / "gate").touch()
     assert rare.get(TIMEOUT_S) == 3
+
+
+@pytest.mark.slow
+def test_workflow_has_a_key__every_step_without_its_own_inherits_it(lab):
+    def step(name, **options):
+        return lab.task("keyed", name, immutable=True, **options)
+
+    lab.worker()
+    pair = group(step("member"), step("own", key="mine") | step("member"), app=lab.app)
+    first = step("first", link=step("link"))
+    (first | pair | step("body") | step("replaced") | step("last")).apply_async(key="k")
+    chord([step("header")] * 2, step("sum") | step("tail"), app=lab.app).apply_async(key="k")
+    lab.task("fail", "x").apply_async(key="k", link_error=step("errback"))
+    heirs = "first link member body replaced part last header sum tail errback"
+    expected = {"own=mine", "child=None", *(f"{name}=k" for name in heirs.split())}
+    wait_until("all steps have run", lambda: len(set(lab.runs())) >= len(expected), TIMEOUT_S)
+    assert set(lab.runs()) == expected

@@ -1,6 +1,8 @@
 """The rules for every consumer: `consume()`, `Worker`, Django tasks, Dramatiq and Celery."""
 
+import itertools
 import os
+import random
 import signal
 import time
 from collections import Counter
@@ -11,6 +13,9 @@ from cluster_process import Cluster
 from consumer_lab import TIMEOUT_S, Site
 from memory_servers import redis_server
 from waiting import wait_until
+
+from dss.client import Rate
+from dss.client.queues.leases import Leases
 
 pytestmark = pytest.mark.slow
 
@@ -178,3 +183,142 @@ def test_dead_lettered_without_a_stored_failure__the_result_is_a_failure(site, i
     site.send("a")
     site.queue.nack(*site.queue.receive(wait=TIMEOUT_S))
     assert not site.call("succeeded", "a")
+
+
+@pytest.mark.parametrize("kind", [*MAIN_KINDS[:4], "async", "celery-threads", "celery-solo"])
+def test_each_task_freezes_its_worker_for_half_a_lease__no_lease_expires(site):
+    site.configure(attempts=20)
+    site.send("frozen-1", "frozen-2", "frozen-3")
+    site.worker()
+    site.wait_for(acked=3)
+    assert site.has(expired=0)
+
+
+@pytest.mark.parametrize("kind", [*KINDS[1:], "worker-processes"])
+def test_stopping_worker_is_killed__its_task_is_not_suspected_of_a_crash(site):
+    site.configure(attempts=20)
+    site.send("gated", "a")
+    stopping = site.worker(lease_s=3)
+    site.wait_for_run("gated")
+    stopping.terminate()
+    site.wait_for(leased=1, ready=1)
+    time.sleep(3)  # No response shows the mark. A worker that needs longer also loses its lease.
+    os.killpg(stopping.pid, signal.SIGKILL)
+    site.wait_for(leased=0)
+    [again] = site.client.run(lambda aio: Leases(aio.queue(site.queue.name)).receive(1, TIMEOUT_S))
+    assert (again.tries, again.interruptions) == (2, 0)
+
+
+# --- flow control -------------------------------------------------------------------------------
+
+LIMITS = ["max_in_flight", "rate", "fair", "fair+max_in_flight", "fair+rate",
+          "fair+key_max_in_flight", "fair+key_rate"]  # fmt: skip
+BYSTANDERS = ["busy", "stopping", "killed"]
+STARTS = {"expired": 0, "revoked": 0, "unknown": 0, "retried": 2, "snoozed": 2}
+"""How often each kind of odd task starts."""
+
+
+def situations():
+    """Give each API every limit, and each kind of consumer every state of a bystander."""
+    draw = random.Random(os.environ.get("CONTRACT_SEED", "1"))
+    for kind in [*KINDS, "celery-prefork-early", "worker-processes"]:
+        states = itertools.cycle(draw.sample(BYSTANDERS, len(BYSTANDERS)))
+        # Neighbours in this order get different states, so rates meet all of them.
+        limits = sorted(LIMITS, key=lambda limit: "rate" not in limit)
+        for limit in limits if kind in MAIN_KINDS else draw.sample(LIMITS, len(BYSTANDERS)):
+            state, odd = next(states), draw.sample(list(STARTS), len(STARTS) - 1)
+            if (kind, state) != ("celery-prefork-early", "killed"):  # That loses the task.
+                yield kind, limit, state, "+".join(odd)
+
+
+@pytest.mark.parametrize(("kind", "limit", "state", "odd"), list(situations()))
+def test_limits_allow_a_task_and_a_worker_is_free__it_starts(site, limit, state, odd):
+    """The limits allow exactly the expected starts. A wasted token or slot is gone for an hour."""
+    is_elsewhere = state == "busy" and site.kind != "consume"
+    expected = Counter({name: STARTS[name] for name in odd.split("+")})
+    expected += Counter(a=1, b=1, c=1, gated=1 + (state == "killed"))
+    rate = Rate(1, per=3_600, burst=expected.total() - is_elsewhere)
+    slots = 1 if is_elsewhere or state == "killed" else 2
+    values = {"fair": True, "rate": rate, "max_in_flight": slots}
+    site.queue.create(**{name: values[name.removeprefix("key_")] for name in limit.split("+")})
+    site.configure(attempts=20)
+
+    bystander = site.worker(
+        5 if state == "killed" else 15, OTHER="1", SLOTS="3" if state == "stopping" else "1"
+    )
+    site.send("gated", key="k", **({"other": True} if is_elsewhere else {}))
+    site.wait_for_run("gated")
+    if state == "stopping":
+        bystander.terminate()
+    site.queue.pause()  # The odd tasks must expire or be revoked before their delivery.
+    for name in odd.split("+"):
+        site.call("send" if STARTS[name] else f"send_{name}", name, key="k")
+    site.send("a", "b", "c", key="k")
+    time.sleep(1.5 if state == "stopping" else 0.01)  # Dramatiq's idle threads take 1 s to exit.
+    site.queue.resume()
+    site.worker()
+    if state == "killed":
+        os.killpg(bystander.pid, signal.SIGKILL)
+        site.open_gate()
+    wait_until("every allowed task has started", lambda: site.runs() >= expected, TIMEOUT_S)
+
+    if "rate" in limit:
+        site.send("excess", key="k")
+        assert site.queue.peek(1, newest=True)[0].throttled_by == limit.rpartition("+")[2]
+    assert site.runs() == expected
+
+
+@pytest.mark.parametrize("kind", KINDS[1:-1])
+def test_task_ends_in_a_stopping_worker__it_frees_its_slot_before_the_others_end(site):
+    site.queue.create(max_in_flight=2)
+    site.configure(attempts=20)
+    site.send("gated", "gated-2")
+    stopping = site.worker(SLOTS="2")
+    site.wait_for_run("gated")
+    site.wait_for_run("gated-2")
+    stopping.terminate()
+    time.sleep(3)  # Celery leaves its main loop meanwhile.
+    site.open_gate()
+    site.wait_for(acked=1, leased=1)
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_worker_has_a_limited_and_a_plain_backlog__neither_starves_the_other(site):
+    site.queue.create(max_in_flight=5)
+    site.configure(attempts=20)
+    site.send(*["slow-plain"] * 30, other=True)
+    site.send(*["slow-limited"] * 30)
+    site.worker(OTHER="1")
+    wait_until(
+        "both run", lambda: len(runs := site.runs()) == 2 and min(runs.values()) > 5, TIMEOUT_S
+    )
+    assert max(site.runs().values()) < 30
+
+
+@pytest.mark.parametrize("scope", ["key", "queue"])
+@pytest.mark.parametrize("kind", [*KINDS, "async", "celery-prefork-early"])
+def test_task_snoozes__it_keeps_its_only_attempt_and_can_pause_others(site, scope):
+    site.queue.create(fair=scope == "key", key_max_in_flight=1 if scope == "key" else None)
+    site.configure(attempts=1)
+    site.send("snoozed")
+    site.worker()
+    wait_until("it runs again", lambda: site.runs()["snoozed"] == 2, TIMEOUT_S)
+    assert site.kind == "consume" or site.call("succeeded", "snoozed")
+    site.send(f"pause-{scope}", key="k")
+    site.wait_for(delayed=1, leased=0)
+    site.send("held", key="k")
+    assert "timed_pause" in site.queue.peek(state="ready")[0].throttled_by
+    if scope == "key":
+        site.send("free", key="other")
+        site.wait_for_run("free")
+    assert site.has(dead=0, nacked=0)
+    assert "held" not in site.runs()
+
+
+@pytest.mark.parametrize("kind", ["dramatiq", "celery-prefork"])
+def test_chain_has_a_key__its_later_steps_inherit_it(site):
+    site.configure(attempts=1)
+    site.call("send_chain", "a", "gated", key="k")
+    site.worker()
+    site.wait_for_run("gated")
+    assert site.queue.peek(1, newest=True)[0].key == "k"

@@ -20,8 +20,8 @@ from waiting import wait_until
 
 from dss.client import Queue
 from dss.client.queues import subscription
+from dss.client.queues.slots import SLOT_WAIT_S
 from dss.client.sync import Conflict, Invalid, NewMessage, Rate, Worker, connect
-from dss.client.worker import runner
 from dss.dramatiq import DssBroker
 from dss.testing import run_until_empty
 
@@ -180,7 +180,7 @@ def test_worker_busy_with_another_queue__does_not_waste_a_token(client, queue):
     @worker.task("busy", queue=f"{queue.name}-other")
     def busy():
         rare.send()
-        time.sleep(4 * runner.SLOT_WAIT_S)
+        time.sleep(4 * SLOT_WAIT_S)
 
     busy.send()
     with running(worker):
@@ -294,7 +294,7 @@ def test_dramatiq_retries_and_pipelines__keep_the_key_and_are_not_merged(client,
     assert caplog.text.count("'misspelt'") == 1
 
 
-@pytest.mark.parametrize(("busy", "leased"), [(0, 4), (2, 3), (4, 1)])
+@pytest.mark.parametrize(("busy", "leased"), [(0, 4), (2, 2), (4, 0)])
 def test_dramatiq_worker__leases_a_limited_queue_only_for_idle_threads(client, queue, busy, leased):
     broker = DssBroker(client, middleware=[], queue_settings={queue.name: {"rate": Rate(1_000)}})
     started, finish = threading.Semaphore(0), threading.Event()

@@ -133,6 +133,20 @@ def test_run_until_empty__reports_failed_and_remaining_tasks(client):
         run_until_empty(worker, timeout=0.05)
 
 
+@pytest.mark.parametrize("pause", [None, "key", "queue"])
+def test_run_until_empty__counts_snoozed_and_paused_tasks_as_delayed(client, pause):
+    worker = sync.Worker(client, concurrency=1, queue_settings={"tasks": {"fair": True}})
+
+    @worker.task("call", retries=0)
+    def call():
+        raise sync.Snooze(3_600, pause=pause)
+
+    for key in "aab":
+        call.with_options(key=key).send()
+    run_until_empty(worker, delayed=False)
+    assert client.queue("tasks").stats()["delayed"] == {None: 3, "key": 2, "queue": 1}[pause]
+
+
 @pytest.mark.usefixtures("client")
 def test_run_until_empty__with_an_asyncio_worker():
     async def scenario():

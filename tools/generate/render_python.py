@@ -38,7 +38,7 @@ CLIENT_SECTIONS: Final = {
         "Queue", "Consumer", "Message", "NewMessage", "PeekedMessage", "DeadLetter", "Result",
         "Rate",
     ),
-    "Workers": ("Worker", "Task", "TaskCall", "Retry", "Reject", "TaskFailed"),
+    "Workers": ("Worker", "Task", "TaskCall", "Retry", "Snooze", "Reject", "TaskFailed"),
     "Caching": ("Cache", "Entry", "cached"),
 }  # fmt: skip
 """The exports of `dss.client` by topic. All other exports must be exceptions."""
@@ -57,7 +57,7 @@ _LIKE_MESSAGE: Final = ("PeekedMessage", "DeadLetter")
 Message.
 """
 _CONSTRUCTED: Final = (
-    "Worker", "Retry", "DssBroker", "MemoryFences", "AsgiGuard", "RedisGuard", "SqlGuard",
+    "Worker", "Retry", "Snooze", "DssBroker", "MemoryFences", "AsgiGuard", "RedisGuard", "SqlGuard",
     "DssStorage",
 )  # fmt: skip
 """The classes that users instantiate themselves, so the reference shows their `__init__`. Instances

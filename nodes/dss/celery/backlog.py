@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Final
 
 from celery.bootsteps import TERMINATE
 from celery.exceptions import BackendError
+from celery.worker.state import reserved_requests
 
 from dss.celery.outages import Abandoned, Waiter, in_main_loop, waiter
 
@@ -51,7 +52,7 @@ class Backlog:
     def __init__(self, consumer: Any, is_stopping: Callable[[], bool]) -> None:
         self.app = consumer.app
         self._consumer = consumer
-        self._is_stopping = is_stopping
+        self.is_stopping = is_stopping
         self._pid = os.getpid()
         self._mutex = threading.RLock()  # Celery's signal handlers also write.
         self._jobs: deque[_Job] = deque()
@@ -68,10 +69,17 @@ class Backlog:
             return None
         return None if found._consumer.controller.blueprint.state == TERMINATE else found
 
+    def free_slots(self) -> int:
+        """Return the size of the worker's pool, minus the tasks that run or wait for the pool."""
+        pool = self._consumer.pool
+        size = pool._pool.size if pool.is_green else pool.num_processes
+        autoscaler = getattr(self._consumer.controller, "autoscaler", None)
+        return int(autoscaler.max_concurrency if autoscaler else size) - len(reserved_requests)
+
     def write(self, task_id: str, work: Callable[[], object]) -> None:
         """Execute `work` now or after the outage, before the task is acknowledged."""
         self._submit(_Job(work, task_id))
-        if len(self._jobs) >= JOBS_MAX or self._is_stopping():
+        if len(self._jobs) >= JOBS_MAX or self.is_stopping():
             self.join()
 
     def call(self, work: Callable[[], Any]) -> Any:
@@ -123,7 +131,7 @@ class Backlog:
     def _drain(self) -> None:
         self.app.set_current()
         in_main_loop.set(False)
-        waiter.set(Waiter(self._is_stopping))
+        waiter.set(Waiter(self.is_stopping))
         error: BaseException | None = None
         remaining = True
         while remaining:

@@ -33,7 +33,7 @@ def record(notice: Message, settle: Callable[[Outcome], None]) -> None:
         if _revoke(app, notice.body["cancelled"], task_id, reply_to):
             for successor_id, name in _successors(app, notice.body["message"]).items():
                 _revoke(app, name, successor_id, reply_to)
-        outcome = "ack"
+        outcome = "discard"
 
     backlog.write(task_id, store)
     if not backlog.hold(task_id, lambda: settle(outcome)):

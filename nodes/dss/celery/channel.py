@@ -36,6 +36,7 @@ from dss.celery.outbox import Declaration, dedup_scope
 from dss.celery.revocations import decode_command, revoked_by
 from dss.celery.settings import OUTAGE
 from dss.client.clock import clock_s
+from dss.client.queues.snooze import Snooze
 
 if TYPE_CHECKING:
     from dss.celery.transport import Connection
@@ -77,6 +78,14 @@ def _direct_queue(exchange: str, routing_key: str) -> str | None:
     return None
 
 
+def _is_revoked(delivery: Delivery) -> bool:
+    """Return True if the worker may have discarded the task, because it is revoked or expired."""
+    envelope = delivery.envelope
+    task_id = envelope.task_id or str(envelope.properties.get("correlation_id"))
+    by_stamp = worker_state.revoked_stamps and envelope.headers.get("stamped_headers")
+    return task_id in worker_state.revoked or bool(by_stamp)
+
+
 class Message(kombu.Message):  # type: ignore[misc] # kombu has no types
     """A kombu message with the delivery that carried it."""
 
@@ -102,6 +111,14 @@ class Message(kombu.Message):  # type: ignore[misc] # kombu has no types
             with suppress(DssError, TimeoutError):
                 return bool(self.channel._run(lambda: asyncio.wait_for(start(), START_S)))
         return False
+
+    def snooze(self, snooze: Snooze, is_acknowledged: bool) -> bool:
+        """Pause as requested, and requeue the message. Return False if it must be sent again."""
+        # The task keeps its slot in the pool until the pause is in effect.
+        self.channel._run(self.delivery.subscription.pause, self.delivery.message, snooze)
+        if not is_acknowledged:
+            self.channel._settle(self.delivery_tag, Snooze(snooze.delay))
+        return not is_acknowledged
 
 
 class Channel(base.StdChannel):  # type: ignore[misc]
@@ -348,8 +365,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 return
             self._has_delivered = True
             callback(message)
-            if not message.is_guarded:  # The task has its own strategy, which may bypass the pool.
-                message.record_start()
+            if not (message.is_guarded or message.acknowledged or _is_revoked(delivery)):
+                message.record_start()  # The task has its own strategy, which may bypass the pool.
 
         self._has_delivered = False
         consumer_tag = consumer_tag or uuid4().hex
@@ -414,4 +431,6 @@ class Channel(base.StdChannel):  # type: ignore[misc]
     def _settle(self, delivery_tag: int, outcome: Outcome) -> None:
         delivery = self._unacknowledged.pop(delivery_tag, None)
         if delivery is not None and self._connection.is_open:
+            if outcome == "ack" and delivery.subscription.limits and _is_revoked(delivery):
+                outcome = "discard"
             self._inbox.settle(delivery, outcome)

@@ -19,7 +19,9 @@ from dss.base.limits import DELAY_MS_MAX, HEADER_CHARS_MAX, MESSAGE_PRIORITY_MAX
 from dss.client.queues.task_options import UniqueSend, id_text, unique_id_text, warn_not_unique
 
 KEY_HEADER: Final = "dss_key"
-"""The task header that holds the key. Celery copies headers to a retry, but not properties."""
+"""The task header that holds the key. Celery copies headers to a retry, but not properties. The
+property of this name holds an inherited key (keys.py).
+"""
 _SEND_ID: Final = "dss_send_id"
 """The property that holds the generated deduplication id of a message without a `dedup_id`."""
 _NEVER_MERGED: Final = (
@@ -94,8 +96,8 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
     }
     key = id_text(properties.get("key")) or id_text(properties.get("MessageGroupId"))
     if key is None:
-        key = id_text(envelope.headers.get(KEY_HEADER))
-    else:
+        key = id_text(envelope.headers.get(KEY_HEADER) or properties.get(KEY_HEADER))
+    if key is not None:
         envelope = envelope._replace(headers={**envelope.headers, KEY_HEADER: key})
     unique, unique_id = None, unique_id_text(properties.get("unique_id"))
     if may_merge and unique_id is not None and (task := _independent_task(envelope)):

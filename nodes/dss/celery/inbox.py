@@ -10,6 +10,8 @@ they can return more messages than the limit allows. The excess waits briefly fo
 then released to other workers. Its queue receives first when there is capacity again, or a queue
 with a faster node would starve the others.
 
+A fair or limited queue is not prefetched: it receives only for the pool's free slots (slots.py).
+
 The solo pool runs a task during its delivery, and a full gevent pool blocks there. If a delivery
 takes long, the waiting messages are released to other workers, and receiving pauses until it ends.
 
@@ -29,6 +31,7 @@ from typing import Final, Literal
 
 from dss.base.celery_results import NOTICE_HEADER
 from dss.base.errors import DssError
+from dss.celery.backlog import Backlog
 from dss.celery.envelope import Envelope, decode
 from dss.celery.large_messages import LOST_REASON, RETRY_S, LargeMessages
 from dss.celery.outbox import Queues
@@ -37,7 +40,8 @@ from dss.client.cache.large_values import is_reference
 from dss.client.queues.deferrals import postpone
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
-from dss.client.queues.poison import Isolation
+from dss.client.queues.slots import Slots
+from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription
 
 READY_MAX: Final = 256
@@ -46,8 +50,10 @@ EXCESS_S: Final = 0.5
 """How long messages wait for capacity, or for a busy Celery thread, before they are released."""
 LINGER_S: Final = 0.01
 """The longest time for which an acknowledgement waits for the next receive."""
+STOP_POLL_S: Final = 0.1
+"""How often the I/O thread checks whether the worker stops. Celery's thread may be blocked."""
 
-Outcome = Literal["ack", "nack", "reject", "release", "postpone"]
+Outcome = Literal["ack", "discard", "nack", "reject", "release", "postpone"] | Snooze
 
 _REASONS: Final = {
     "nack": "the Celery worker requeued it",
@@ -117,7 +123,10 @@ class Inbox:
         self._on_ready = on_ready
         self._loop = asyncio.get_running_loop()
         self.ready: deque[Delivery | Exception] = deque()
-        self._isolation = Isolation()
+        self._slots = Slots(self._free_slots, prefetches=True)
+        self._worker: Backlog | None = None
+        self._undelivered: set[str] = set()
+        """The receipts of the received tasks that Celery's thread has not reserved yet."""
         self._subscriptions: dict[tuple[str, bool], Subscription] = {}
         """The subscriptions, by queue and by `Consumer.runs_tasks`."""
         self._receivers: dict[Consumer, asyncio.Task[None]] = {}
@@ -150,14 +159,16 @@ class Inbox:
             item.consumer.deliver(item)
         finally:
             self._delivering = None
-            if self._slow is item:
+            self._undelivered.discard(item.message.receipt)
+            if self._slow is item or (self._slots.waiting and self._free_slots() > 0):
                 self.schedule_flush()
         return item
 
     def settle(self, delivery: Delivery, outcome: Outcome) -> None:
         """Settle a message in the background, and free its place in the prefetch window."""
         self._outcomes.append((delivery, outcome))
-        if self._blocked or delivery.subscription.limits:  # A receive may wait for this slot.
+        # A receive may be waiting for this slot, here or at the node.
+        if self._blocked or self._slots.waiting or delivery.subscription.limits:
             self.schedule_flush()
         elif not self._lingering:
             self._lingering = True
@@ -189,14 +200,21 @@ class Inbox:
             delivery, outcome = self._outcomes.popleft()
             delivery.consumer.window.unsettled.discard(delivery)
             subscription, message = delivery.subscription, delivery.message
-            if outcome == "ack" and is_reference(message.body_bytes):
+            if outcome == "ack":  # The application may acknowledge a task before it starts.
+                subscription.leases.unstarted.discard(message.receipt)
+            if outcome in ("ack", "discard") and is_reference(message.body_bytes):
                 subscription.spawn(self._large.acknowledge(subscription, message))
+            elif isinstance(outcome, Snooze):
+                subscription.snooze(message, outcome)
             elif outcome == "ack":
                 subscription.ack(message)
+            elif outcome == "discard":
+                subscription.discard(message)
             elif outcome == "postpone":
                 reason = _REASONS[outcome]
                 subscription.spawn(postpone(subscription.leases, message, RETRY_S, reason))
             elif outcome == "release":
+                self._undelivered.discard(message.receipt)
                 releases[subscription].append(message)
             else:
                 subscription.fail(outcome, message, reason=delivery.reason or _REASONS[outcome])
@@ -222,6 +240,21 @@ class Inbox:
     def subscribe(self, consumer: Consumer) -> None:
         """Start receiving from the consumer's queue."""
         self._receivers[consumer] = self._loop.create_task(self._receive_forever(consumer))
+        if consumer.runs_tasks and self._worker is None:
+            self._worker = Backlog.current()
+            self._drain_if_stopping()
+
+    def _drain_if_stopping(self) -> None:
+        if self._worker is not None and self._worker.is_stopping():
+            self._flush()
+            self._slots.drain()
+        elif self._worker is not None:
+            self._loop.call_later(STOP_POLL_S, self._drain_if_stopping)
+
+    def _free_slots(self) -> int:
+        # A task is reserved before it leaves this set, so this order of reads misses none.
+        undelivered, worker = len(self._undelivered), self._worker
+        return READY_MAX if worker is None else worker.free_slots() - undelivered
 
     async def unsubscribe(self, consumer: Consumer) -> None:
         """Stop receiving, and release the messages that the consumer has not taken."""
@@ -233,7 +266,7 @@ class Inbox:
         with suppress(ValueError):
             consumer.window.passed_over.remove(consumer)
         if subscription := self._subscriptions.get((consumer.queue, consumer.runs_tasks)):
-            subscription.release_suspect()
+            subscription.stop_receiving()
         self._release_ready(lambda other: other is consumer)
 
     def _release_ready(self, is_selected: Callable[[Consumer], bool]) -> None:
@@ -257,9 +290,14 @@ class Inbox:
         expires_s = self._queues.declaration(consumer.queue).expires_s
         keepalive_s = None if expires_s is None else expires_s / 3
 
+        def awaits_slot() -> bool:
+            """Return True if the queue must request its turn now, ahead of other prefetches."""
+            is_limited = consumer.runs_tasks and bool(self._subscription_of(consumer).limits)
+            return is_limited and self._free_slots() <= 0
+
         def may_receive() -> bool:
             is_next = not passed_over or passed_over[0] is consumer or consumer.no_ack
-            return is_next and self._capacity(consumer) > 0
+            return (is_next and self._capacity(consumer) > 0) or awaits_slot()
 
         try:
             while True:
@@ -268,7 +306,7 @@ class Inbox:
                         await self._until(may_receive)
                 # A queue that others are waiting for must not wait for messages itself.
                 wait = None if may_receive() and consumer not in passed_over else 0
-                count = max(1, self._capacity(consumer))
+                count = READY_MAX if awaits_slot() else max(1, self._capacity(consumer))
                 receive = partial(self._receive, consumer, count, wait)
                 admitted_all = await self._admit(await retry_during_outage(queue, receive))
                 if consumer in passed_over:
@@ -287,14 +325,19 @@ class Inbox:
         subscription, batch = self._subscription_of(consumer), []
         receive = partial(subscription.receive, count, wait)
         received = deque(await self._queues.creating(consumer.queue, receive))
+        receipts = [one.receipt for one in received] if consumer.runs_tasks else []
+        self._undelivered.update(receipts)
         try:
             while received:
                 if delivery := await self._decode(consumer, received[0]):
                     batch.append(delivery)
+                else:
+                    self._undelivered.discard(received[0].receipt)
                 received.popleft()
             task_ids = [task_id for one in batch if (task_id := one.envelope.task_id)]
             revoked = await self._revocations.among(task_ids)
         except BaseException:
+            self._undelivered.difference_update(receipts)
             subscription.release(*[one.message for one in batch], *received)
             raise
         for delivery in batch if revoked else ():
@@ -327,7 +370,7 @@ class Inbox:
         if key not in self._subscriptions:
             leases = Leases(self._queues[name], self._lease_s, provisional=runs_tasks)
             if runs_tasks:
-                self._subscriptions[key] = Subscription(leases, self._isolation)
+                self._subscriptions[key] = Subscription(leases, self._slots)
             else:
                 self._subscriptions[key] = Subscription(leases, attempts_of=lambda _: 0)
         return self._subscriptions[key]
@@ -339,7 +382,7 @@ class Inbox:
             while waiting:
                 consumer = waiting[0].consumer
                 if self._capacity(consumer) <= 0:
-                    async with asyncio.timeout(waiting[0].subscription.hold_s(EXCESS_S)):
+                    async with asyncio.timeout(EXCESS_S):
                         await self._until(lambda: self._capacity(waiting[0].consumer) > 0)
                 for _ in range(min(len(waiting), self._capacity(consumer))):
                     if not consumer.no_ack:
@@ -386,6 +429,7 @@ class Inbox:
     def _notify(self) -> None:
         self._capacity_changed.set()
         self._capacity_changed.clear()
+        self._slots.notify()
 
     # --- ending -----------------------------------------------------------------------------
 
@@ -398,6 +442,7 @@ class Inbox:
         """Stop receiving, and release all messages that are not settled."""
         for consumer in list(self._receivers):
             await self.unsubscribe(consumer)
+        self._worker = None
         self.ready.clear()  # An error that nobody takes would keep the watchdog running.
         await self._end(list(self._subscriptions))
 

@@ -125,9 +125,9 @@ class LargeMessages:
         valid_until_s = subscription.leases.valid_until_s(stub)
         is_gone = False
 
-        async def ack(message: Message) -> None:
+        async def ack(message: Message, **options: bool) -> None:
             nonlocal is_gone
-            await subscription.queue.ack(message)
+            await subscription.queue.ack(message, **options)
             is_gone = clock_s() < valid_until_s  # A retry also reports an expired lease as success.
 
         await subscription.leases.settle(ack, stub)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from celery import signals
@@ -17,9 +18,11 @@ from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.exceptions import NotRegistered, WorkerLostError
 from celery.worker import state
 
+from dss.celery import outcomes
 from dss.celery.backlog import Backlog
 from dss.celery.channel import Message
-from dss.client.queues.settings import PREFETCH_HARM, warn_defeated
+from dss.celery.envelope import KEY_HEADER
+from dss.client.queues.settings import warn_defeated
 from dss.client.queues.subscription import exhausted_reason
 
 _log = logging.getLogger("dss.client")
@@ -45,19 +48,13 @@ def _on_task_received(sender: Any, request: Any, **_: Any) -> None:
         request.message.is_guarded = True
         if not isinstance(sender.pool.on_apply, _Guard):
             sender.pool.on_apply = _Guard(sender)
-        if (subscription := request.message.delivery.subscription).limits:
-            _warn_if_defeated(subscription.queue.name, sender, request.task)
-
-
-def _warn_if_defeated(queue: str, consumer: Any, task: Any) -> None:
-    if not task.acks_late:
-        warn_defeated(
-            queue,
-            "its tasks are acknowledged before they run, so they hold no slot while running, and "
-            "busy workers take more. Set task_acks_late = True",
-        )
-    if consumer.prefetch_multiplier != 1:
-        warn_defeated(queue, f"{PREFETCH_HARM}. Set worker_prefetch_multiplier = 1")
+        subscription = request.message.delivery.subscription
+        if subscription.limits and not request.task.acks_late:
+            warn_defeated(
+                subscription.queue.name,
+                "its tasks are acknowledged before they run, so they hold no slot while running. "
+                "Set task_acks_late = True",
+            )
 
 
 class _Guard:
@@ -74,6 +71,8 @@ class _Guard:
         if not isinstance(getattr(request, "message", None), Message):
             return self._apply(target, *args, **options)
         delivery = request.message.delivery
+        target = partial(outcomes.run_task, KEY_HEADER in request.request_dict, target)
+        options["callback"] = partial(outcomes.report, request)
         if delivery.subscription.is_exhausted(delivery.message):
             _dead_letter(request)
         elif self._pool_waits:
@@ -106,7 +105,7 @@ class _GuardedCall:
 
     def finish(self, result: Any) -> None:
         if self._started:
-            self._request.on_success(result)
+            outcomes.report(self._request, result)
 
 
 def _may_start(request: Any) -> bool:
@@ -114,7 +113,7 @@ def _may_start(request: Any) -> bool:
     if request.message.start():
         return True
     _log.warning(
-        "task %s[%s] is requeued instead of started, because its lease may have expired",
+        "task %s[%s] is requeued instead of started: its lease was released or may have expired",
         request.name, request.id,
     )  # fmt: skip
     _forget(request)

@@ -41,6 +41,7 @@ from dss.client.queues.consumer import Consumer
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue
+from dss.client.queues.snooze import Snooze
 from dss.client.rate import Rate
 from dss.client.worker.errors import Reject, Retry, TaskFailed
 from dss.client.worker.hooks import TaskCall
@@ -51,6 +52,6 @@ __all__ = [
     "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Guard", "Held", "Indeterminate",
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
     "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Rate", "Reject", "Result",
-    "Retry", "RwLock", "Session", "Task", "TaskCall", "TaskFailed", "TooLarge", "Unauthenticated",
-    "Unavailable", "Worker", "WrongRole", "cached", "clock_s", "connect",
+    "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TooLarge",
+    "Unauthenticated", "Unavailable", "Worker", "WrongRole", "cached", "clock_s", "connect",
 ]  # fmt: skip

@@ -16,6 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from dss.base.errors import DssError, Invalid
 from dss.client.json_text import json_text
+from dss.client.queues.snooze import snooze_in
 from dss.client.sync import Reject, Task, Worker
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.results import Outcome
@@ -98,6 +99,10 @@ class _Execution:
             value = normalize_json(self._task.call(*context, *args, **kwargs))
             json_text(value, "the return value")  # Django accepts NaN, which JSON does not have
         except BaseException as error:
+            if snooze_in(error):
+                record.status, record.worker_ids = "READY", record.worker_ids[:-1]
+                self._save(record)
+                raise
             record.errors = [*record.errors, _describe(error)][-ERRORS_KEPT:]
             if len(record.worker_ids) > self._retries or isinstance(error, Reject):
                 record.status = "FAILED"

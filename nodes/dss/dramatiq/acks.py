@@ -43,6 +43,7 @@ class AckBatch:
         """Send the request, unless that was done before. No message may be added any more."""
         if self._request is None:
             self._request = self._subscription.ack(*self.messages)
+            self._subscription.wake()
         return self._request
 
     async def send(self, *, with_receive: bool) -> None:

@@ -13,7 +13,9 @@ nacks or rejects it instead.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
+import sys
 import threading
 import time
 from collections import defaultdict
@@ -24,6 +26,7 @@ from typing import Any, Final, TypeVar
 from dramatiq import Message, Middleware
 from dramatiq.broker import Broker, Consumer
 from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
+from dramatiq.middleware import Callbacks, Retries
 from dramatiq.worker import Worker, WorkerThread
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
@@ -38,7 +41,6 @@ from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import check_unknown_retries
 from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, retry_during_outage
-from dss.client.queues.poison import Isolation
 from dss.client.queues.queue import Queue
 from dss.client.queues.settings import (
     apply_settings,
@@ -46,6 +48,8 @@ from dss.client.queues.settings import (
     create_queue,
     warn_if_missing,
 )
+from dss.client.queues.slots import Slots
+from dss.client.queues.snooze import Snooze, snooze_in
 from dss.client.queues.subscription import Subscription
 from dss.client.queues.task_options import UniqueSend, id_text, unique_id_text
 from dss.dramatiq.consumer import DssConsumer, Received, Redelivery
@@ -75,6 +79,11 @@ def prefix_of(namespace: str) -> str:
             f"{namespace!r:.60}"
         )
     return f"{namespace}/"
+
+
+def _is_no_snooze(record: logging.LogRecord) -> bool:
+    """Filter out the record in which Dramatiq logs a snooze as an unhandled exception."""
+    return not (record.exc_info and snooze_in(record.exc_info[1]))
 
 
 class DssBroker(Broker):
@@ -108,11 +117,12 @@ class DssBroker(Broker):
         """The queues to which the worker has applied `queue_settings`, each with the client's count
         of resets at that time.
         """
-        self._worker_threads: int | None = None
+        self._workers: set[Worker] = set()
+        """The workers that have booted, and are not stopping."""
         self._prefix = "" if namespace is None else prefix_of(namespace)
         self._lease = lease_seconds(lease)
         self._unknown_retries = check_unknown_retries(unknown_retries)
-        self._isolation = Isolation()
+        self._slots = Slots(self._free_threads, prefetches=True)
         self._running: defaultdict[str, set[str]] = defaultdict(set)
         """The receipts of the messages that an actor has started, by queue."""
         self._thread = threading.local()
@@ -135,14 +145,34 @@ class DssBroker(Broker):
             if args[0].is_lost:
                 return
             if signal == "process_message":
-                args[0].consumer.start(args[0])
+                self._start(args[0])
+                return
+        if signal == "worker_shutdown":
+            self._workers.discard(args[0])
+            if not self._workers:
+                self.client.run(self._drain)
         super().emit_before(signal, *args, **kwargs)
         if signal == "worker_boot":
             self._on_worker_boot(args[0])
 
+    def _start(self, message: Received) -> None:
+        message.consumer.start(message)
+        is_skipped = True
+        try:
+            super().emit_before("process_message", message)
+            is_skipped = message.failed
+        finally:
+            if is_skipped:
+                message.consumer.skip(message)
+
+    async def _drain(self, _: Client) -> None:
+        self._slots.drain()
+
     def _on_worker_boot(self, worker: Worker) -> None:
         """Apply `queue_settings`. An error here ends the worker, whereas `consume` is retried."""
-        self._worker_threads = worker.worker_threads
+        logging.getLogger("dramatiq.worker.WorkerThread").addFilter(_is_no_snooze)
+        self._workers.add(worker)
+        self._slots.is_draining = False
         self._applied.clear()
         for name in self._queue_settings:
             if name not in self.queues:
@@ -165,9 +195,14 @@ class DssBroker(Broker):
         A hook may enqueue a retry or a callback. If that fails, `enqueue` must know the original
         message, to keep it from being acknowledged.
         """
+        if signal == "worker_shutdown":
+            self._slots.is_draining = False
         outer = getattr(self._thread, "finishing", None)
         if args and isinstance(args[0], Received):
             if args[0].is_lost:
+                return
+            if snooze := snooze_in(kwargs.get("exception")):
+                self._after_snooze(args[0], snooze)
                 return
             if signal in ("process_message", "skip_message"):
                 self._thread.finishing = args[0]
@@ -175,6 +210,16 @@ class DssBroker(Broker):
             super().emit_after(signal, *args, **kwargs)
         finally:
             self._thread.finishing = outer
+
+    def _after_snooze(self, message: Received, snooze: Snooze) -> None:
+        """Let the middleware clean up, except that which would retry or report a failure."""
+        message.snooze = snooze
+        for middleware in reversed(self.middleware):
+            try:
+                if not isinstance(middleware, Retries | Callbacks):
+                    middleware.after_process_message(self, message, exception=snooze)
+            except Exception:
+                self.logger.exception("Unexpected failure in %r.", middleware)
 
     def close(self) -> None:
         """Requeue the messages that no actor has started.
@@ -187,7 +232,6 @@ class DssBroker(Broker):
                 await subscription.end(running=self._running[name])
 
         self.client.run(end)
-        self._isolation = Isolation()
         self._subscriptions = {}
         if self._own_client:
             self.client.close()
@@ -284,7 +328,7 @@ class DssBroker(Broker):
     def _send(
         self, message: Message[Any], delay_s: float, full_s: float, unique_id: str | None = None
     ) -> None:
-        """Send a message to its queue.
+        """Send a message to its queue. A retry, pipeline step or callback inherits a missing key.
 
         In a Dramatiq worker thread, keep retrying while the nodes are unavailable, and for up to
         `full_s` seconds while the queue is full.
@@ -293,7 +337,8 @@ class DssBroker(Broker):
         dedup_id = os.urandom(16).hex()  # makes it safe to retry after a lost response
         in_worker = isinstance(threading.current_thread(), WorkerThread)
         deadline_s = clock_s() + full_s
-        key = id_text(message.options.get("key"))
+        finishing: Received | None = getattr(self._thread, "finishing", None)
+        key = id_text(message.options.get("key")) or (finishing.received.key if finishing else None)
         unique = None if unique_id is None else UniqueSend(message.actor_name, unique_id)
 
         async def send(queue: Queue, key: str | None = key) -> str:
@@ -328,7 +373,7 @@ class DssBroker(Broker):
 
         async def subscribe(queue: Queue) -> Subscription:
             await queue.settings()  # If this raises NotFound, `ask` creates the queue.
-            return Subscription(Leases(queue, self._lease), self._isolation)
+            return Subscription(Leases(queue, self._lease), self._slots)
 
         self._apply_settings(queue_name)
         if queue_name not in self._subscriptions:
@@ -337,13 +382,15 @@ class DssBroker(Broker):
             self, partial(self.ask, queue_name), self._subscriptions[queue_name],
             self._running[queue_name], prefetch=prefetch, timeout_s=timeout / 1_000,
             unknown_retries=self._unknown_retries, queue_name=queue_name,
-            threads=self._worker_threads or prefetch,
-            busy_elsewhere=partial(self._running_outside, queue_name),
             apply_settings=partial(self._apply_settings, queue_name),
         )  # fmt: skip
 
-    def _running_outside(self, queue_name: str) -> int:
-        return sum(len(each) for name, each in self._running.copy().items() if name != queue_name)
+    def _free_threads(self) -> int:
+        """Count the idle threads. A consumer without a worker has only its prefetch limit."""
+        threads = sum(worker.worker_threads for worker in self._workers.copy()) or sys.maxsize
+        queues = self._subscriptions.copy().items()
+        active = sum(one.leases.count_active(self._running[name]) for name, one in queues)
+        return threads - active + self._slots.unplaced
 
     def flush(self, queue_name: str) -> None:
         """Delete the queue's waiting messages and dead letters. Leased messages remain."""

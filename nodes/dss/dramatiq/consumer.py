@@ -7,7 +7,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
-from functools import partial
 from typing import Any, NamedTuple
 
 from dramatiq import Message
@@ -22,6 +21,7 @@ from dss.base.limits import DELAY_MS_MAX
 from dss.client.queues import messages as dss_messages
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
+from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription, exhausted_reason
 from dss.dramatiq.acks import BACKLOG_LINGER_S, LINGER_S, SHARED_WAIT_S, AckBatch
 
@@ -55,6 +55,7 @@ class Received(MessageProxy):
         self.retried = False
         """True if a retry was sent as a new message, so this failed message may be acknowledged."""
         self.redelivery: Redelivery | None = None
+        self.snooze: Snooze | None = None
         self.rejection = ""
         """The reason to record when this message is dead-lettered, if the cause is not the actor's
         exception.
@@ -67,7 +68,6 @@ class DssConsumer(Consumer):
     Args:
         running: the receipts of the messages that an actor has started. Like `subscription`, the
             set outlives a consumer that Dramatiq restarts.
-        busy_elsewhere: returns how many of the worker's `threads` run messages of other queues.
         apply_settings: applies `queue_settings` again if the cluster has been reset.
     """
 
@@ -82,8 +82,6 @@ class DssConsumer(Consumer):
         timeout_s: float,
         unknown_retries: int,
         queue_name: str,
-        threads: int,
-        busy_elsewhere: Callable[[], int],
         apply_settings: Callable[[], None],
     ) -> None:
         self._broker = broker
@@ -96,8 +94,6 @@ class DssConsumer(Consumer):
         self._running = running
         self._changed = threading.Condition()
         self._prefetch = prefetch
-        self._threads = threads
-        self._busy_elsewhere = busy_elsewhere
         self._apply_settings = apply_settings
         self._timeout_s = timeout_s
         self._unknown_retries = unknown_retries
@@ -108,8 +104,6 @@ class DssConsumer(Consumer):
         """The batch that takes further acks. `_changed` guards it."""
         self._has_backlog = False
         """True if the last receive returned as many messages as it requested."""
-        self._was_served = False
-        """True if the last receive returned any message."""
         self._is_fetching = False
 
     def __next__(self) -> MessageProxy | None:
@@ -134,17 +128,7 @@ class DssConsumer(Consumer):
         return self._capacity() > 0
 
     def _capacity(self) -> int:
-        """Return how many messages to receive.
-
-        Prefetched messages of a limited queue would hold slots, and then start in a burst. Only one
-        may wait for a thread, so that the worker's other queues cannot starve this one.
-        """
-        held = len(self._unsettled)
-        if not self._subscription.limits:
-            return self._prefetch - held
-        idle = self._threads - self._busy_elsewhere() - held
-        may_wait = held < self._threads and self._unsettled <= self._running
-        return min(self._prefetch - held, max(idle, may_wait))
+        return self._prefetch - len(self._unsettled)
 
     def _is_half_free(self) -> bool:
         return 2 * len(self._unsettled) <= self._prefetch
@@ -155,9 +139,8 @@ class DssConsumer(Consumer):
             batch, crashed = self._run(lambda _: self._receive(count, acks))
         finally:
             self._is_fetching = False
-        is_limited, self._was_served = bool(self._subscription.limits), bool(batch)
         # Under a limit, the next receive may be waiting for an ack, so no ack must wait for it.
-        self._has_backlog = len(batch) == count and not is_limited
+        self._has_backlog = len(batch) == count and not self._subscription.limits
         for received in batch:
             message = self._decode(received)
             if message is None or self._delay_until_eta(message) or self._defer_unknown(message):
@@ -179,11 +162,6 @@ class DssConsumer(Consumer):
         """
         if acks is not None:
             acks.start()
-        was_limited = bool(self._subscription.limits)
-        await self._subscription.refresh_settings(self._timeout_s)
-        # By the end of a long poll, other queues may have taken the threads that are idle now.
-        if self._subscription.limits and not (was_limited and self._was_served):
-            count = 1
         batch = await self._subscription.receive(count, self._timeout_s)
         is_unclear = any(one.tries > 1 and one.lost_leases is None for one in batch)
         return batch, is_unclear and await self._subscription.detector.crashed_recently()
@@ -245,9 +223,6 @@ class DssConsumer(Consumer):
         """Record that an actor starts on the message, or raise SkipMessage if it must not."""
         subscription, received = self._subscription, message.received
         self._running.add(received.receipt)
-        if subscription.limits:
-            with self._changed:
-                self._changed.notify_all()
         if subscription.is_exhausted(received):
             message.fail()
             raise SkipMessage(exhausted_reason(received))
@@ -259,7 +234,11 @@ class DssConsumer(Consumer):
                     lambda _: subscription.start(received, final_delivery=has_results)
                 )
             if message.is_lost:
-                raise SkipMessage("its lease has expired")
+                raise SkipMessage("its lease was released or has expired")
+
+    def skip(self, message: Received) -> None:
+        """Record that a middleware has kept the actor from running, as for an expired message."""
+        self._subscription.undo_start(message.received)
 
     def ack(self, message: MessageProxy) -> None:
         """Acknowledge the message. If its `redelivery` attribute is set, nack it instead.
@@ -272,11 +251,19 @@ class DssConsumer(Consumer):
             return
         if message.is_lost:
             self.requeue([message])
-        elif message.redelivery is None:
-            self._acknowledge(message)
-        else:
+        elif message.snooze is not None:
+            self._run(lambda _: self._snooze(message.received, message.snooze))
+            self._forget([message])
+        elif message.redelivery is not None:
             delay_s, reason = message.redelivery
-            self._settle(message, partial(self._queue.nack, delay=delay_s, reason=reason))
+            self._settle(message, self._queue.nack, delay=delay_s, reason=reason)
+        elif message.received.receipt in self._leases.unstarted:
+            self._settle(message, self._queue.ack)
+        else:
+            self._acknowledge(message)
+
+    async def _snooze(self, received: dss_messages.Message, snooze: Snooze) -> None:
+        await self._subscription.snooze(received, snooze)
 
     def _acknowledge(self, message: MessageProxy) -> None:
         """Add the message to the open batch of acks, and wait until that batch is sent."""
@@ -323,11 +310,11 @@ class DssConsumer(Consumer):
         error = message._exception
         reasons = [message.rejection, "" if error is None else reason_of(error)]
         reason = "; ".join(filter(None, reasons)) or "it was rejected"
-        self._settle(message, partial(self._queue.reject, reason=reason))
+        self._settle(message, self._queue.reject, reason=reason)
 
-    def _settle(self, message: MessageProxy, settle: Callable[..., Any]) -> None:
+    def _settle(self, message: MessageProxy, settle: Callable[..., Any], **more: Any) -> None:
         try:
-            self._run(lambda _: self._leases.settle(settle, message.received))
+            self._run(lambda _: self._leases.settle(settle, message.received, **more))
         finally:
             self._forget([message])
 
@@ -346,6 +333,7 @@ class DssConsumer(Consumer):
                 self._unsettled -= receipts
                 self._changed.notify_all()
             self._running -= receipts
+        self._subscription.wake()
 
     def close(self) -> None:
         """Requeue the messages that Dramatiq's worker has not got, and wait for pending acks."""
@@ -354,5 +342,5 @@ class DssConsumer(Consumer):
         self._run(lambda _: self._stop_receiving())
 
     async def _stop_receiving(self) -> None:
-        self._subscription.release_suspect()
+        self._subscription.stop_receiving()
         await self._subscription.settled(SHARED_WAIT_S)

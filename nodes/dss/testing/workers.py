@@ -10,8 +10,8 @@ from contextlib import suppress
 from threading import Event
 from typing import Any, Final, overload
 
-from dss.base.errors import Invalid, NotFound
-from dss.client import Client, Worker, sync
+from dss.base.errors import Conflict, Invalid, NotFound
+from dss.client import Client, Queue, Worker, sync
 from dss.client.checks import Duration, check_seconds
 from dss.client.clock import clock_s
 
@@ -45,7 +45,8 @@ def run_until_empty(
 
     Args:
         timeout: seconds after which the worker is stopped and TimeoutError is raised.
-        delayed: also wait for delayed tasks, which include retries.
+        delayed: also wait for delayed tasks, which include retries, snoozed tasks, and the tasks
+            behind a timed pause.
         check: raise AssertionError if a task became a dead letter during the run.
 
     Example:
@@ -123,8 +124,22 @@ class _Monitor:
         stats = {}
         for name in self._queues:
             with suppress(NotFound):
-                stats[name] = await client.queue(name).stats()
+                each = stats[name] = await client.queue(name).stats()
+                if "delayed" not in self._states and each["ready"]:
+                    each["ready"] = await _count_unpaused(client.queue(name), each)
         return stats
+
+
+async def _count_unpaused(queue: Queue, stats: dict[str, Any]) -> int:
+    """Return how many of a queue's ready messages no timed pause holds back."""
+    if stats.get("pause_left_ms"):
+        return 0
+    paused = 0
+    with suppress(Conflict):  # The queue is not fair.
+        for override in await queue.key_overrides():
+            if override["pause_left_ms"]:
+                paused += (await queue.key_stats(override["key"]))["ready"]
+    return int(stats["ready"] - paused)
 
 
 async def _check_clock() -> None:

@@ -11,7 +11,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
@@ -20,6 +20,7 @@ from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.settings import PREFETCH_HARM, warn_defeated
+from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription
 
 if TYPE_CHECKING:
@@ -91,6 +92,12 @@ class Consumer:
 
     async def __anext__(self) -> Message:
         return await self._state.next()
+
+    async def snooze(
+        self, delay: Duration | str | None, *, pause: Literal["key", "queue"] | None = None
+    ) -> None:
+        """Do for the current message as raising `Snooze` does for a task. The loop continues."""
+        await self._state.snooze(Snooze(delay, pause=pause))
 
     def _loop_left(self) -> None:
         """Clean up after an `async for` has ended, so that the consumer can be iterated again.
@@ -241,6 +248,13 @@ class _ConsumerState:
         self._waiting += await subscription.receive(prefetch, self._idle)
         self._yielded_s = clock_s()
 
+    async def snooze(self, snooze: Snooze) -> None:
+        """Snooze the current message instead of acknowledging it."""
+        message, self._current = self._current, None
+        if message is None:
+            raise Invalid("snooze needs a current message: call it once, in the body of the loop")
+        await asyncio.shield(self._subscription.snooze(message, snooze))
+
     async def put_back(self, message: Message) -> None:
         """Put `message` back in the prefetch buffer, so that the consumer returns it next.
 
@@ -248,6 +262,7 @@ class _ConsumerState:
         """
         if self._current is message:
             self._current = None
+            self._subscription.undo_start(message)
             self._waiting.appendleft(message)
 
     def interrupt(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -49,6 +49,8 @@ is small enough that five batch requests can extend all their leases.
 """
 OLDER_NODE_S: Final = 60.0
 """How long ordinary leases are requested, after an older node has refused a provisional one."""
+CATCH_UP_S: Final = 1.0
+"""How long a start waits for an extension, so that one queue's outage does not stop the others."""
 
 _OUTAGE: Final = (Indeterminate, *RETRYABLE)
 """The errors that mean that the queue nodes are temporarily unavailable or overloaded."""
@@ -107,6 +109,11 @@ class Leases:
     ) -> None:
         self.seconds = seconds or LEASE_S
         self.queue = queue
+        self.unstarted: set[str] = set()
+        """The receipts of the messages that have not started. Settling one refunds its token."""
+        self._fresh_until_s = math.inf
+        """Until this time, all leases would survive a stall of two thirds of their length."""
+        self._reports_starts = provisional
         self._held: dict[str, Message] = {}
         self._safe_s = self.seconds * (1 - 1 / ROUNDS)
         self._until_s: dict[str, float] = {}
@@ -125,8 +132,12 @@ class Leases:
         the process had stalled.
         """
         self._extending: asyncio.Task[Any] | None = None
+        self._catching_up: asyncio.Task[None] | None = None
         self._ended = False
         self._provisional_from_s = 0.0 if provisional else math.inf
+
+    def __contains__(self, message: Message) -> bool:
+        return message.receipt in self._held
 
     def start(self) -> None:
         """Start extending the leases of received messages."""
@@ -168,6 +179,10 @@ class Leases:
         # If the process stalled, the response may have waited for longer than the lease.
         until_s = clock_s() + self._safe_s if stalls == self._stalls else 0.0
         held, untils_s = self._held, self._until_s
+        if messages and not held:
+            self._fresh_until_s = clock_s() + self.seconds / ROUNDS
+        if self._reports_starts:
+            self.unstarted.update([message.receipt for message in messages])
         for message in messages:
             receipt = message.receipt
             held[receipt], untils_s[receipt] = message, until_s
@@ -186,6 +201,10 @@ class Leases:
         """The number of leased messages, except those that only wait to be requeued."""
         return len(self._held) - len(self._postponed)
 
+    def count_active(self, running: set[str]) -> int:
+        """Count the messages without an outcome, and those in `running` whose lease has ended."""
+        return self.in_progress - len(self._settling) + len(running.difference(self._held))
+
     def unsettled(self, receipts: Iterable[str]) -> list[Message]:
         """Return the messages with these receipts that are leased, and have no outcome yet."""
         held, settling, postponed = self._held, self._settling, self._postponed
@@ -196,12 +215,12 @@ class Leases:
         ]
 
     async def record_start(
-        self, messages: Sequence[Message], *, final_delivery: bool = False
+        self, messages: Sequence[Message], *, final_delivery: bool = False, draining: bool = False
     ) -> None:
         """Make provisional leases count as attempts. During an outage, keep retrying."""
         extend = partial(
             self.queue._settle, "extend", check=False, visibility_ms=round(1_000 * self.seconds),
-            started=True, final_delivery=final_delivery,
+            started=True, final_delivery=final_delivery, draining=draining,
         )  # fmt: skip
         receipts = [one.receipt for one in messages]
         with suppress(OlderNode):  # At worst, this attempt is not counted.
@@ -209,6 +228,27 @@ class Leases:
                 refused = await self._await_extension(extend(messages))
                 if receipts := [one for one in refused if isinstance(refused[one], _OUTAGE)]:
                     await asyncio.sleep(OUTAGE_S)
+
+    async def record_draining(self) -> None:
+        """Record that an expiry of the running messages' leases is due to a shutdown."""
+        await self.record_start(self.unsettled(self._held.keys() - self.unstarted), draining=True)
+
+    def is_extension_due(self, now_s: float) -> bool:
+        """Return True if a message that blocks the process now could make leases expire."""
+        return now_s >= self._fresh_until_s and bool(self._held) and not self._ended
+
+    def catch_up(self) -> asyncio.Task[None]:
+        """Extend all leases. Return a task that ends with the response, or after CATCH_UP_S."""
+        if self._extending is None or self._extending.done():
+            self._extending = asyncio.create_task(self._extend_until_idle(), name="dss-leases")
+        if self._catching_up is None or self._catching_up.done():
+            self._catching_up = asyncio.create_task(self._catch_up(self._extending, clock_s()))
+        return self._catching_up
+
+    async def _catch_up(self, extending: asyncio.Task[Any], began_s: float) -> None:
+        interval_s = self.seconds / ROUNDS
+        await asyncio.wait([extending], timeout=min(CATCH_UP_S, interval_s / 2))
+        self._fresh_until_s = began_s + interval_s
 
     def valid_until_s(self, message: Message) -> float:
         """Return the time on `clock_s` before which the message's lease cannot expire."""
@@ -244,16 +284,24 @@ class Leases:
             receipt = message.receipt
             if self._held.pop(receipt, None) is not None:
                 del self._until_s[receipt]
+                self.unstarted.discard(receipt)
                 self._settling.pop(receipt, None)
                 if receipt in self._postponed:
                     self._postponed.pop(receipt).cancel()
 
-    async def release(self, *messages: Message) -> None:
-        """Requeue messages for immediate redelivery, without using up an attempt."""
+    def release(self, *messages: Message) -> Coroutine[Any, Any, None]:
+        """Drop messages now, and return the request that requeues them without using an attempt."""
+        unstarted = [one for one in messages if one.receipt in self.unstarted]
+        started = [one for one in messages if one in self and one.receipt not in self.unstarted]
         self.drop(*messages)
-        if not messages:
-            return
-        refused = _refused(await self.queue.release(*messages, check=False))
+        return self._release(unstarted, started)
+
+    async def _release(self, unstarted: list[Message], started: list[Message]) -> None:
+        refused: dict[str, DssError] = {}
+        if unstarted:
+            refused |= _refused(await self.queue.release(*unstarted, unstarted=True, check=False))
+        if started:
+            refused |= _refused(await self.queue.release(*started, check=False))
         if refused:
             _log.warning(
                 "%d messages of queue %r were not released, and are redelivered in %g s: %s",
@@ -286,6 +334,8 @@ class Leases:
         If this call is cancelled, `Leases.end` retries the request once more at shutdown.
         """
         if message.receipt in self._held:
+            if message.receipt in self.unstarted and settle != self.queue.nack:
+                more["unstarted"] = True
             call = self._settling[message.receipt] = partial(settle, **more)
             await self._settled(message, retry_during_outage(self.queue, partial(call, message)))
 
@@ -357,8 +407,8 @@ class Leases:
         if clock_s() > self._due_s + self.seconds / ROUNDS:
             self._stalls += 1
         self.start()
-        if self._held and (self._extending is None or self._extending.done()):
-            self._extending = asyncio.create_task(self._extend_until_idle(), name="dss-leases")
+        if self._held:
+            self.catch_up()
 
     async def _extend_until_idle(self) -> None:
         while self._held:

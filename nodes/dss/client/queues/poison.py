@@ -61,8 +61,8 @@ _log = logging.getLogger("dss.worker")
 class Isolation:
     """Lets a message run with no other message in progress in any queue of one worker."""
 
-    def __init__(self) -> None:
-        self.members: set[Leases] = set()
+    def __init__(self, in_progress: Callable[[], int]) -> None:
+        self._in_progress = in_progress
         self._suspect: tuple[Leases, str] | None = None
         self._drained_by_s = self._until_s = 0.0
 
@@ -90,8 +90,7 @@ class Isolation:
         return True
 
     def _is_drained(self) -> bool:
-        is_alone = sum(leases.in_progress for leases in self.members) <= 1
-        return is_alone or not self.is_active or clock_s() >= self._drained_by_s
+        return self._in_progress() <= 1 or not self.is_active or clock_s() >= self._drained_by_s
 
     async def ended(self, timeout_s: float) -> bool:
         """Wait until other messages may start. Return False on timeout."""

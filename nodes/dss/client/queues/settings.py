@@ -60,12 +60,6 @@ def limits_of(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {name: settings[name] for name in _LIMITS if settings.get(name)}
 
 
-def token_interval_s(limits: Mapping[str, Any]) -> float:
-    """Return how long the slowest rate limit takes to allow another delivery, or 0 without one."""
-    rates = [limits[name] for name in _RATES if name in limits]
-    return float(max((rate["per_ms"] / rate["count"] / 1_000 for rate in rates), default=0))
-
-
 def check_queue_settings(declared: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the option `queue_settings` in the HTTP API's form. The nodes check the values."""
     if declared is None:

@@ -8,6 +8,10 @@ thread to run them. They leave these rules to a `Subscription`:
   recorded the start at the node. That costs a log write, so `try_start` records only the messages
   that are still running after START_LINGER_S. A message that crashes its consumer sooner gets one
   uncounted attempt. Its later starts, and every last attempt, are recorded in advance.
+* A message of a fair or limited queue is received only for a free slot, and a stopping worker keeps
+  only its running messages (slots.py). Settling a message that has not started refunds its token.
+* A message may block the whole process, so it waits for the extensions that are due. Earlier acks
+  precede those on the connection.
 * A message that may have crashed a consumer runs alone (poison.py).
 * Acks are batched, and are sent just ahead of the next receive, so that both share a log write.
 * While the nodes are slow, further acks wait for the earlier ones, and form one request. Nodes
@@ -19,25 +23,29 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from _thread import RLock  # unlike that of `threading`, gevent does not replace it
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal
 
-from dss.base.limits import QUEUE_EXPIRES_MS_MIN
+from dss.base.errors import DssError, Invalid
+from dss.base.limits import PAUSE_MS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import ALONE_FROM_ATTEMPT, Isolation, PoisonDetector
-from dss.client.queues.settings import limits_of, token_interval_s
+from dss.client.queues.settings import limits_of
+from dss.client.queues.slots import Slots
+from dss.client.queues.snooze import Snooze
 
 START_LINGER_S: Final = 0.1
 """The longest delay before the start of a message is recorded."""
 SETTINGS_S: Final = 1.0
 """How long the queue's settings are reused. An idle consumer does not read them again."""
 KEEPALIVE_S: Final = QUEUE_EXPIRES_MS_MIN / 3_000
-"""How often a queue gets a receive while a message runs alone, so that it does not expire."""
+"""How often a queue gets a receive while no message can start, so that it does not expire."""
 SLOW_ACK_S: Final = 0.25
 SLOW_ACKS_MAX: Final = 4
 """At most this many ack requests are in flight while they take over SLOW_ACK_S."""
@@ -51,10 +59,12 @@ _log = logging.getLogger("dss.client")
 
 
 class Subscription:
-    """A consumer's use of one queue. Only `try_start` and `is_exhausted` are thread-safe.
+    """A consumer's use of one queue.
+
+    Only `wake`, `try_start`, `undo_start` and `is_exhausted` are thread-safe.
 
     Args:
-        isolation: shared by all subscriptions whose messages run concurrently in one worker. None
+        slots: shared by all subscriptions whose messages run concurrently in one worker. None
             if the consumer runs one message at a time.
         attempts_of: returns how many attempts a message is allowed. By default, that is the queue's
             `max_deliveries`.
@@ -64,7 +74,7 @@ class Subscription:
     def __init__(
         self,
         leases: Leases,
-        isolation: Isolation | None = None,
+        slots: Slots | None = None,
         attempts_of: Callable[[Message], int] | None = None,
         *,
         reads_limits: bool = False,
@@ -78,8 +88,10 @@ class Subscription:
         self._reads_limits = reads_limits or attempts_of is None
         self._is_active = True
         """False if no message has arrived since the settings were read."""
-        self._loop = asyncio.get_running_loop()
-        self._isolation = isolation
+        self.loop = asyncio.get_running_loop()
+        self.slots = slots
+        self._isolation = None if slots is None else slots.isolation
+        self._may_expire = False
         self._attempts_of = attempts_of or (lambda _: self._max_deliveries)
         self._uses_settings = attempts_of is None
         self._max_deliveries: int = 0
@@ -97,14 +109,23 @@ class Subscription:
         self._unrecorded: deque[str] = deque()
         """The receipts of the messages that `try_start` has let start since the last record."""
         self._is_lingering = False
+        self._start_mutex = RLock()
         leases.start()
-        if isolation is not None:
-            isolation.members.add(leases)
+        self._members = set() if slots is None else slots.members
+        """The subscriptions of the worker, including this one."""
+        self._members.add(self)
 
     # --- receiving --------------------------------------------------------------------------
 
     async def receive(self, count: int, wait: Duration | None) -> list[Message]:
         """Return up to `count` leased messages. If `wait` is None, retry while nodes are down."""
+        try:
+            return await self._receive(count, wait)
+        except BaseException:
+            self._end_turn()
+            raise
+
+    async def _receive(self, count: int, wait: Duration | None) -> list[Message]:
         await self.refresh_settings(wait)
         if self._acks.messages:
             await asyncio.sleep(0)  # The node expects the acks before the receive.
@@ -122,31 +143,57 @@ class Subscription:
         if self._reads_limits and self._is_active and clock_s() >= self._settings_s + SETTINGS_S:
             await self._read_settings(wait)
 
-    def hold_s(self, default_s: float) -> float:
-        """Return how long a received message waits for a busy worker before it is released.
+    def keepalive_s(self) -> float:
+        """Return how long the queue may go without a receive."""
+        return self._received_s + KEEPALIVE_S - clock_s() if self._may_expire else math.inf
 
-        A release does not refund the token of a rate limit. If the worker released the message
-        before the next token is due, it could waste every token while other queues keep it busy.
-        """
-        return max(default_s, token_interval_s(self.limits))
+    def wake(self) -> None:
+        """Report from any thread that a slot may have become free."""
+        if self.slots is not None:
+            self.slots.wake()
+
+    def _is_draining(self) -> bool:
+        return self.slots is not None and self.slots.is_draining
+
+    def _end_turn(self) -> None:
+        if self.slots is not None:
+            self.slots.end_turn(self)
 
     async def _read_settings(self, wait: Duration | None) -> None:
         call = self.queue.settings
         settings = await (retry_during_outage(self.queue, call) if wait is None else call())
         self._max_deliveries, self._settings_s = settings["max_deliveries"], clock_s()
         self.limits, self._is_active = limits_of(settings), False
+        self._may_expire = bool(settings.get("expires_ms"))
         self._expects_suspect |= self._isolation is None and self._max_deliveries == 1
 
     async def _may_receive(self, wait: Duration | None) -> bool:
-        """Wait while a message runs alone. Return False if `wait` ends first."""
+        """Wait while a message runs alone, or the worker stops. Return False on timeout."""
+        if self._is_draining():
+            await asyncio.sleep(min(check_wait(wait), END_S))
+            return False
         if self._isolation is None or not self._isolation.is_active:
             return True
         keepalive_s = self._received_s + KEEPALIVE_S - clock_s()
         return keepalive_s <= 0 or await self._isolation.ended(min(check_wait(wait), keepalive_s))
 
     async def _receive_batch(self, count: int, wait: Duration | None) -> list[Message]:
-        """Receive messages, and release those that must not run beside a suspect."""
-        messages = await self.leases.receive(1 if self._expects_suspect else count, wait)
+        count = 1 if self._expects_suspect else count
+        if self.slots is None:
+            return await self._screen(await self.leases.receive(count, wait), wait)
+        messages = await self.slots.receive(self, count, wait)
+        if messages is None:
+            if self.keepalive_s() <= 0:
+                self._received_s = clock_s()
+                with suppress(DssError):
+                    self.release(*await self.leases.receive(1, 0.0))
+            return []
+        messages = await self._screen(messages, wait)
+        self.slots.end_turn(self)
+        return messages
+
+    async def _screen(self, messages: list[Message], wait: Duration | None) -> list[Message]:
+        """Return the received messages that may run, and release the others."""
         self._received_s = clock_s()
         if not messages:
             return messages
@@ -157,7 +204,9 @@ class Subscription:
                 is_stale = self._received_s >= self._settings_s + SETTINGS_S
                 if is_stale or tries > self._max_deliveries:
                     await self._read_settings(wait)
-            if self._isolation is None:
+            if self._is_draining():
+                kept = []
+            elif self._isolation is None:
                 kept = self._up_to_suspect(messages, tries)
             else:
                 kept = await self._isolate_suspect(messages, self._isolation)
@@ -192,7 +241,7 @@ class Subscription:
             return []
         if suspect is None:
             return messages
-        self.release_suspect()
+        self.stop_receiving()
         self._suspect = suspect
         isolation.begin(self.leases, suspect)
         return []
@@ -203,13 +252,14 @@ class Subscription:
             if not await self._isolation.drained(check_wait(wait)):
                 return []
         except asyncio.CancelledError:
-            self.release_suspect()
+            self.stop_receiving()
             raise
         suspect, self._suspect = self._suspect, None
         return self.leases.unsettled([suspect.receipt] if suspect else [])
 
-    def release_suspect(self) -> None:
-        """Release the message that waits to run alone, because the consumer stops receiving."""
+    def stop_receiving(self) -> None:
+        """Give up the queue's turn, and release the message that waits to run alone."""
+        self._end_turn()
         if self._suspect is not None:
             self.release(self._suspect)
             self._suspect = None
@@ -218,28 +268,49 @@ class Subscription:
 
     def try_start(self, message: Message) -> bool:
         """Return True if the message may start now. Otherwise, the caller must await `start`."""
-        if not self.leases.is_certainly_leased(message, clock_s()):
+        now_s = clock_s()
+        if not self.leases.is_certainly_leased(message, now_s) or self._overdue(now_s):
             return False
         if message.lost_leases is None:  # The node counts the attempt already.
-            return True
+            return self._claim(message)
         if message.lost_leases or message.interruptions:
             return False
-        if message.tries >= self._attempts_of(message):
+        if message.tries >= self._attempts_of(message) or not self._claim(message):
             return False
         self._unrecorded.append(message.receipt)
         if not self._is_lingering:
             self._is_lingering = True
             with suppress(RuntimeError):  # The process is exiting, and has closed its client.
-                loop = self._loop
+                loop = self.loop
                 loop.call_soon_threadsafe(loop.call_later, START_LINGER_S / 2, self._find_running)
         return True
+
+    def _claim(self, message: Message) -> bool:
+        """Mark a message as started. Return False instead if it has been released."""
+        with self._start_mutex:
+            self.leases.unstarted.discard(message.receipt)
+            return message in self.leases
+
+    def undo_start(self, message: Message) -> None:
+        """Record that a message has not run after all, so that its token is refunded."""
+        if message in self.leases:
+            self.leases.unstarted.add(message.receipt)
+
+    def _overdue(self, now_s: float) -> list[Leases]:
+        return [one.leases for one in self._members.copy() if one.leases.is_extension_due(now_s)]
+
+    async def is_leased(self, message: Message) -> bool:
+        """Wait for the worker's overdue extensions, and then do as `Leases.is_leased` does."""
+        while overdue := self._overdue(clock_s()):
+            await asyncio.wait([leases.catch_up() for leases in overdue])
+        return await self.leases.is_leased(message)
 
     def _find_running(self) -> None:
         """Start the second half of the linger, so that a message that has just begun can end."""
         self._is_lingering = False
         receipts = [self._unrecorded.popleft() for _ in range(len(self._unrecorded))]
         if running := [one.receipt for one in self.leases.unsettled(receipts)]:
-            self._loop.call_later(START_LINGER_S / 2, self._record_running, running)
+            self.loop.call_later(START_LINGER_S / 2, self._record_running, running)
 
     def _record_running(self, receipts: list[str]) -> None:
         if running := self.leases.unsettled(receipts):
@@ -255,12 +326,19 @@ class Subscription:
         Raises:
             DssError: the queue was deleted, or its nodes refuse this client.
         """
-        if message.lost_leases is not None:
-            await self.leases.record_start([message], final_delivery=final_delivery)
-        return await self.leases.is_leased(message)
+        if not self._claim(message):
+            return False
+        try:
+            if message.lost_leases is not None:
+                await self.leases.record_start([message], final_delivery=final_delivery)
+            return await self.is_leased(message)
+        except BaseException:
+            self.undo_start(message)
+            raise
 
     def record_start(self, message: Message) -> Request | None:
         """Record a start in the background. Return None if the lease is not provisional."""
+        self.leases.unstarted.discard(message.receipt)
         return None if message.lost_leases is None else self._starts.add(message)
 
     def is_exhausted(self, message: Message) -> bool:
@@ -269,9 +347,49 @@ class Subscription:
 
     # --- settling ---------------------------------------------------------------------------
 
+    def discard(self, message: Message) -> Request:
+        """Acknowledge a message that was skipped, such as an expired task, and refund its token."""
+        if not self.limits:
+            return self.ack(message)
+        return self.spawn(self.leases.settle(self.queue.ack, message))
+
     def fail(self, outcome: Literal["nack", "reject"], message: Message, **more: Any) -> Request:
         """Nack or reject a message, with the options of that method of `Queue`."""
         return self.spawn(self.leases.settle(getattr(self.queue, outcome), message, **more))
+
+    def snooze(self, message: Message, snooze: Snooze) -> Request:
+        """Pause as requested, and only then free the message's slot for the next one."""
+
+        async def settle() -> None:
+            await self.pause(message, snooze)
+            options = {"delay": snooze.delay, "reason": str(snooze)}
+            await self.leases.settle(self.queue.snooze, message, **options)
+
+        _log.info("message %s of queue %r is %s", message.id, self.queue.name, snooze)
+        return self.spawn(settle())
+
+    async def pause(self, message: Message, snooze: Snooze) -> None:
+        """Pause the message's key or queue, and release the prefetched messages that it covers."""
+        if snooze.pause is None or not snooze.delay:
+            return
+        key = message.key if snooze.pause == "key" else None
+        try:
+            if snooze.pause == "key" and not key:
+                raise Invalid('the task has no key. Send it with one, or use pause="queue"')
+            await self.queue.pause(min(snooze.delay, PAUSE_MS_MAX / 1_000), key=key)
+        except DssError as error:
+            _log.warning(
+                "message %s of queue %r is snoozed, but its %s is not paused: %s",
+                message.id, self.queue.name, snooze.pause, error,
+            )  # fmt: skip
+        else:
+            self.release_unstarted(key)
+
+    def release_unstarted(self, key: str | None = None) -> None:
+        """Release the messages that wait in the worker, or those of one key. None will start."""
+        with self._start_mutex:
+            waiting = self.leases.unsettled(self.leases.unstarted.copy())
+            self.release(*[one for one in waiting if key in (None, one.key)])
 
     async def reject_foreign(self, message: Message, framework: str, cause: str) -> None:
         """Reject an undecodable message. The log omits `cause`, which may quote the body."""
@@ -284,13 +402,12 @@ class Subscription:
         await self.leases.settle(self.queue.reject, message, reason=f"{problem}: {cause}")
 
     def release(self, *messages: Message) -> Request:
-        """Requeue messages that have not started."""
-        self.leases.drop(*messages)
+        """Requeue messages without using up an attempt."""
         return self.spawn(self.leases.release(*messages))
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> Request:
         """Run a request in the background, until `end` at the latest."""
-        request = self._loop.create_task(work)
+        request = self.loop.create_task(work)
         self.requests.add(request)
         request.add_done_callback(self.requests.discard)
         return request
@@ -317,8 +434,8 @@ class Subscription:
         finally:
             for request in self.requests:
                 request.cancel()
-            if self._isolation is not None:
-                self._isolation.members.discard(self.leases)
+            self._members.discard(self)
+            self._end_turn()
         await self.leases.end(running)
 
 

@@ -46,6 +46,7 @@ from dss.client.locks.held import LockLost
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
+from dss.client.queues.snooze import Snooze
 from dss.client.rate import Rate
 from dss.client.sync.cache import Cache
 from dss.client.sync.locks import Election, Held, LockHandle, RwLock, Session
@@ -60,8 +61,8 @@ __all__ = [
     "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Held", "Indeterminate",
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
     "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Rate", "Reject", "Result",
-    "Retry", "RwLock", "Session", "Task", "TaskCall", "TaskFailed", "TooLarge", "Unauthenticated",
-    "Unavailable", "Worker", "WrongRole", "connect",
+    "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TooLarge",
+    "Unauthenticated", "Unavailable", "Worker", "WrongRole", "connect",
 ]  # fmt: skip
 
 T = TypeVar("T")

@@ -60,6 +60,12 @@ class Consumer:
         except StopAsyncIteration:
             raise StopIteration from None
 
+    def snooze(
+        self, delay: Duration | str | None, *, pause: Literal["key", "queue"] | None = None
+    ) -> None:
+        """Do for the current message as raising `Snooze` does for a task. The loop continues."""
+        self._loop.run(self._inner.snooze(delay, pause=pause))
+
     def __enter__(self) -> Consumer:
         self._loop.run(self._inner.__aenter__())
         return self

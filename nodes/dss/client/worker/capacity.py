@@ -1,14 +1,13 @@
-"""Shares one process's task slots among the worker's queues, and decides when to recycle it."""
+"""Counts one process's free task slots, and decides when to recycle the process."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
 
 from dss.base.limits import MIB
-from dss.client.queues.poison import Isolation
+from dss.client.queues.slots import Slots
 from dss.client.worker.options import WorkerOptions
 
 
@@ -26,51 +25,24 @@ class Capacity:
         self.is_recycled = False
         """True once `recycle` was called. A task that started now would get only the grace period.
         """
-        self.isolation = Isolation()
+        self.slots = Slots(self._free, prefetches=False)
+        self.received = 0
+        """The number of messages that have a slot, but no job yet."""
+        self.starting = asyncio.Lock()
+        """Held while a queue starts its messages, so that starts are recorded in order."""
         self._options = options
         self._recycle = recycle
         self._attempts = 0
         self._recycle_reason = ""
-        self._mutex = asyncio.Lock()
-        self._freed = asyncio.Event()
-        self._waits: dict[asyncio.Timeout, asyncio.Event] = {}
-        """Maps each `until_full` block to an event that is set when the block has ended."""
 
-    @asynccontextmanager
-    async def reserve(self) -> AsyncIterator[int]:
-        """Wait for free slots, and yield their number. Only the caller starts tasks in the block.
-
-        The callers are served in FIFO order, so a busy queue cannot starve another one.
-        """
-        async with self._mutex:
-            while (free := self._free()) <= 0:
-                self._freed.clear()
-                await self._freed.wait()
-            yield free
-
-    @asynccontextmanager
-    async def until_full(self) -> AsyncIterator[None]:
-        """Run a block that receives without a reservation. `prepare_to_start` can cancel it."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None) as limit:
-                self._waits[limit] = asyncio.Event()
-                try:
-                    yield
-                finally:
-                    self._waits.pop(limit).set()
-
-    async def prepare_to_start(self, tasks: int) -> None:
-        """End the `until_full` blocks, if this many more tasks fill a child process.
+    async def prepare_to_start(self) -> None:
+        """End the long polls of the other queues, if the received messages fill a child process.
 
         A task may hold the GIL for long, or be killed. The process would then never read a message
         that arrives meanwhile, so its lease would expire and use up an attempt.
         """
-        if self._waits and self._options.processes and tasks >= self._free():
-            for limit in self._waits:
-                if not limit.expired():
-                    limit.reschedule(0)
-            for ended in list(self._waits.values()):
-                await ended.wait()
+        if self._options.processes and self._free() <= 0:
+            await self.slots.cancel_polls()
 
     def occupy(self, job: asyncio.Task[None]) -> None:
         """Occupy a slot until `job` ends."""
@@ -90,11 +62,11 @@ class Capacity:
         slots = 0 if self._recycle_reason else self._options.slots
         if self._options.max_tasks is not None:
             slots = min(slots, self._options.max_tasks - self._attempts)
-        return slots - len(self.jobs)
+        return slots - len(self.jobs) - self.received
 
     def _on_done(self, job: asyncio.Task[None]) -> None:
         self.jobs.remove(job)
-        self._freed.set()
+        self.slots.notify()
         if self._recycle_reason and not self.jobs:
             self.is_recycled = True
             self._recycle(self._recycle_reason)

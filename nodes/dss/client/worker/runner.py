@@ -3,10 +3,8 @@
 The worker receives only as many messages as it can start at once, so that no message waits behind a
 long task while other workers are idle.
 
-A worker has one `QueueRunner` for each of its queues, and they share the task slots of the process.
-They take turns to receive from queues that have a backlog. The runner of an empty queue waits for
-one message without reserving a slot, and requeues that message if no slot becomes free soon. A
-child process cancels these receives before it fills its last slot.
+A worker has one `QueueRunner` for each of its queues, and they share the task slots of the process
+(queues/slots.py).
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ import logging
 import signal
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
@@ -30,6 +28,7 @@ from dss.client.queues.deferrals import defer
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.settings import apply_settings, create_queue
+from dss.client.queues.snooze import snooze_in
 from dss.client.queues.subscription import Request, Subscription
 from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
 from dss.client.worker.capacity import Capacity
@@ -49,12 +48,6 @@ CLEANUP_S: Final = 5.0
 """How long a task gets to clean up after the shutdown or its timeout has cancelled it."""
 THREAD_POLL_S: Final = 0.05
 """How often the worker checks whether the threads of a cancelled task have ended."""
-SLOT_WAIT_S: Final = 0.25
-"""How long a message from a previously empty queue waits for a free slot before it is requeued."""
-PROBE_INTERVAL_S: Final = 0.05
-"""The delay before an empty queue is probed again after its receive was cancelled. Without it, each
-short task would cost a request to every empty queue.
-"""
 
 AnyTask = SendableTask[..., Any]
 
@@ -134,11 +127,10 @@ class QueueRunner:
         self._concurrency = options.slots
         self._grace = options.grace_s
         self._unknown_retries = options.unknown_retries
-        self._only_queue = only_queue
         self._settings = options.settings_of(self._queue.name)
         self._leases = leases
         self._subscription = Subscription(
-            leases, self._capacity.isolation, self._attempts_of, reads_limits=not only_queue
+            leases, self._capacity.slots, self._attempts_of, reads_limits=not only_queue
         )
         self._threads = Threads()
         self._jobs: dict[asyncio.Task[None], Message] = {}
@@ -171,7 +163,7 @@ class QueueRunner:
             for task in (receiving, stopped):
                 task.cancel()
             await asyncio.wait((receiving, stopped))  # messages that arrive late are released
-            self._subscription.release_suspect()
+            self._capacity.slots.drain()
             try:
                 await self._finish(0.0 if cancelled else self._grace, force_stop)
                 if not cancelled:
@@ -210,7 +202,7 @@ class QueueRunner:
                 if resets != installation.resets:
                     resets = installation.resets
                     await retry_during_outage(self._queue, self._prepare_after_reset)
-                await self._receive_and_start()
+                await self._start_jobs(await self._subscription.receive(self._concurrency, None))
             except NotFound:
                 if resets == installation.resets:  # The queue was deleted on purpose.
                     raise
@@ -220,61 +212,38 @@ class QueueRunner:
         await apply_settings(self._queue, self._settings or {})
         await self._prepare()
 
-    async def _receive_and_start(self) -> None:
-        async with self._capacity.reserve() as free:
-            if messages := await self._receive(free):
-                await self._start_jobs(messages)
-                return
-        await self._wait_for_message()
-
-    async def _receive(self, free: int) -> deque[Message]:
-        """Receive up to `free` messages. Wait for them only if no other queue needs the slots."""
-        with suppress(Indeterminate, *RETRYABLE):  # `_wait_for_message` waits for the nodes
-            return deque(await self._subscription.receive(free, None if self._only_queue else 0.0))
-        return deque()
-
-    async def _wait_for_message(self) -> None:
-        """Wait for one message without reserving a slot. Requeue it if all slots stay busy."""
-        messages: deque[Message] = deque()
-        async with self._capacity.until_full():
-            messages += await self._subscription.receive(1, None)
-        if not messages:
-            await asyncio.sleep(PROBE_INTERVAL_S)
-            return
-        # Without a token, the nodes are too old for releases: each would count as an attempt.
-        wait_s = None if messages[0].token is None else self._subscription.hold_s(SLOT_WAIT_S)
+    async def _start_jobs(self, received: list[Message]) -> None:
+        messages, capacity = deque(received), self._capacity
+        capacity.received += len(messages)
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait_s) as limit, self._capacity.reserve():
-                    limit.reschedule(None)
-                    await self._start_jobs(messages)
+            async with capacity.starting:
+                await capacity.prepare_to_start()
+                await self._start_each(messages)
         finally:
-            await self._leases.release(*messages)
+            if messages:  # the process is stopping
+                capacity.received -= len(messages)
+                self._subscription.undo_start(messages[0])
+                self._subscription.release(*messages)
 
-    async def _start_jobs(self, messages: deque[Message]) -> None:
+    async def _start_each(self, messages: deque[Message]) -> None:
         """Start each message's task, and record the attempts at the node.
 
         An `async def` task may block the loop or crash before the next one starts. Each start is
         therefore sent separately, together with the acks of the tasks that have finished.
         """
-        try:
-            await self._capacity.prepare_to_start(len(messages))
-            while messages and not self._capacity.is_recycled:
-                task, start = self._task_of(messages[0]), None
-                if task is not None and not self._subscription.is_exhausted(messages[0]):
-                    start = self._subscription.record_start(messages[0])
-                is_async = task is not None and task.is_async
-                if is_async and await self._subscription.flush():
-                    start = None
-                if not self._capacity.is_recycled:
-                    message = messages.popleft()
-                    self._start(message, self._process_message(message, start))
-                if is_async:
-                    await asyncio.sleep(0)
-        finally:
-            unstarted = list(messages)  # there are some only if the process is stopping
-            messages.clear()
-            await self._leases.release(*unstarted)
+        while messages and not self._capacity.is_recycled:
+            task, start = self._task_of(messages[0]), None
+            if task is not None and not self._subscription.is_exhausted(messages[0]):
+                start = self._subscription.record_start(messages[0])
+            is_async = task is not None and task.is_async
+            if is_async and await self._subscription.flush():
+                start = None
+            if not self._capacity.is_recycled:
+                message = messages.popleft()
+                self._capacity.received -= 1
+                self._start(message, self._process_message(message, start))
+            if is_async:
+                await asyncio.sleep(0)
 
     def _start(self, message: Message, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         job = asyncio.create_task(work)
@@ -360,7 +329,7 @@ class QueueRunner:
                 is_last = message.tries == self._attempts_of(message)
                 if is_last or not await self._subscription.flush():
                     await asyncio.shield(start)
-            if not await self._leases.is_leased(message):
+            if not await self._subscription.is_leased(message):
                 return
         except DssError as error:
             _log.error("%s of queue %r was not started: %s", message.id, self._queue.name, error)
@@ -375,6 +344,7 @@ class QueueRunner:
             task = self._task_named(call.name)
             args, kwargs = task.arguments(call.args, call.kwargs)
         except Invalid as error:
+            self._subscription.undo_start(message)
             if not await defer(self._leases, message, str(error), self._unknown_retries):
                 advice = f"Start a worker that runs it, then: dss queue redrive {self._queue.name}"
                 await self._dead_letter(message, f"{error!s:.500}. {advice}")
@@ -412,6 +382,9 @@ class QueueRunner:
                     self._fail_after_threads(attempt, task)
                     return
             self._end_attempt(message)
+            if snooze := snooze_in(error):
+                await self._confirmed(self._subscription.snooze(message, snooze))
+                return
             await self._fail(message, task, error)
             if task.is_async and _may_be_ctrl_c(error):
                 raise
@@ -546,6 +519,9 @@ class QueueRunner:
             request = self._subscription.ack(message)
         else:
             request = self._subscription.fail(outcome, message, **more)
+        await self._confirmed(request)
+
+    async def _confirmed(self, request: Request) -> None:
         while not request.done():
             try:
                 await asyncio.shield(request)

@@ -226,7 +226,7 @@ class LeaseKeeper:
 
     def _release_unstarted(self, held: Iterable[Receipt]) -> list[Coroutine[Any, Any, Any]]:
         unstarted = self._by_queue(one for one in held if not one.started)
-        return [queue.release(*texts, check=False) for queue, texts in unstarted]
+        return [queue.release(*texts, unstarted=True, check=False) for queue, texts in unstarted]
 
     async def _fail(self, limit: TimeLimit) -> None:
         queue, receipt = self._queues[limit.receipt.queue], limit.receipt.text

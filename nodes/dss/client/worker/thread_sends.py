@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import dis
 import logging
 import os
+import sys
 import weakref
 from collections.abc import Callable, Coroutine, Generator
-from functools import partial, update_wrapper
+from functools import lru_cache, partial, update_wrapper
+from itertools import pairwise
+from types import CodeType
 from typing import Any, Final, NamedTuple, NoReturn
 
 from dss.base.errors import Invalid
@@ -16,6 +20,10 @@ from dss.client.worker.attempts import current_attempt
 
 ID_DEPTH_MAX: Final = 4
 """How many levels of containers are searched for message ids. A value may contain itself."""
+NOT_SENT: Final = (
+    "a task was not sent, because no event loop ran its `send`. Await the call, connect "
+    "worker.client first, or use dss.client.sync.Worker"
+)
 
 
 class WorkerLoop(NamedTuple):
@@ -53,6 +61,9 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         loop = self._loop_for_thread()
         if loop is None and self._returns_id and asyncio._get_running_loop() is None:
+            frame = sys._getframe(1)
+            if frame.f_lasti in _send_statements(frame.f_code):
+                raise Invalid(NOT_SENT)
             return _reported_if_dropped(partial(self.func, *args, **kwargs))
         if loop is None:
             return self.func(*args, **kwargs)
@@ -83,6 +94,20 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
         return where.loop if attempt is not None or where.loop.is_running() else None
 
 
+@lru_cache(256)
+def _send_statements(code: CodeType) -> set[int]:
+    """Return the offsets of the calls `….send(…)` that discard their result, so it cannot run."""
+    starts, offsets = set(), set()
+    for step, following in pairwise(dis.get_instructions(code)):
+        if (at := step.positions) is None or at.col_offset is None:
+            continue
+        if step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval == "send":
+            starts.add((at.lineno, at.col_offset))
+        elif following.opname == "POP_TOP" and (at.lineno, at.col_offset) in starts:
+            offsets.add(step.offset)
+    return offsets
+
+
 def _reported_if_dropped(send: Callable[[], Coroutine[Any, Any, Any]]) -> Coroutine[Any, Any, Any]:
     """Return a send as a coroutine. Raising would break callers that start an event loop for it."""
 
@@ -94,8 +119,7 @@ def _reported_if_dropped(send: Callable[[], Coroutine[Any, Any, Any]]) -> Corout
     report = weakref.finalize(
         coroutine,
         logging.getLogger("dss.worker").error,
-        "%s: a task was not sent, because no event loop ran its `send`. Await the call, connect "
-        "worker.client first, or use dss.client.sync.Worker",
+        f"%s: {NOT_SENT}",
         caller(),
     )
     return coroutine

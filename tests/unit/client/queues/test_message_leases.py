@@ -135,7 +135,7 @@ async def test_starts_and_acks__only_those_that_met_an_outage_are_retried():
         await request([A, B, C])
         assert (queue.requests[op], clock_s()) == ([["a", "b", "c"], ["b"]], retried)
     started = {"visibility_ms": 15_000, "started": True, "final_delivery": False}
-    assert (queue.options["extend"], leases.in_progress) == (started, 0)
+    assert (queue.options["extend"], leases.in_progress) == (started | {"draining": False}, 0)
 
 
 @pytest.mark.parametrize(("error", "logged"), [(None, 0), (STALE, 0), (DENIED, 1)])

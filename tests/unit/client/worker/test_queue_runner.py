@@ -15,6 +15,8 @@ from scripted_queue import ScriptedQueue, message
 from dss.base.errors import Forbidden, Invalid, Unavailable
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
 from dss.client.clock import clock_s
+from dss.client.queues.leases import Leases
+from dss.client.queues.subscription import Subscription
 from dss.client.worker import attempts, capacity
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.errors import Reject
@@ -164,15 +166,12 @@ async def test_process_reaches_a_limit__it_is_recycled_and_has_no_slots(limits, 
     monkeypatch.setattr(capacity, "_peak_memory_mib", Mock(side_effect=[10, 11]))
     slots = Capacity(OPTIONS._replace(**limits), recycle := Mock())
     for expected in free:
-        async with slots.reserve() as count:
-            assert (count, slots.is_recycled) == (expected, False)
-            slots.occupy(create_task(sleep(0)))
-            slots.count_attempt()
+        assert (slots.slots.free(), slots.is_recycled) == (expected, False)
+        slots.occupy(create_task(sleep(0)))
+        slots.count_attempt()
         await sleep(1)
     assert (slots.is_recycled, recycle.call_count) == (True, 1)
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(1), slots.reserve():
-            pass
+    assert slots.slots.free() == 0
 
 
 @pytest.mark.parametrize(
@@ -180,16 +179,15 @@ async def test_process_reaches_a_limit__it_is_recycled_and_has_no_slots(limits, 
 )
 @instant
 async def test_child_fills_its_last_slot__its_other_receives_end_first(processes, tasks, ends):
-    slots, started_s = Capacity(OPTIONS._replace(processes=processes), Mock()), clock_s()
-
-    async def receive():
-        async with slots.until_full():
-            await sleep(60)
-
-    receiving = create_task(receive())
-    await sleep(0)
-    await slots.prepare_to_start(tasks)
-    assert (receiving.done(), round(clock_s() - started_s)) == (ends, 0)
+    process = Capacity(OPTIONS._replace(processes=processes), Mock())
+    (site := Site(1)).ready.clear()
+    subscription = Subscription(Leases(site), process.slots)
+    receiving = create_task(subscription.receive(1, None))
+    await sleep(1)
+    process.received = tasks
+    await process.prepare_to_start()
+    assert bool(process.slots._polls) != ends
+    receiving.cancel()
 
 
 @instant

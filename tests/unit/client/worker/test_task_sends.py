@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import date, timedelta
 from decimal import Decimal
+from itertools import starmap
 from typing import Any
 
 import pydantic
@@ -165,13 +166,18 @@ def test_send_in_a_def_handler_without_a_running_worker__sends_or_raises() -> No
     with_worker(scenario)
 
 
-def test_send_without_any_event_loop__logs_an_error_unless_it_runs_later(caplog) -> None:
+def test_send_without_any_event_loop__raises_or_logs_unless_it_runs_later(caplog) -> None:
     mail = Worker().task("mail")(lambda: None)
     with pytest.raises(Invalid, match="no client yet"):
         asyncio.run(mail.send())
+    for _ in range(20):  # The interpreter rewrites a call that runs often.
+        with pytest.raises(Invalid, match="a task was not sent"):
+            mail.with_options(delay=1).send()
+    kept = []
+    kept.extend(starmap(mail.send, [()]))
     assert not caplog.text
     with pytest.warns(RuntimeWarning, match="never awaited"):
-        mail.send()
+        kept.clear()
     assert "a task was not sent" in caplog.text
 
 

@@ -10,7 +10,7 @@ from waiting import until
 from worker_scenarios import running, with_worker
 
 from dss.client import NotFound
-from dss.client.worker import runner
+from dss.client.queues import slots
 
 
 def test_backlogs__the_queues_take_turns_within_one_concurrency_limit():
@@ -43,7 +43,7 @@ def test_backlogs__the_queues_take_turns_within_one_concurrency_limit():
 
 
 def test_message_requeued_because_the_worker_is_full__uses_no_attempt(monkeypatch):
-    monkeypatch.setattr(runner, "SLOT_WAIT_S", 0.01)
+    monkeypatch.setattr(slots, "SLOT_WAIT_S", 0.01)
 
     async def scenario(worker, queue):
         gate, seen, mails = asyncio.Event(), [], worker.connected().queue("mail")

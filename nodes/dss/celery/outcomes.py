@@ -1,0 +1,58 @@
+"""Handles the end of a task in Celery's pool: snoozes, and freeing the task's slots promptly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery.worker import state
+
+from dss.celery import keys
+from dss.celery.backlog import Backlog
+from dss.celery.outages import Abandoned, Waiter, bound, waiter
+from dss.celery.worker import ACKNOWLEDGED_GRACE_S
+from dss.client.queues.snooze import Snooze
+
+
+def run_task(has_key: bool, target: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    """Run a task, possibly in a child process. Return Celery's outcome, or the task's snooze."""
+    if has_key:
+        keys.install()
+    try:
+        return target(*args, **options)
+    except Snooze as snooze:
+        return Snooze(snooze.delay, pause=snooze.pause)  # A subclass may not survive pickling.
+
+
+def report(request: Any, outcome: Any) -> None:
+    """Pass the result of `run_task` to Celery, in the worker's main process."""
+    message = request.message
+    subscription = message.delivery.subscription
+    if isinstance(outcome, Snooze):
+        _snooze(request, outcome)
+    else:
+        if not request.acknowledged and (subscription.limits or _is_stopping()):
+            # Celery leaves this to its main loop, which does not run during a shutdown.
+            request._on_ack, request._on_reject = message.ack_log_error, message.reject_log_error
+        request.on_success(outcome)
+    subscription.wake()
+
+
+def _snooze(request: Any, snooze: Snooze) -> None:
+    """Requeue a task with its count of retries unchanged."""
+    try:
+        if not request.message.snooze(snooze, request.acknowledged):
+            again = request.task.signature_from_request(request._context, countdown=snooze.delay)
+            with bound(waiter, Waiter(_is_stopping, ACKNOWLEDGED_GRACE_S)):
+                again.apply_async()
+        request.send_event("task-retried", exception=str(snooze), traceback=None)
+    except (Exception, Abandoned):  # As in `Task.retry`, a task that cannot be sent again fails.
+        request.on_failure(ExceptionInfo())
+    finally:
+        state.task_ready(request)
+
+
+def _is_stopping() -> bool:
+    backlog = Backlog.current()
+    return backlog is None or backlog.is_stopping()

@@ -1,0 +1,177 @@
+"""Shares a worker's task slots among its queues, so that no limited task waits in a busy worker.
+
+A received message counts against its queue's limits, and no other worker can start it. A queue
+without prefetching therefore receives only for free slots:
+
+1. It waits for its turn and for a free slot. The worker's other queues stop prefetching meanwhile,
+   or their backlogs would keep every slot busy.
+2. In its turn, it takes the messages that are ready, and no other queue starts a receive.
+3. If there are none, it gives up its turn and sends a long poll, which is cancelled once the worker
+   is full. A message that has lost the race for the last slot is released after SLOT_WAIT_S.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from dss.base.errors import Indeterminate
+from dss.client.checks import Duration, check_wait
+from dss.client.clock import clock_s
+from dss.client.errors import RETRYABLE
+from dss.client.queues.messages import Message
+from dss.client.queues.poison import Isolation
+
+if TYPE_CHECKING:
+    from dss.client.queues.subscription import Subscription
+
+SLOT_WAIT_S: Final = 0.25
+"""How long a received message waits for a free slot before it is released."""
+FULL_LINGER_S: Final = 0.05
+"""How long a worker is full before its long polls are cancelled, so that short tasks cancel none.
+A queue with a rate does not linger, because below feature level 6 a release loses a token.
+"""
+PROBE_INTERVAL_S: Final = 0.05
+"""The delay before an empty queue requests another turn. Without it, each short task would cost a
+request to every empty queue.
+"""
+RECHECK_S: Final = 0.25
+"""How often a waiting queue counts the free slots. Frameworks do not report every change."""
+
+
+class Slots:
+    """The task slots of one worker process. Only `wake` is thread-safe.
+
+    Args:
+        free: returns the number of slots, minus the tasks that run or wait in the worker. It must
+            count the messages of a `Subscription.receive` as soon as that call has returned.
+        prefetches: True if plain queues may receive messages without a free slot.
+    """
+
+    def __init__(self, free: Callable[[], int], *, prefetches: bool) -> None:
+        self.free = free
+        self.members: set[Subscription] = set()
+        self.isolation = Isolation(lambda: sum(one.leases.in_progress for one in self.members))
+        self.is_draining = False
+        """True if the worker is stopping, so that it receives no message."""
+        self.waiting: dict[Subscription, asyncio.Event] = {}
+        """The queues that wait for their turn, in FIFO order. The first one may be having it."""
+        self.unplaced = 0
+        """The number of leased messages that still wait for a slot. `free` must not count them."""
+        self._prefetches = prefetches
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._polls: dict[asyncio.Timeout, tuple[float, asyncio.Event]] = {}
+        """Maps each long poll to its linger, and to an event that is set when it has ended."""
+
+    async def receive(
+        self, member: Subscription, count: int, wait: Duration | None
+    ) -> list[Message] | None:
+        """Lease up to `count` messages. The caller must then call `end_turn`.
+
+        Returns None instead if no slot became free in time. The queue then keeps its position.
+        """
+        leases, needs_slot = member.leases, self._needs_slot(member)
+        if needs_slot or any(map(self._needs_slot, self.waiting)):
+            free = await self._turn(member, min(check_wait(wait), member.keepalive_s()))
+            if not free:
+                return None if check_wait(wait) else []
+            if len(self.members) > 1:
+                with suppress(Indeterminate, *RETRYABLE):  # The long poll waits for the nodes.
+                    if messages := await leases.receive(min(count, free), 0.0):
+                        return messages
+                free = 1
+            count = min(count, free) if needs_slot else count
+        self.end_turn(member)
+        if not needs_slot:
+            return await leases.receive(count, wait)
+        messages, kept = await self._poll(member, count, wait), 0
+        self.unplaced += len(messages)
+        try:
+            if messages:
+                # Without a token, the nodes are too old for releases: each would use an attempt.
+                timeout_s = check_wait(None if messages[0].token is None else SLOT_WAIT_S)
+                kept = await self._turn(member, timeout_s)
+        finally:
+            self.unplaced -= len(messages)
+            if messages[kept:]:
+                member.release(*messages[kept:])
+        return messages[:kept]
+
+    def _needs_slot(self, member: Subscription) -> bool:
+        return bool(member.limits) or not self._prefetches
+
+    async def _turn(self, member: Subscription, timeout_s: float) -> int:
+        """Wait for the queue's turn and return the number of free slots, or 0 on timeout."""
+        self._loop, end_s = member.loop, clock_s() + timeout_s
+        woken = self.waiting.setdefault(member, asyncio.Event())
+        while not self.is_draining:
+            if next(iter(self.waiting), None) is member and (free := self.free()) > 0:
+                return free
+            if (left_s := end_s - clock_s()) <= 0:
+                break
+            woken.clear()
+            timer = member.loop.call_later(min(left_s, RECHECK_S), woken.set)
+            await woken.wait()
+            timer.cancel()
+        return 0
+
+    def end_turn(self, member: Subscription) -> None:
+        """Let the next queue receive, once the caller has counted its messages as tasks."""
+        self.waiting.pop(member, None)
+        if self.waiting or self._polls:
+            member.loop.call_soon(self.notify)
+
+    async def _poll(self, member: Subscription, count: int, wait: Duration | None) -> list[Message]:
+        """Wait for messages without reserving a slot. Return none if the worker fills up."""
+        has_rate = "rate" in member.limits or "key_rate" in member.limits
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as poll:
+                self._polls[poll] = 0.0 if has_rate else FULL_LINGER_S, asyncio.Event()
+                try:
+                    self.notify()
+                    return await member.leases.receive(count, wait)
+                finally:
+                    self._polls.pop(poll)[1].set()
+        await asyncio.sleep(PROBE_INTERVAL_S)
+        return []
+
+    def notify(self) -> None:
+        """Wake the next queue or cancel the long polls, because the free slots may have changed."""
+        if self._loop is None or not (self.waiting or self._polls):
+            return
+        is_full = self.is_draining or self.free() <= 0
+        if self.waiting and not is_full:
+            next(iter(self.waiting.values())).set()
+        for poll, (linger_s, _) in self._polls.items():
+            if is_full == (poll.when() is None) and poll.when() != 0 and not poll.expired():
+                poll.reschedule(self._loop.time() + linger_s if is_full else None)
+
+    def wake(self) -> None:
+        """Have the event loop call `notify`, if a queue waits for a slot."""
+        if self.waiting and self._loop is not None:
+            with suppress(RuntimeError):  # The process is exiting, and has closed its client.
+                self._loop.call_soon_threadsafe(self.notify)
+
+    async def cancel_polls(self) -> None:
+        """Cancel the long polls now, and wait until they have ended."""
+        for poll in self._polls:
+            if not poll.expired():
+                poll.reschedule(0)
+        for _, ended in list(self._polls.values()):
+            await ended.wait()
+
+    def drain(self) -> None:
+        """Stop receiving, release the unstarted messages, and mark the running ones as draining.
+
+        If the worker is now killed, as after a deploy's grace period, its tasks are not suspected
+        of having crashed it.
+        """
+        if self.is_draining:
+            return
+        self.is_draining = True
+        for member in self.members:
+            member.release_unstarted()
+            member.spawn(member.leases.record_draining())
+        self.notify()
