@@ -55,8 +55,9 @@ def invalidation_not_awaited(patch: pytest.MonkeyPatch) -> None:
         if entry.phase is Phase.INVALIDATING:
             for peer, message in messages.items():
                 self._send(peer, message)
-            messages = {}
-        send_and_await(self, entry, txn, messages, now_ms)
+            self._advance(entry, txn, now_ms)
+        else:
+            send_and_await(self, entry, txn, messages, now_ms)
 
     patch.setattr(Directory, "_send_and_await", buggy)
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from itertools import repeat
 from typing import Any, Final
 
 import msgspec
@@ -88,6 +89,12 @@ class Engine:
     Raises:
         ConfigProblem: the recovered data needs a higher feature level or a newer release.
     """
+
+    # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
+    __slots__ = (
+        "__dict__", "__weakref__", "_dirty", "_next_ref", "_to_apply", "applier", "groups", "hooks",
+        "payloads", "snapshotter", "space", "ticker", "unsynced", "wal",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -286,7 +293,8 @@ class Engine:
             if group.members.get(peer) != incarnation and isinstance(message, RESPONSES):
                 self._drop_from_non_member(group, peer, incarnation)
                 continue
-            if not self.space.admits(group, message):
+            needs_space = type(message) is AppendRequest or self.space.is_full
+            if needs_space and not self.space.admits(group, message):
                 continue
             if type(message) is SnapshotChunk and self.snapshotter.withhold_chunk(
                 group, peer, message
@@ -334,7 +342,7 @@ class Engine:
             if not rids:
                 return
         if self.admission is not None:
-            refusals = [self.admission(gid, command) for command in commands]
+            refusals = [*map(self.admission, repeat(gid), commands)]
             if any(refusals):
                 rids, items, commands = refuse(group, rids, commands, refusals, sink)
                 if not rids:

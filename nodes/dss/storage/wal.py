@@ -47,6 +47,12 @@ class Wal:
         sync_started_ns: the `perf_counter_ns` at which the running `sync` began, or 0.
     """
 
+    # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
+    __slots__ = (
+        "__dict__", "__weakref__", "_durable_offset", "_file", "_logs", "_mark", "_number",
+        "_offset", "_poison", "_seed", "_sizes", "_snapshots_written", "_spares", "_unsynced",
+    )  # fmt: skip
+
     def __init__(self, files: Files, segment_bytes: int, mark: DurableMark) -> None:
         self._files = files
         self.segment_bytes = segment_bytes

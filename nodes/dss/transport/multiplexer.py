@@ -104,8 +104,10 @@ class Multiplexer:
     def send(self, messages: list[Message]) -> None:
         if not self._outgoing:
             data = encode_frames(messages)
-            if len(data) <= self._headroom() or not self.has_windows:
-                self._write(data)
+            credit, sent_bytes = self._credit, self._sent_bytes + len(data)
+            if sent_bytes <= credit.received + credit.window or not self.has_windows:
+                self._sent_bytes = sent_bytes
+                self.write(data)
                 return
         urgent: list[Message] = []
         for message in messages:

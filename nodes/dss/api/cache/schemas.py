@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -420,18 +421,24 @@ def check_put(put: Put) -> None:
             limit=limits.VALUE_BYTES_MAX,
         )
     check_ttl(put.ttl_ms)
-    if len(put.content_type) > CONTENT_TYPE_MAX:
+    _check_content_type(put.content_type)
+    if put.tags:
+        check_tags(put.tags)
+
+
+@lru_cache(64)
+def _check_content_type(content_type: str) -> None:
+    if len(content_type) > CONTENT_TYPE_MAX:
         raise Invalid(f"Content-Type is longer than {CONTENT_TYPE_MAX} characters")
-    if _CONTROL_CHARACTER.search(put.content_type):
+    if _CONTROL_CHARACTER.search(content_type):
         raise Invalid(
             "Content-Type has a control character, which is not allowed in an HTTP header",
             field="content_type",
         )
-    if TAGS in put.content_type:
+    if TAGS in content_type:
         raise Invalid(f"Content-Type: {TAGS[2:]}… is reserved; pass tags as `tags` or ?tag=…")
-    if WRITE_LOG in put.content_type:
+    if WRITE_LOG in content_type:
         raise Invalid(f"Content-Type: {WRITE_LOG[2:]}… is reserved; use another parameter name")
-    check_tags(put.tags)
 
 
 def check_tags(tags: Sequence[str]) -> None:

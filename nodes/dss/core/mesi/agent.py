@@ -74,7 +74,19 @@ from dss.core.mesi.messages import (
     describe_key,
 )
 from dss.core.mesi.routes import Routes
-from dss.core.mesi.states import STABLE_MAX, IllegalTransition, State
+from dss.core.mesi.states import (
+    EXCLUSIVE,
+    I_M,
+    I_S,
+    INVALID,
+    MODIFIED,
+    S_M,
+    SHARED,
+    STABLE_MAX,
+    STATES,
+    IllegalTransition,
+    State,
+)
 
 Handler = Callable[["Agent", Line, Any, int], None]
 
@@ -82,13 +94,13 @@ Handler = Callable[["Agent", Line, Any, int], None]
 def _table() -> dict[tuple[State, type], Handler]:
     """Build the transition table, which maps (line state, event type) to a handler."""
     return {
-        (State.I, Read): Agent._request_shared,
-        (State.I, Write): Agent._request_exclusive,
-        (State.I, Invalidate): Agent._invalidated,
-        (State.I, Downgrade): Agent._downgraded,
+        (INVALID, Read): Agent._request_shared,
+        (INVALID, Write): Agent._request_exclusive,
+        (INVALID, Invalidate): Agent._invalidated,
+        (INVALID, Downgrade): Agent._downgraded,
         **{
             (state, event): handler
-            for state in (State.S, State.E, State.M)
+            for state in (SHARED, EXCLUSIVE, MODIFIED)
             for event, handler in (
                 (Read, Agent._hit),
                 (Write, Agent._request_exclusive),
@@ -98,7 +110,7 @@ def _table() -> dict[tuple[State, type], Handler]:
         },
         **{
             (state, event): handler
-            for state in (State.I_S, State.I_M, State.S_M)
+            for state in (I_S, I_M, S_M)
             for event, handler in (
                 (Read, Agent._wait),
                 (Write, Agent._wait),
@@ -184,7 +196,7 @@ class Agent:
         self._renewals: dict[int, tuple[str, int]] = {}
         self._next_request = 1
         self._trace = trace
-        self._out: list[Effect] = []
+        self.effects: list[Effect] = []
 
     # --- queries and controls for the driver ------------------------------------------------
 
@@ -209,9 +221,9 @@ class Agent:
         """
         line = self._lines.get(key)
         if line is None:
-            return State.I, 0, 0
+            return INVALID, 0, 0
         if 0 < line.state <= STABLE_MAX and self._is_expired(line, now_ms):
-            return State.I, 0, 0
+            return INVALID, 0, 0
         left = max(0, line.lease.end_ms - now_ms) if line.state <= STABLE_MAX else 0
         return line.state, line.version, left
 
@@ -305,7 +317,7 @@ class Agent:
             self._unpark(key, now_ms)
 
     def take_effects(self) -> list[Effect]:
-        effects, self._out = self._out, []
+        effects, self.effects = self.effects, []
         return effects
 
     # --- events -----------------------------------------------------------------------------
@@ -316,7 +328,7 @@ class Agent:
         if line is None:
             line = self._lines[op.key] = Line(op.key)
         elif 0 < line.state <= STABLE_MAX and self._is_expired(line, now_ms):
-            self._drop(line, State.I)
+            self._drop(line, INVALID)
         self._begin(line, RequestBatch(op, now_ms), now_ms)
 
     def on_message(self, event: Receive, now_ms: int) -> None:
@@ -348,7 +360,7 @@ class Agent:
             self._handle(line, message, now_ms)
             return
         if 0 < line.state <= STABLE_MAX and self._is_expired(line, now_ms):
-            self._drop(line, State.I)
+            self._drop(line, INVALID)
         self._handle(line, message, now_ms)
 
     def on_link_up(self, event: LinkUp, now_ms: int) -> None:
@@ -525,7 +537,7 @@ class Agent:
         self.counters.hits += len(batch.refs)
         left = line.ttl_left_ms(now_ms)
         for ref in batch.refs:
-            self._out.append(
+            self.effects.append(
                 CacheResult(
                     ref,
                     200,
@@ -542,7 +554,7 @@ class Agent:
         """Send a read miss to the key's home node. The line moves from I to I_S (read pending)."""
         self.counters.misses += len(batch.refs)
         batch.since_ms = now_ms
-        self._send_request(line, State.I_S, batch, now_ms)
+        self._send_request(line, I_S, batch, now_ms)
 
     def _request_exclusive(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
         """Send a write to the key's home node, and mark the cache line as having a write pending.
@@ -552,7 +564,7 @@ class Agent:
         self.counters.writes += len(batch.refs)
         batch.since_ms = now_ms
         line.previous_state = line.state
-        self._send_request(line, State.I_M if line.state is State.I else State.S_M, batch, now_ms)
+        self._send_request(line, I_M if line.state is INVALID else S_M, batch, now_ms)
 
     def _wait(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
         op, waiting = batch.op, line.waiting
@@ -573,20 +585,21 @@ class Agent:
         cached.
         """
         pending = self._close_request(line)
-        keep = grant.state != State.I and self._may_keep(pending, grant, now_ms)
-        if line.state is State.S_M:
-            self._drop(line, State.I)
-        line.state = State.I
+        keep = grant.state != INVALID and self._may_keep(pending, grant, now_ms)
+        if line.state is S_M:
+            self._drop(line, INVALID)
+        line.state = INVALID
         if keep:
             self._install(line, grant, pending, now_ms)
-        if grant.state != State.I:
+        if grant.state != INVALID:
             self._send(
                 pending.node, GrantAck(line.key, self.epoch, grant.home_boot, grant.txn, keep)
             )
         left = grant.ttl_left_ms and max(1, pending.sent_ms + grant.ttl_left_ms - now_ms)
-        self._out += pending.batch.results(grant, left)
+        self.effects += pending.batch.results(grant, left)
         self._drain(line, now_ms)
-        self._evict_to_fit(now_ms)
+        if self._sieve.held_bytes > self._sieve.capacity_bytes:
+            self._evict_to_fit(now_ms)
 
     def _refused(self, line: Line, refuse: Refuse, now_ms: int) -> None:
         """Fail the cache line's pending request, or resend it if the home node asks for a retry.
@@ -601,12 +614,12 @@ class Agent:
         if refuse.should_retry and self._parking_enabled and waited_ms < limits.CACHE_HAND_OVER_MS:
             self._redirect(line, pending, now_ms)
             return
-        if line.state is State.S_M:
+        if line.state is S_M:
             if refuse.status in (412, 422) and not self._is_expired(line, now_ms):
                 line.state = line.previous_state
             else:
-                self._drop(line, State.I)
-        line.state = line.state if line.state <= STABLE_MAX else State.I
+                self._drop(line, INVALID)
+        line.state = line.state if line.state <= STABLE_MAX else INVALID
         if (refuse.status == 422 or refuse.code == ID_EXPIRED) and len(pending.batch.refs) > 1:
             line.waiting = deque((*pending.batch.split(now_ms), *(line.waiting or ())))
             self._drain(line, now_ms)
@@ -629,11 +642,11 @@ class Agent:
         """
         if line.pending is not None:
             line.pending.voided_by = max(line.pending.voided_by, message.txn)
-        if line.state in (State.S, State.E, State.M, State.S_M):
+        if line.state in (SHARED, EXCLUSIVE, MODIFIED, S_M):
             if line.txn > message.txn:  # stale: this copy was granted by a later transaction
                 return
             self.counters.invalidations += 1
-            self._drop(line, State.I_M if line.state is State.S_M else State.I)
+            self._drop(line, I_M if line.state is S_M else INVALID)
         self._forget_if_idle(line)
         self._send(
             self._home_of(line.key),
@@ -647,11 +660,11 @@ class Agent:
         0.
         """
         version, value, kind = 0, b"", ""
-        if line.state in (State.S, State.E, State.M, State.S_M) and line.txn < message.txn:
-            if line.state is State.S_M:
-                line.previous_state = State.S
+        if line.state in (SHARED, EXCLUSIVE, MODIFIED, S_M) and line.txn < message.txn:
+            if line.state is S_M:
+                line.previous_state = SHARED
             else:
-                line.state = State.S
+                line.state = SHARED
             version, value, kind = line.version, line.value, line.content_type
         elif line.pending is not None and line.pending.voided_by < message.txn:
             line.pending.voided_by = message.txn
@@ -716,11 +729,16 @@ class Agent:
         self._next_request += 1
         floor = next(iter(self._pending), request)
         boot = self.routes.boots[node]
-        common = (line.key, self.epoch, boot, request, floor, limits.CACHE_REQUEST_MS)
+        wait_ms = limits.CACHE_REQUEST_MS
         message: Request
         if type(op) is Write:
             message = GetExclusive(
-                *common,
+                line.key,
+                self.epoch,
+                boot,
+                request,
+                floor,
+                wait_ms,
                 op.op,
                 op.value,
                 op.content_type,
@@ -731,11 +749,11 @@ class Agent:
                 op.keep_ttl,
                 op.claim,
                 len(refs),
-                tuple(batch.ids or ()),
+                tuple(batch.ids) if batch.ids else (),
                 tuple(batch.deltas) if batch.ids else (),
             )
         else:
-            message = GetShared(*common)
+            message = GetShared(line.key, self.epoch, boot, request, floor, wait_ms)
         lease = self._leases.at(node, now_ms)
         held = lease if now_ms < lease.end_ms else None
         pending = PendingRequest(line.key, node, message, batch, now_ms, held)
@@ -777,7 +795,7 @@ class Agent:
 
     def _resume(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
         state = self._drop_retained_copy(line)
-        line.state = State.I
+        line.state = INVALID
         if now_ms - batch.since_ms < limits.CACHE_REQUEST_MS + self._failover_wait_ms:
             self._send_request(line, state, batch, now_ms)
         else:  # rerouted for too long, for example because the link is flapping
@@ -805,9 +823,9 @@ class Agent:
         """
         line = self._lines[pending.key]
         self._close_request(line)
-        if line.state is State.S_M:
-            self._drop(line, State.I)
-        line.state = State.I
+        if line.state is S_M:
+            self._drop(line, INVALID)
+        line.state = INVALID
         if type(pending.message) is GetExclusive:
             self._refuse(
                 pending.batch.refs,
@@ -888,9 +906,9 @@ class Agent:
         Such a Grant is late or a duplicate, and does not change the cache. The acknowledgement
         tells the home node whether this node holds a copy from an earlier delivery of that Grant.
         """
-        if type(message) is not Grant or message.state == State.I:
+        if type(message) is not Grant or message.state == INVALID:
             return
-        kept = line is not None and line.txn == message.txn and line.state != State.I
+        kept = line is not None and line.txn == message.txn and line.state != INVALID
         self._send(peer, GrantAck(message.key, self.epoch, message.home_boot, message.txn, kept))
 
     def _refuse(
@@ -905,17 +923,17 @@ class Agent:
         home: str = "",
     ) -> None:
         for ref in refs:
-            self._out.append(
+            self.effects.append(
                 CacheResult(
                     ref, status, code, message, version, retry_after_ms=retry_after_ms, home=home
                 )
             )
 
     def emit(self, effect: Effect) -> None:
-        self._out.append(effect)
+        self.effects.append(effect)
 
     def _send(self, peer: str, message: CacheMessage) -> None:
-        self._out.append(Send(peer, message))
+        self.effects.append(Send(peer, message))
 
     # --- leases -----------------------------------------------------------------------------
 
@@ -960,7 +978,7 @@ class Agent:
     def _install(self, line: Line, grant: Grant, pending: PendingRequest, now_ms: int) -> None:
         message = pending.message
         written = type(message) is GetExclusive and message.op == PUT
-        line.state = State(grant.state)
+        line.state = STATES[grant.state]
         line.value = message.value if written else grant.value  # type: ignore[union-attr]
         line.content_type = intern(
             message.content_type if written else grant.content_type  # type: ignore[union-attr]
@@ -993,12 +1011,12 @@ class Agent:
 
         Return the line's resulting state.
         """
-        if line.state is State.S_M:
-            self._drop(line, State.I_M)
+        if line.state is S_M:
+            self._drop(line, I_M)
         return line.state
 
     def _forget_if_idle(self, line: Line) -> None:
-        if line.state is State.I and line.pending is None and not line.waiting:
+        if line.state is INVALID and line.pending is None and not line.waiting:
             self._lines.pop(line.key, None)
 
     def _evict_to_fit(self, now_ms: int) -> None:
@@ -1009,7 +1027,7 @@ class Agent:
             assert type(victim) is Line
             home, txn = self._home_of(victim.key), victim.txn
             alive = not self._is_expired(victim, now_ms)
-            self._drop(victim, State.I)
+            self._drop(victim, INVALID)
             self._forget_if_idle(victim)
             self.counters.evictions += 1
             if alive and self.routes.reachable.get(home):
@@ -1022,13 +1040,13 @@ class Agent:
         """Raise AssertionError if cache lines, eviction queue and requests are inconsistent."""
         held = 0
         for line in self._lines.values():
-            has_data = line.state in (State.S, State.E, State.M, State.S_M)
+            has_data = line.state in (SHARED, EXCLUSIVE, MODIFIED, S_M)
             held += line.size
             assert has_data == (line.size > 0), (line.key, line.state, line.size)
             is_requesting = line.pending is not None or line.key in self._parked
             assert is_requesting == (line.state > STABLE_MAX), (line.key, line.state)
-            assert line.state is not State.I or line.waiting, line.key
-            assert line.state in (State.I_S, State.I_M) or line.key not in self._parked, line.key
+            assert line.state is not INVALID or line.waiting, line.key
+            assert line.state in (I_S, I_M) or line.key not in self._parked, line.key
             if line.pending is not None:
                 assert line.key not in self._parked, line.key
                 assert self._pending[line.pending.message.request] is line.pending, line.key

@@ -65,7 +65,9 @@ class RequestBatch:
         refs, reads = self.refs, type(self.op) is Read
         status = 200 if version or reads else 204
         results = []
-        for index in range(len(refs) - 1, -1, -1):
+        index = len(refs)
+        while index:
+            index -= 1
             if not index and grant.created:
                 status = 201
             results.append(

@@ -110,7 +110,23 @@ from dss.core.mesi.request_ids import (
     with_log,
     without_log,
 )
-from dss.core.mesi.states import IllegalTransition, Phase, State
+from dss.core.mesi.states import (
+    EXCLUSIVE,
+    EXPIRING,
+    FETCHING,
+    GRANTED,
+    IDLE,
+    INVALID,
+    INVALIDATING,
+    MODIFIED,
+    READING,
+    RESOLVING,
+    SHARED,
+    WRITING,
+    IllegalTransition,
+    Phase,
+    State,
+)
 
 Handler = Callable[["Directory", Entry, Txn, Any, str, int], None]
 
@@ -118,17 +134,17 @@ Handler = Callable[["Directory", Entry, Txn, Any, str, int], None]
 def _table() -> dict[tuple[Phase, type], Handler]:
     """Build the transition table, which maps (transaction phase, event type) to a handler."""
     return {
-        (Phase.READING, StoreRead): Directory._record_read,
-        (Phase.READING, StoreFailed): Directory._read_failed,
-        (Phase.FETCHING, FetchReply): Directory._fetched,
-        (Phase.INVALIDATING, InvalidateAck): Directory._acked,
-        (Phase.WRITING, StoreWritten): Directory._written,
-        (Phase.WRITING, StoreFailed): Directory._write_failed,
-        (Phase.EXPIRING, StoreWritten): Directory._expired,
-        (Phase.EXPIRING, StoreFailed): Directory._write_failed,
-        (Phase.RESOLVING, StoreRead): Directory._resolved,
-        (Phase.RESOLVING, StoreFailed): Directory._resolve_failed,
-        (Phase.GRANTED, GrantAck): Directory._grant_acked,
+        (READING, StoreRead): Directory._record_read,
+        (READING, StoreFailed): Directory._read_failed,
+        (FETCHING, FetchReply): Directory._fetched,
+        (INVALIDATING, InvalidateAck): Directory._acked,
+        (WRITING, StoreWritten): Directory._written,
+        (WRITING, StoreFailed): Directory._write_failed,
+        (EXPIRING, StoreWritten): Directory._expired,
+        (EXPIRING, StoreFailed): Directory._write_failed,
+        (RESOLVING, StoreRead): Directory._resolved,
+        (RESOLVING, StoreFailed): Directory._resolve_failed,
+        (GRANTED, GrantAck): Directory._grant_acked,
     }
 
 
@@ -212,7 +228,7 @@ class Directory:
         and written this node's keys since they began (see `distrust_entries`).
         """
         self.trace = trace
-        self._out: list[Effect] = []
+        self.effects: list[Effect] = []
         self.load_leases = LoadLeaseTable(
             epoch,
             next_number=lambda key: self._next_version(slot_of(key)),
@@ -240,10 +256,10 @@ class Directory:
         """Return a key's MESI state, exclusive owner, caching nodes and transaction phase."""
         entry = self._entries.get(key)
         if entry is None:
-            return State.I, None, [], Phase.IDLE
+            return INVALID, None, [], IDLE
         live = [peer for peer in entry.sharers if self._is_live(entry, peer, now_ms)]
-        owner = live[0] if live and entry.state in (State.E, State.M) else None
-        return entry.state if live else State.I, owner, sorted(live), entry.phase
+        owner = live[0] if live and entry.state in (EXCLUSIVE, MODIFIED) else None
+        return entry.state if live else INVALID, owner, sorted(live), entry.phase
 
     @property
     def entry_count(self) -> int:
@@ -266,7 +282,7 @@ class Directory:
         return [key for key, entry in self._entries.items() if _is_loading(entry)]
 
     def take_effects(self) -> list[Effect]:
-        effects, self._out = self._out, []
+        effects, self.effects = self.effects, []
         return effects
 
     # --- events -----------------------------------------------------------------------------
@@ -419,7 +435,7 @@ class Directory:
             for peer in [p for p in txn.waiting if not self._leases.is_valid(p, now_ms)]:
                 if txn.waiting.pop(peer, None) is not None:
                     self._remove_sharer(entry, peer)
-            if txn.waiting or entry.phase is Phase.RESOLVING:
+            if txn.waiting or entry.phase is RESOLVING:
                 self._retransmit(entry, txn, now_ms, congested)
             else:
                 self._advance(entry, txn, now_ms)
@@ -462,12 +478,13 @@ class Directory:
 
     def _begin(self, entry: Entry, peer: str, boot: str, message: Request, now_ms: int) -> None:
         """Start executing a request: open a transaction for its key, and take the first step."""
-        assert entry.phase is Phase.IDLE, entry.key
+        assert entry.phase is IDLE, entry.key
         txn = entry.txn = Txn(self._next_txn, peer, boot, message)
         self._next_txn += 1
         self.open_transactions += 1
-        for other in [p for p in entry.sharers if not self._is_live(entry, p, now_ms)]:
-            self._remove_sharer(entry, other)
+        for other in tuple(entry.sharers):
+            if not self._is_live(entry, other, now_ms):
+                self._remove_sharer(entry, other)
         if self.uncached and not entry.sharers:
             entry.known = False  # another node may have written the key in the meantime
         if entry.known and entry.expires_ms <= now_ms:
@@ -505,7 +522,7 @@ class Directory:
         Prefer a node that holds the key exclusively (state E or M), because it must be contacted
         anyway to downgrade its copy to S. Otherwise use this node's own copy, if it has one.
         """
-        if entry.state in (State.E, State.M):
+        if entry.state in (EXCLUSIVE, MODIFIED):
             return next(iter(entry.sharers), None)
         return self.me if self.me in entry.sharers else None
 
@@ -536,7 +553,10 @@ class Directory:
                 self._finish_refused(entry, txn, 422, "invalid", reason, now_ms)
                 return
         self.load_leases.on_write(entry)
-        entry.phase = Phase.INVALIDATING
+        if not entry.sharers or (len(entry.sharers) == 1 and txn.peer in entry.sharers):
+            self._write(entry, txn, now_ms)
+            return
+        entry.phase = INVALIDATING
         order = Invalidate(entry.key, self.epoch, self.boot, txn.id)
         others = {p: order for p in entry.sharers if p != txn.peer}
         self._send_and_await(entry, txn, dict(others), now_ms)
@@ -568,7 +588,7 @@ class Directory:
             self._finish_refused(entry, txn, 412, FINAL_REFUSAL, reason, now_ms)
         else:
             txn.created = message.op == PUT
-            self._send_grant(entry, txn, State.I, Record(b"%d" % total, version), now_ms)
+            self._send_grant(entry, txn, INVALID, Record(b"%d" % total, version), now_ms)
             self._finish(entry, now_ms)
         return True
 
@@ -577,10 +597,7 @@ class Directory:
             self._outcomes.record(entry.key, self.slot_of(entry.key), outcomes)
 
     def _write(self, entry: Entry, txn: Txn, now_ms: int) -> None:
-        """Send the write to the backing store, now that the key's cached copies are invalidated.
-
-        The transaction moves from phase INVALIDATING to WRITING.
-        """
+        """Send the write to the backing store, now that no other node caches the key."""
         message = txn.message
         assert type(message) is GetExclusive, message
         if txn.id < self._first_trusted_txn and _depends_on_old_state(message):
@@ -598,11 +615,11 @@ class Directory:
             )
             self._finish(entry, now_ms)
             return
-        entry.phase = Phase.WRITING
+        entry.phase = WRITING
         slot = self.slot_of(entry.key)
         txn.version = self._next_version(slot, message.count)
         if message.op == DELETE:
-            self._out.append(DeleteStore(entry.key, txn.id, slot, txn.version))
+            self.effects.append(DeleteStore(entry.key, txn.id, slot, txn.version))
             return
         value, kind = message.value, message.content_type
         expires_ms = now_ms + message.ttl_ms if message.ttl_ms else 0
@@ -621,16 +638,18 @@ class Directory:
             log = (log or self._outcomes.new_log(slot)).extended(txn.outcomes)
         txn.record = Record(value, txn.version, kind, expires_ms)
         kind = with_log(kind, log)
-        self._out.append(WriteStore(entry.key, txn.id, slot, txn.version, value, kind, expires_ms))
+        self.effects.append(
+            WriteStore(entry.key, txn.id, slot, txn.version, value, kind, expires_ms)
+        )
 
     def _fetch(self, entry: Entry, txn: Txn, source: str, now_ms: int) -> None:
-        entry.phase = Phase.FETCHING
+        entry.phase = FETCHING
         order = Downgrade(entry.key, self.epoch, self.boot, txn.id)
         self._send_and_await(entry, txn, {source: order}, now_ms)
 
     def _read(self, entry: Entry, txn: Txn) -> None:
-        entry.phase = Phase.READING
-        self._out.append(ReadStore(entry.key, txn.id, self.slot_of(entry.key)))
+        entry.phase = READING
+        self.effects.append(ReadStore(entry.key, txn.id, self.slot_of(entry.key)))
 
     def _expire(self, entry: Entry, txn: Txn) -> None:
         """Delete an expired value, and then continue the request as if the key were missing.
@@ -638,10 +657,10 @@ class Directory:
         No invalidation is needed, because the cached copies have a TTL too, and have already
         expired.
         """
-        entry.phase = Phase.EXPIRING
+        entry.phase = EXPIRING
         slot = self.slot_of(entry.key)
         txn.version = self._next_version(slot)
-        self._out.append(DeleteStore(entry.key, txn.id, slot, txn.version))
+        self.effects.append(DeleteStore(entry.key, txn.id, slot, txn.version))
 
     # --- transition handlers ----------------------------------------------------------------
 
@@ -705,7 +724,7 @@ class Directory:
 
     def _expired(self, entry: Entry, txn: Txn, event: StoreWritten, peer: str, now_ms: int) -> None:
         entry.sharers.clear()
-        entry.state = State.I
+        entry.state = INVALID
         self._learn(entry, None)
         txn.record = None
         self._serve(entry, txn, now_ms)
@@ -715,11 +734,11 @@ class Directory:
         message = txn.message
         assert type(message) is GetExclusive, message
         entry.sharers.clear()
-        entry.state = State.I
+        entry.state = INVALID
         if message.op == DELETE:
             self._learn(entry, None)
             if event.existed:
-                self._send_grant(entry, txn, State.I, None, now_ms)
+                self._send_grant(entry, txn, INVALID, None, now_ms)
                 self._finish(entry, now_ms)
             else:
                 self._finish_refused(entry, txn, 404, "not_found", "no such key", now_ms)
@@ -727,7 +746,7 @@ class Directory:
         txn.created = not event.existed
         self._remember(entry, txn.outcomes)
         self._learn(entry, txn.record)
-        self._grant(entry, txn, State.M, txn.record, now_ms)
+        self._grant(entry, txn, MODIFIED, txn.record, now_ms)
 
     def _write_failed(
         self, entry: Entry, txn: Txn, event: StoreFailed, peer: str, now_ms: int
@@ -744,7 +763,7 @@ class Directory:
             self._finish_not_applied(entry, txn, event, now_ms)
             return
         reason = f"{event.reason}; the write may or may not have happened"
-        expiring_read = entry.phase is Phase.EXPIRING
+        expiring_read = entry.phase is EXPIRING
         self.trace.append(f"{now_ms}: {entry.key!r} txn {txn.id}: outcome unknown: {event.reason}")
         if expiring_read:
             self._refuse(
@@ -761,8 +780,8 @@ class Directory:
             self._refuse(txn.peer, txn.boot, txn.message, txn.id, 504, "indeterminate", reason)
         entry.known = False
         entry.sharers.clear()
-        entry.state = State.I
-        entry.phase = Phase.RESOLVING
+        entry.state = INVALID
+        entry.phase = RESOLVING
         self._retransmit(entry, txn, now_ms)
 
     def _resolved(self, entry: Entry, txn: Txn, event: StoreRead, peer: str, now_ms: int) -> None:
@@ -811,7 +830,7 @@ class Directory:
             assert entry.known, entry.key
             assert event.version == entry.version, (entry.key, event.version, entry.version)
             # The sharer may already be gone: its later Evict can overtake this reply.
-            entry.state = State.S if entry.sharers else State.I
+            entry.state = SHARED if entry.sharers else INVALID
             expires_ms = entry.expires_ms if entry.expires_ms < FOREVER_MS else 0
             txn.record = Record(event.value, event.version, event.content_type, expires_ms)
         else:
@@ -822,15 +841,15 @@ class Directory:
         del txn.waiting[peer]
         if not event.kept:
             self._remove_sharer(entry, peer)
-        self._advance(entry, txn, now_ms)
+        self._finish(entry, now_ms)
 
     def _advance(self, entry: Entry, txn: Txn, now_ms: int) -> None:
         """Move the transaction to its next phase, once it no longer waits for any peer."""
         self._timed.pop(txn.id, None)
         txn.retry_ms = FOREVER_MS
-        if entry.phase is Phase.INVALIDATING:
+        if entry.phase is INVALIDATING:
             self._write(entry, txn, now_ms)
-        elif entry.phase is Phase.FETCHING:
+        elif entry.phase is FETCHING:
             if txn.record is not None and entry.expires_ms > now_ms:
                 self._serve(entry, txn, now_ms)
             elif txn.record is not None:
@@ -838,7 +857,7 @@ class Directory:
             else:
                 self._read(entry, txn)
         else:
-            assert entry.phase is Phase.GRANTED, (entry.key, entry.phase)
+            assert entry.phase is GRANTED, (entry.key, entry.phase)
             self._finish(entry, now_ms)
 
     # --- completing transactions ------------------------------------------------------------
@@ -848,10 +867,10 @@ class Directory:
         if record is None:
             self._finish_refused(entry, txn, 404, "not_found", "no such key", now_ms)
         elif len(self._entries) > limits.CACHE_DIRECTORY_LINES_MAX and not entry.sharers:
-            self._send_grant(entry, txn, State.I, record, now_ms)
+            self._send_grant(entry, txn, INVALID, record, now_ms)
             self._finish(entry, now_ms)
         else:
-            self._grant(entry, txn, State.S if entry.sharers else State.E, record, now_ms)
+            self._grant(entry, txn, SHARED if entry.sharers else EXCLUSIVE, record, now_ms)
 
     def _grant(
         self, entry: Entry, txn: Txn, state: State, record: Record | None, now_ms: int
@@ -862,10 +881,10 @@ class Directory:
             or txn.peer in self._leaving
             or txn.id < self._first_trusted_txn
         ):
-            self._send_grant(entry, txn, State.I, record, now_ms)
+            self._send_grant(entry, txn, INVALID, record, now_ms)
             self._finish(entry, now_ms)
             return
-        entry.phase = Phase.GRANTED
+        entry.phase = GRANTED
         entry.state = state
         entry.sharers[txn.peer] = (txn.id, self._leases.of(txn.peer).number)
         grant = self._grant_message(entry, txn, state, record, now_ms)
@@ -932,7 +951,7 @@ class Directory:
         self._timed.pop(entry.txn.id, None)
         self.open_transactions -= 1
         entry.txn = None
-        entry.phase = Phase.IDLE
+        entry.phase = IDLE
         if self._draining is entry:
             return  # the loop below is already running further up the stack
         self._draining = entry
@@ -1005,13 +1024,7 @@ class Directory:
     def _send_and_await(
         self, entry: Entry, txn: Txn, messages: dict[str, CacheMessage], now_ms: int
     ) -> None:
-        """Send each peer its message, and make the key's transaction wait for all the replies.
-
-        If `messages` is empty, the transaction moves to its next phase at once.
-        """
-        if not messages:
-            self._advance(entry, txn, now_ms)
-            return
+        """Send each peer its message, and make the transaction wait for all the replies."""
         txn.waiting = messages
         txn.retry_ms = now_ms + self._retry_ms
         self._watch(entry, txn)
@@ -1020,15 +1033,16 @@ class Directory:
 
     def _watch(self, entry: Entry, txn: Txn) -> None:
         self._timed[txn.id] = entry
-        self._wake_ms = min(self._wake_ms, self._due_ms(txn))
+        if (due_ms := self._due_ms(txn)) < self._wake_ms:
+            self._wake_ms = due_ms
 
     def _retransmit(
         self, entry: Entry, txn: Txn, now_ms: int, congested: tuple[str, ...] = ()
     ) -> None:
-        if entry.phase is Phase.RESOLVING:
+        if entry.phase is RESOLVING:
             txn.retry_ms = FOREVER_MS  # set again if this fence fails
             slot = self.slot_of(entry.key)
-            self._out.append(FenceStore(entry.key, txn.id, slot, txn.version))
+            self.effects.append(FenceStore(entry.key, txn.id, slot, txn.version))
             return
         if now_ms >= txn.retry_ms:
             txn.retry_ms = now_ms + self._retry_ms
@@ -1067,7 +1081,7 @@ class Directory:
     def _remove_sharer(self, entry: Entry, peer: str) -> None:
         entry.sharers.pop(peer, None)
         if not entry.sharers:
-            entry.state = State.I
+            entry.state = INVALID
 
     def _sweep_entries(self, now_ms: int) -> None:
         """Check the next few directory entries, and remove those whose key no node caches now.
@@ -1094,7 +1108,7 @@ class Directory:
             self._entries.pop(entry.key, None)
 
     def _send(self, peer: str, message: CacheMessage) -> None:
-        self._out.append(Send(peer, message))
+        self.effects.append(Send(peer, message))
 
     def check_invariants(self) -> None:
         """Raise AssertionError if a directory entry is inconsistent."""
@@ -1102,11 +1116,11 @@ class Directory:
         opened = sum(entry.txn is not None for entry in self._entries.values())
         assert opened == self.open_transactions, (opened, self.open_transactions)
         for entry in self._entries.values():
-            assert (entry.txn is None) == (entry.phase is Phase.IDLE), (entry.key, entry.phase)
+            assert (entry.txn is None) == (entry.phase is IDLE), (entry.key, entry.phase)
             assert entry.txn is not None or not entry.queue, entry.key
-            if entry.state in (State.E, State.M):
+            if entry.state in (EXCLUSIVE, MODIFIED):
                 assert len(entry.sharers) == 1, (entry.key, entry.state, entry.sharers)
-            assert (entry.state is State.I) == (not entry.sharers), (entry.key, entry.state)
+            assert (entry.state is INVALID) == (not entry.sharers), (entry.key, entry.state)
             assert not entry.sharers or entry.known, (entry.key, entry.sharers)
 
 

@@ -78,9 +78,9 @@ class Leases:
         if home == self._me:
             lease.end_ms = self.own_until_ms  # local copies follow the ownership lease
             lease.renew_at_ms = FOREVER_MS
-        elif sent_ms + self.length_ms(home) > lease.end_ms:
-            lease.end_ms = sent_ms + self.length_ms(home)
-            lease.renew_at_ms = sent_ms + self.length_ms(home) // 3
+        elif sent_ms + (length_ms := self.length_ms(home)) > lease.end_ms:
+            lease.end_ms = sent_ms + length_ms
+            lease.renew_at_ms = sent_ms + length_ms // 3
         return lease
 
     def end(self, home: str) -> None:
@@ -126,7 +126,8 @@ class PeerLeases:
         lease = self.of(peer)
         if lease.end_ms <= now_ms:
             lease.number += 1
-        lease.end_ms = max(lease.end_ms, now_ms + self.length_ms)
+        if now_ms + self.length_ms > lease.end_ms:
+            lease.end_ms = now_ms + self.length_ms
 
     def end(self, peer: str) -> None:
         """Expire the lease of `peer` immediately, because it no longer reads its cached copies."""

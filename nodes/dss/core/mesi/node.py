@@ -394,11 +394,10 @@ class CacheNode:
             self._take(local)
 
     def _take(self, effects: list[Effect]) -> None:
-        effects += self.agent.take_effects()
-        effects += self.directory.take_effects()
-        if self._background_effects:
-            effects += self._background_effects
-            self._background_effects.clear()
+        for pending in (self.agent.effects, self.directory.effects, self._background_effects):
+            if pending:
+                effects += pending
+                pending.clear()
         if not self._handover_idle:
             effects += self.handover.take_effects()
 

@@ -39,6 +39,9 @@ class State(IntEnum):
 
 
 STABLE_MAX: Final = State.M
+# The transitions use these names, because Python 3.11 needs 100 ns to look up an enum member.
+STATES: Final = tuple(State)
+INVALID, SHARED, EXCLUSIVE, MODIFIED, I_S, I_M, S_M = STATES
 
 
 class Phase(IntEnum):
@@ -65,6 +68,9 @@ class Phase(IntEnum):
     """The response has been sent. Waiting for the requester to acknowledge it (GrantAck), or for
     the requester's lease on its cached copies to expire.
     """
+
+
+IDLE, READING, FETCHING, INVALIDATING, WRITING, EXPIRING, RESOLVING, GRANTED = tuple(Phase)
 
 
 class IllegalTransition(AssertionError):
