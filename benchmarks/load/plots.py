@@ -51,8 +51,8 @@ def draw_scale_out(found: dict[str, Any], path: Path) -> None:
 
 def _save(figure: Figure, path: Path) -> None:
     for axes in figure.axes:
-        axes.set_ylim(bottom=0)
+        axes.set_ylim(0, 1.25 * axes.get_ylim()[1])  # The legend needs the space at the top.
         axes.grid(alpha=0.25)
         axes.spines[["top", "right"]].set_visible(False)
-        axes.legend(frameon=False)
+        axes.legend(frameon=False, loc="upper left", ncols=2)
     figure.savefig(path, dpi=120)

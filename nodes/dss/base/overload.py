@@ -16,6 +16,8 @@ SHED_REASON: Final = "queue_delay"
 """The `reason` of an `overloaded` error which asks the client to send fewer requests."""
 MEMORY_REASON: Final = "memory"
 """The `reason` of one which asks for fewer large requests."""
+ABANDONED_REASON: Final = "abandoned"
+"""The `reason` for a request whose caller gave up before the node could start it."""
 
 URGENT_OPS: Final = frozenset(
     (

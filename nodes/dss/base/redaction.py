@@ -149,18 +149,19 @@ def scrub(error: BaseException) -> None:
         seen.add(id(each))
         pending += each.__cause__, each.__context__
         entries = list(_entries(each.__traceback__))
-        in_library = [_is_library(entry.tb_frame) for entry in entries]
+        in_library = [_is_library(str(one.tb_frame.f_globals.get("__name__"))) for one in entries]
         if not entries or not in_library[0]:  # the application was handling an error of its own
             continue
         rebuilt = None
         for entry, is_hidden in zip(reversed(entries), reversed(in_library), strict=True):
             frame, offset, line = entry.tb_frame, entry.tb_lasti, entry.tb_lineno or 0
+            if frame.f_globals is globals() and rebuilt is not None:
+                continue  # omit the decorator's frame
             if is_hidden:
                 frame, offset = _blank_frame(frame, line), 0
-            if frame.f_globals is not globals() or rebuilt is None:  # omit the decorator's frame
-                rebuilt = TracebackType(rebuilt, frame, offset, line)
+            rebuilt = TracebackType(rebuilt, frame, offset, line)
         BaseException.with_traceback(each, rebuilt)
-        if all(in_library) and (args := _redact_all(each.args)) != each.args:
+        if each.args and all(in_library) and (args := _redact_all(each.args)) != each.args:
             each.args = args
         if isinstance(extra := vars(each).get("extra"), dict):
             for field in extra.keys() & {"failed", "name"}:
@@ -180,8 +181,9 @@ def _entries(entry: TracebackType | None) -> Iterator[TracebackType]:
         entry = entry.tb_next
 
 
-def _is_library(frame: FrameType) -> bool:
-    module = f"{frame.f_globals.get('__name__')}."
+@lru_cache(_BLANK_LINES_MAX)
+def _is_library(name: str) -> bool:
+    module = f"{name}."
     return module.startswith(_LIBRARIES) or module.partition(".")[0] in sys.stdlib_module_names
 
 

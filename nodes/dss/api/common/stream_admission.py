@@ -11,10 +11,10 @@ import msgspec
 
 from dss.base.errors import Invalid, Overloaded
 from dss.base.limits import KIB, SMALL_REQUEST_BYTES, STREAM_IN_FLIGHT_MAX
-from dss.base.overload import BACKLOG_OP, CANCEL_OP, URGENT_OPS
+from dss.base.overload import ABANDONED_REASON, BACKLOG_OP, CANCEL_OP, URGENT_OPS
 from dss.base.websocket import WebSocketConnection
 from dss.core.machine import DECODE_ERRORS
-from dss.services.admission.control import ABANDONED, IN_FLIGHT, AdmissionControl
+from dss.services.admission.control import IN_FLIGHT, AdmissionControl
 from dss.services.admission.flows import Flow, Job
 from dss.services.admission.memory import LIGHT_BYTES
 
@@ -159,6 +159,8 @@ class StreamFlow(Flow):
             self._connection.respond(request[0], error.status, error.body())
             return
         self._connection.respond(request[0], 200, {})
+        if report.unsent > self.reported_backlog:
+            self._admission.overload.note_withheld()
         self.reported_backlog = report.unsent
         dropped = []
         for job in list(self.jobs) if report.abandoned else ():
@@ -168,7 +170,7 @@ class StreamFlow(Flow):
                 if not job.requests:
                     self.jobs.remove(job)
         if dropped:
-            self._refuse(dropped, self._admission.refusal(ABANDONED, len(dropped)))
+            self._refuse(dropped, self._admission.refusal(ABANDONED_REASON, len(dropped)))
 
     def reserve_response(self, request_id: int, size: int, repeat: Callable[[], None]) -> bool:
         """Return True if a read's response of `size` bytes may be sent now.
@@ -216,7 +218,7 @@ class StreamFlow(Flow):
     def close(self) -> None:
         """Forget all requests, because the connection is closing."""
         if waiting := sum(job.left for job in self.jobs):
-            self._admission.refusal(ABANDONED, waiting)
+            self._admission.refusal(ABANDONED_REASON, waiting)
         self.jobs.clear()
         for request_id in list(self.pending):
             self._forget(request_id)

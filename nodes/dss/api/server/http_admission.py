@@ -11,7 +11,8 @@ from dss.api.common.requests import read_body, unread_body
 from dss.api.common.routes import CLIENT_PREFIXES, Handler, Route
 from dss.api.server.http_screen import URGENT_PATH
 from dss.base.errors import Overloaded
-from dss.services.admission.control import ABANDONED, AdmissionControl
+from dss.base.overload import ABANDONED_REASON
+from dss.services.admission.control import AdmissionControl
 from dss.services.admission.flows import Flow, Job
 from dss.services.admission.memory import LIGHT_BYTES
 
@@ -68,7 +69,7 @@ def admitted(admission: AdmissionControl, route: Route, handler: Handler) -> Han
     async def handle(request: web.Request) -> web.StreamResponse:
         transport = request.transport
         if transport is None:
-            raise admission.refusal(ABANDONED, 1)
+            raise admission.refusal(ABANDONED_REASON, 1)
         if overload.is_shedding and (tracker := getattr(request.protocol, "tracker", None)):
             tracker.screen.add(route.path, admission)
         flow, size, response_bytes, upload = _Exchange(transport), 0, 0, b""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import cached_property
 from typing import Any, Final
 
 from dss.base.backoff import Backoff
@@ -47,6 +49,11 @@ class LockChannel(Channel):
                 raise
         del args["campaign"]
         return await self.call_unchecked("acquire", args, should_retry)
+
+    @cached_property
+    def cancellations(self) -> asyncio.Semaphore:
+        """Limits the cancellations in flight, so that they cannot swamp a node that is behind."""
+        return asyncio.Semaphore(16)
 
     async def keep_alive(self, session: str, silent_s: float) -> None:
         """Send a keepalive. Try other nodes if nothing arrives within `silent_s`."""

@@ -162,11 +162,11 @@ class FastAcquire(_FastCommand):
             if not window.try_number(args, self._renumber if "wait_ms" in args else None):
                 self._roll_back()
                 return None
-            self.outcome = await stream.submit("acquire", args)
+            self.outcome = await (response := stream.submit("acquire", args))
         except DssError as error:
             self.outcome = error
         except asyncio.CancelledError as error:
-            self._locks.undo_fast(self)
+            self._locks.undo_fast(self, None if self.wait else stream.late_response(response))
             scrub(error)
             raise
         finally:

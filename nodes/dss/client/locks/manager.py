@@ -24,6 +24,7 @@ from dss.client.locks.owners import Owners
 from dss.client.locks.session_pool import SessionPool
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest, LockWait, NoSlot, tokens_of
+from dss.client.transport.base import Response
 from dss.client.transport.channel import FirstAttempt
 
 RELEASE_S: Final = 5.0
@@ -128,10 +129,15 @@ class Locks:
                 fast.wait.count_as_waiting()
         return fast.wait
 
-    def undo_fast(self, fast: FastAcquire) -> None:
+    def undo_fast(
+        self, fast: FastAcquire, response: asyncio.Future[Response] | None = None
+    ) -> None:
         """Cancel an interrupted request of the fast path. Release the lock if it is granted."""
         wait = self.wait_for(fast)
-        wait.adopt(fast.args, fast.first_attempt())
+        if response is None:
+            wait.adopt(fast.args, fast.first_attempt())
+        else:
+            wait.adopt_interrupted(fast.args, response)
         self.pool.run_in_background(self._undo(wait, fast.request, fast.session, fast.owner))
 
     async def _try_acquire(

@@ -16,13 +16,15 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import DssError, Forbidden, Indeterminate
+from dss.base.errors import Conflict, DssError, Forbidden, Indeterminate, Overloaded
 from dss.base.limits import WAIT_MS_MAX as WAIT_MS_MAX  # fast_path.py uses the same limit
+from dss.base.overload import ABANDONED_REASON, is_shed
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, LockTimeout
 from dss.client.locks.channel import LockChannel
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait_slots import size_of
+from dss.client.transport.base import Response
 from dss.client.transport.channel import FirstAttempt
 
 RENEW_AFTER_S: Final = 20.0
@@ -35,6 +37,10 @@ node's clocks do not agree exactly.
 """
 CANCEL_INTERVAL_S: Final = 1.0
 """The interval between attempts to cancel an abandoned wait."""
+CANCEL_BACKOFF_S: Final = 2.5
+"""The delay before each attempt under overload. Most requests then wait for the node and not for a
+lock, so they end by themselves, and cancelling them all would take the node's whole capacity.
+"""
 
 
 class LockRequest(msgspec.Struct, frozen=True):
@@ -92,6 +98,7 @@ class LockWait:
         "_op",
         "_open",
         "_renew_at_s",
+        "_response",
         "_session",
         "_size",
         "_until_s",
@@ -123,6 +130,8 @@ class LockWait:
         self._granted: Any = None
         self._interrupted_args: dict[str, Any] | None = None
         """The arguments of a request that was interrupted, and whose outcome is unknown."""
+        self._response: asyncio.Future[Response] | None = None
+        """The response to that request, if it was a first attempt and is still in flight."""
         self._abandoned = False
         """True once the caller has stopped waiting, because of a cancellation or an error."""
         self.is_denied = False
@@ -142,6 +151,10 @@ class LockWait:
         if not self._open and self._until_s - first.started_s > WAIT_MS_MAX / 1_000:
             self._renew_at_s = first.started_s + RENEW_AFTER_S
         self._start_request(args, self._until_s, first)
+
+    def adopt_interrupted(self, args: dict[str, Any], response: asyncio.Future[Response]) -> None:
+        """Take over a first attempt whose caller was cancelled. `undo` must follow."""
+        self._interrupted_args, self._response = args, response
 
     async def result(self) -> Any:
         """Wait until the lock is granted, and return the response's body.
@@ -346,12 +359,42 @@ class LockWait:
         await asyncio.gather(*unsent, return_exceptions=True)
         return bool(self._open)
 
+    async def _learn_outcome(self, late: asyncio.Future[Response], cancel: dict[str, Any]) -> None:
+        """Resolve the interrupted request from its own response, if possible.
+
+        Callers time out in large numbers when a node is overloaded. A retry and a cancellation for
+        each of them would keep it overloaded.
+        """
+        try:
+            async with self._channel.cancellations:
+                if not late.done() and not self._session.lost:
+                    with contextlib.suppress(DssError):
+                        await self._channel.call_once("cancel", cancel)
+        finally:
+            is_unknown = late.cancel() or late.exception() is not None
+        if is_unknown or self._interrupted_args is None:
+            return
+        status, body = response = late.result()
+        if is_shed(response) or is_shed(response, ABANDONED_REASON):
+            self._channel.throttle.activate()
+        if status == 200 and "token" in body:
+            self._granted = body
+        elif status not in (Conflict.status, Overloaded.status):
+            return
+        self._session.skip(self._interrupted_args)
+        self._interrupted_args = None
+
     async def _end(self, cancel: dict[str, Any]) -> None:
+        if self._response is not None:
+            await self._learn_outcome(self._response, cancel)
         if self._interrupted_args is not None and not self._session.lost:
             self._start_request(self._interrupted_args, clock_s())
+        cancelled_s = clock_s()
         while not self._session.lost and await self._drop_unsent():
-            with contextlib.suppress(DssError):
-                await self._channel.call_once("cancel", cancel)
+            if not self._channel.throttle.is_active or clock_s() - cancelled_s >= CANCEL_BACKOFF_S:
+                with contextlib.suppress(DssError):
+                    await self._channel.call_once("cancel", cancel)
+                cancelled_s = clock_s()
             done, _ = await asyncio.wait(
                 self._open, timeout=CANCEL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED
             )

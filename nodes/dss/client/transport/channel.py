@@ -117,6 +117,7 @@ class Channel:
         self.detours: Detours | None = None
         self.spares: NodeStreams | None = None
         self.throttle = Throttle()
+        stream.count_throttled = self.throttle.backlog
         self._bulk_throttle = Throttle(MEMORY_REASON)
         """It limits only the calls that were refused for their size, so small ones continue."""
         if isinstance(http, HttpTransport):

@@ -43,6 +43,10 @@ def encode_request(request_id: int, op: str, args: Any) -> bytes:
     return item
 
 
+class _LateResponse(asyncio.Future[Any]):
+    """The response to a request whose caller has given up."""
+
+
 class Link:
     """An open WebSocket to `endpoint`.
 
@@ -139,11 +143,24 @@ class Link:
 
         self.end.loop.call_later(within_s, check, self.end.last_read_s)
 
+    def keep_response(self, cancelled: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
+        """Give a cancelled request a new future. The node still need not start the request."""
+        for request in self.sent.values():
+            if request[1] is cancelled:
+                future = _LateResponse(loop=self.end.loop)
+                self.sent[request[0]] = (request[0], future, *request[2:])
+                return future
+        return None
+
     def report_backlog(self, unsent: int) -> None:
         """Tell the node how many requests wait in the client, and which ones it need not start."""
         if not self.usable_until_s or not self.opened.has_admission:
             return
-        abandoned = {each for each, request in self.sent.items() if request[1].done()}
+        abandoned = {
+            request[0]
+            for request in self.sent.values()
+            if request[1].done() or type(request[1]) is _LateResponse
+        }
         if (new := abandoned - self._abandoned) or unsent != self._unsent:
             self._send((BACKLOG_OP, {"unsent": unsent, "abandoned": list(new)}))
         self._unsent, self._abandoned = unsent, abandoned

@@ -122,6 +122,8 @@ class Stream:
         self._cancelled = 0
         """How many queued requests were cancelled since the queue was last empty."""
         self._withheld = 0
+        self.count_throttled: Callable[[], int] = int
+        """Returns the number of calls that wait for the congestion window."""
         self._flush_scheduled = False
         """True if sending the queued requests is scheduled for the next event loop iteration."""
         self._send_at_once = False
@@ -202,6 +204,12 @@ class Stream:
             else:
                 future.cancel()
             raise
+
+    def late_response(self, future: asyncio.Future[Response]) -> asyncio.Future[Response] | None:
+        """Return a future for the response to a cancelled call, or None if none will arrive."""
+        if not future.cancelled():
+            return future
+        return None if self.link is None else self.link.keep_response(future)
 
     def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
         """Return this stream, which carries every request. See `Interceptor.stream_for`."""
@@ -354,7 +362,8 @@ class Stream:
         link, task = self.link, self._replacing
         if link is not None:
             self._cancelled = self._cancelled if self._waiting else 0
-            link.report_backlog(len(self._waiting) + self._cancelled + self._withheld)
+            withheld = self._withheld + self.count_throttled()
+            link.report_backlog(len(self._waiting) + self._cancelled + withheld)
         if link is not None and link.watchdog.is_suspect:
             if task is None or task.done():
                 self._replacing = asyncio.create_task(self._replace(link), name="dss-failover")

@@ -73,6 +73,10 @@ class Throttle:
         self._responded_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
+    def backlog(self) -> int:
+        """Return the number of calls that have had to wait, and were not sent."""
+        return len(self._waiting)
+
     def activate(self) -> None:
         """Start limiting the requests, after a refusal."""
         self._limited_s = self._refused_s = clock_s()
@@ -119,19 +123,23 @@ class Throttle:
                 self._give_up_oldest()
             self._peak = len(waiting) + len(self._sent) + self._held
         self._drained -= now_s - started_s < TICK_S
-        cancel_expiry = self._expire(future, due_s - now_s)
+        expiry = None
+        if due_s < math.inf:  # The first period begins after the rest of the call's burst arrives.
+            delay_s = max(TICK_S, due_s - now_s - DRAIN_S)
+            expiry = future.get_loop().call_later(delay_s, self._expire, future, None, 0.0)
         try:
             if not await future:
                 raise _error(self.reason)
         except asyncio.CancelledError:
             self._growing_until_s = clock_s() + GROWING_S
-            task = asyncio.current_task()
+            task = asyncio.current_task() if clock_s() >= deadline_s - 0.005 else None
             # Unlike a timeout, this error tells the caller that nothing was done.
-            if clock_s() >= deadline_s - 0.005 and task is not None and task.cancelling() == 1:
+            if task is not None and task.cancelling() == 1:
                 raise _error(self.reason) from None
             raise
         finally:
-            cancel_expiry()
+            if expiry is not None:
+                expiry.cancel()
             if future.done() and not future.cancelled() and future.result():
                 self._held -= 1
 
@@ -140,23 +148,17 @@ class Throttle:
         if clock_s() - max(due_s, self._responded_s) >= DRAIN_S:
             raise _error(self.reason)
 
-    def _expire(self, future: asyncio.Future[bool], left_s: float) -> Callable[[], None]:
-        """Give up a waiting call once it is overdue. Return a function that cancels this."""
-        if left_s == math.inf:
-            return lambda: None
-        timer: asyncio.TimerHandle
-
-        def check(drained: int | None, responded_s: float) -> None:
-            nonlocal timer
-            if drained is None or (self._drained > drained and self._responded_s > responded_s):
-                timer = call_later(DRAIN_S, check, self._drained, self._responded_s)
-            elif not future.done():
-                future.set_result(False)
-
-        # The first period begins after the rest of the call's burst has arrived.
-        call_later = future.get_loop().call_later
-        timer = call_later(max(TICK_S, left_s - DRAIN_S), check, None, 0.0)
-        return lambda: timer.cancel()
+    def _expire(
+        self, future: asyncio.Future[bool], drained: int | None, responded_s: float
+    ) -> None:
+        """Give up an overdue call, unless the backlog has drained since the previous check."""
+        if future.done():
+            return
+        if drained is None or (self._drained > drained and self._responded_s > responded_s):
+            call_later = future.get_loop().call_later
+            call_later(DRAIN_S, self._expire, future, self._drained, self._responded_s)
+        else:
+            future.set_result(False)
 
     async def send(self, attempt: Callable[[], Awaitable[Response]]) -> Response:
         """Make one attempt, and adapt the window to its outcome."""

@@ -1,6 +1,6 @@
 """Decides when each request of a node's clients starts, over HTTP and all streams.
 
-The node executes only a window of about TARGET_S of work at once. The other requests wait here, in
+The node executes only a window of 2 * TARGET_S of work at once. The other requests wait here, in
 one FIFO queue per connection, where refusing or dropping them has no effect and costs little. The
 queues are served round robin. Urgent requests, such as keepalives, never wait.
 
@@ -30,7 +30,7 @@ from dss.base.limits import (
     SHED_WAIT_MS,
     SMALL_REQUEST_BYTES,
 )
-from dss.base.overload import MEMORY_REASON, SHED_REASON
+from dss.base.overload import ABANDONED_REASON, MEMORY_REASON, SHED_REASON
 from dss.observe.metrics import Registry
 from dss.services.admission.flows import Flow, Job
 from dss.services.admission.memory import TransferMemory
@@ -63,12 +63,11 @@ RETRY_MS: Final = 100
 SHED_RETRY_MS: Final = (250, 750)
 
 IN_FLIGHT: Final = "in_flight"
-ABANDONED: Final = "abandoned"
 _CAUSES: Final = {
     SHED_REASON: "clients send requests faster than this node can execute them",
     MEMORY_REASON: "this node's memory for large requests or responses is full",
     IN_FLIGHT: "this stream has too many requests in flight",
-    ABANDONED: "the client stopped waiting for this request",
+    ABANDONED_REASON: "the client stopped waiting for this request",
 }
 
 
@@ -256,7 +255,7 @@ class AdmissionControl:
     def _start_next(self, flow: Flow, now_s: float) -> None:
         job = flow.jobs.popleft()
         if flow.transport.is_closing():
-            job.on_decision(job, self.refusal(ABANDONED, job.left))
+            job.on_decision(job, self.refusal(ABANDONED_REASON, job.left))
             return
         flow.deficit -= job.cost
         self._waits.observe(now_s - job.queued_s)
@@ -337,12 +336,12 @@ class AdmissionControl:
 
     def _end_interval(self, now_s: float) -> None:
         per_s = self._started / (now_s - self._interval_s)
-        # Larger batches are more efficient, and latency comes first only under overload.
-        scale = 1 if self.overload.is_shedding else 2
-        window = scale * max(WINDOW_MIN, min(WINDOW_MAX, round(per_s * TARGET_S)))
+        window = 2 * max(WINDOW_MIN, min(WINDOW_MAX, round(per_s * TARGET_S)))
         # Throughput shows the node's capacity only while requests are waiting.
         is_saturated = self.overload.is_shedding or (self._ready and not self._has_drained)
         self._window = window if is_saturated else max(window, self._window)
+        # Larger batches are more efficient, and latency comes first only under overload.
+        scale = 1 if self.overload.is_shedding else 2
         quota = scale * max(QUOTA_MIN, round(per_s * ITERATION_S))
         self._quota = quota if is_saturated else max(quota, self._quota)
         self._observe_backlog(now_s, round(per_s * INTERVAL_S))

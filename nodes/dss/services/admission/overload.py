@@ -28,6 +28,14 @@ class OverloadDetector:
         self.is_shedding = False
         self._dropped = self._first = self._peak = self._peaks = self._calm = 0
 
+    def note_withheld(self) -> None:
+        """Keep shedding, because the backlog now grows in a client that has backed off.
+
+        Without refusals, that client would widen its window until every response is too late.
+        """
+        if self.is_shedding:
+            self._calm = 0
+
     def observe(
         self, backlog: int, started: int, dropped: int, intervals: float, may_shed: bool
     ) -> None:

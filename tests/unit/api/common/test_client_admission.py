@@ -7,6 +7,7 @@ import gzip
 import math
 import os
 import socket
+from collections import Counter
 from unittest.mock import patch
 
 import pytest
@@ -89,6 +90,45 @@ async def test_callers_give_up__their_waiting_requests_are_not_executed(consensu
         assert (await kept)[0] == 200
         await until(lambda: not admission.memory.request_bytes)
         assert consensus.lock_machine.grants == 1
+
+
+@pytest.mark.parametrize("outcome", ["dropped", "granted", "waiting"])
+def test_many_acquires_time_out__none_is_retried_and_no_lock_remains(outcome):
+    count, sent = 100, Counter()
+
+    async def main():
+        async with server() as (consensus, http, app), connect(str(http._base_url)) as client:
+            held, machine = await client.lock("busy").acquire(), consensus.lock_machine
+            stream = client._locks.channel.stream
+            submit = stream.submit
+            stream.submit = lambda op, *rest: sent.update([op]) or submit(op, *rest)
+            relieve = saturate(app[ADMISSION])
+            names = ["busy" if outcome == "waiting" else f"free/{n}" for n in range(count)]
+            calls = [asyncio.create_task(client.lock(name, wait=9).acquire()) for name in names]
+            await until(lambda: app[ADMISSION]._ready)
+            for call in calls:
+                call.cancel()
+            if outcome == "dropped":
+                await until(lambda: stream.backlog < count or sent["acquire"] > count)
+            relieve()
+            await until(lambda: len(held.session.uses) == 1)
+            assert (machine.held, machine.waits_bytes) == (1, 0)
+            assert held.session._window.floor == held.session._window.newest
+
+    run(main())
+    assert sent["acquire"] == count
+    assert sent["cancel"] <= (count if outcome == "waiting" else count // 2)
+
+
+@scenario
+async def test_backlog_grows_in_a_client__the_node_keeps_shedding(consensus, http, app):
+    stream, overload = await stream_with_session(http), app[ADMISSION].overload
+    overload.is_shedding = True
+    for backlogs, is_shedding in ((range(1, 20), True), (range(19, 0, -1), False)):
+        for unsent in backlogs:
+            await stream.one("backlog", unsent=unsent)
+            overload.observe(0, 100, 0, 1, may_shed=True)
+        assert overload.is_shedding == is_shedding
 
 
 @scenario
