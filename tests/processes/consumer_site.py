@@ -210,6 +210,7 @@ class Celery:
         self.app = celery.Celery(broker=f"dss:///{QUEUE.partition('/')[0]}", backend="dss://")
         self.app.conf.update(broker_transport="dss.celery:Transport", task_acks_late=acks_late)
         self.app.conf.broker_transport_options = {"queue_settings": SETTINGS}
+        self.app.conf.worker_soft_shutdown_timeout = 600
         self.task = self.app.task(
             job, autoretry_for=(Exception,), default_retry_delay=0.1, max_retries=ATTEMPTS - 1
         )

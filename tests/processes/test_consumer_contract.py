@@ -194,13 +194,13 @@ def test_each_task_freezes_its_worker_for_half_a_lease__no_lease_expires(site):
     assert site.has(expired=0)
 
 
-@pytest.mark.parametrize("kind", [*KINDS[1:], "worker-processes"])
+@pytest.mark.parametrize("kind", [*KINDS[1:], "worker-processes", "celery-prefork-soft"])
 def test_stopping_worker_is_killed__its_task_is_not_suspected_of_a_crash(site):
     site.configure(attempts=20)
     site.send("gated", "a")
     stopping = site.worker(lease_s=3)
     site.wait_for_run("gated")
-    stopping.terminate()
+    stopping.send_signal(signal.SIGQUIT if site.kind.endswith("soft") else signal.SIGTERM)
     site.wait_for(leased=1, ready=1)
     time.sleep(3)  # No response shows the mark. A worker that needs longer also loses its lease.
     os.killpg(stopping.pid, signal.SIGKILL)
@@ -293,6 +293,22 @@ def test_worker_has_a_limited_and_a_plain_backlog__neither_starves_the_other(sit
         "both run", lambda: len(runs := site.runs()) == 2 and min(runs.values()) > 5, TIMEOUT_S
     )
     assert max(site.runs().values()) < 30
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_limit_is_set_while_a_worker_is_busy__it_keeps_no_later_task(site):
+    site.configure(attempts=20)
+    site.worker(OTHER="1")
+    site.send("gated", other=True)
+    site.wait_for_run("gated")
+    site.queue.create(max_in_flight=1)
+    site.send("a")
+    site.worker()
+    site.wait_for(acked=1)
+    site.open_gate()
+    site.send("later", other=True)
+    site.wait_for_run("later")
+    assert site.runs() == {"gated": 1, "a": 1, "later": 1}
 
 
 @pytest.mark.parametrize("scope", ["key", "queue"])

@@ -49,6 +49,9 @@ def _on_task_received(sender: Any, request: Any, **_: Any) -> None:
         if not isinstance(sender.pool.on_apply, _Guard):
             sender.pool.on_apply = _Guard(sender)
         subscription = request.message.delivery.subscription
+        if subscription.limits and sender.task_buckets.get(request.task.name):
+            # It waits for Celery's `rate_limit`. Releasing it for lack of a slot would starve it.
+            subscription.leases.unstarted.discard(request.message.delivery.message.receipt)
         if subscription.limits and not request.task.acks_late:
             warn_defeated(
                 subscription.queue.name,

@@ -136,6 +136,8 @@ class _Worker:
         if isinstance(pool, prefork.TaskPool):
             self._shared = _Shared.create()
             time_limits.extend_in_prefork(pool._pool, consumer.timer, self._shared.clock)
+        if soft_wait := getattr(consumer.controller, "wait_for_soft_shutdown", None):
+            consumer.controller.wait_for_soft_shutdown = partial(self._stop_softly, soft_wait)
         if pool.is_green:  # The greenlet for control commands counts as the main loop.
             spawn = pool.spawn_n
             pool.spawn_n = lambda *args, **options: spawn(copy_context().run, *args, **options)
@@ -151,6 +153,10 @@ class _Worker:
         if self._shared is not None:
             self._shared.stop()
         self._backlog.join()
+
+    def _stop_softly(self, wait: Callable[[], None]) -> None:
+        self._stopped = True  # Celery sets its own flags only after the wait.
+        wait()
 
     def _is_stopping(self) -> bool:
         # A solo task or a full gevent pool blocks the main loop, which then misses a signal.

@@ -387,7 +387,9 @@ class DssBroker(Broker):
 
     def _free_threads(self) -> int:
         """Count the idle threads. A consumer without a worker has only its prefetch limit."""
-        threads = sum(worker.worker_threads for worker in self._workers.copy()) or sys.maxsize
+        workers = self._workers.copy()
+        threads = sum(worker.worker_threads for worker in workers) or sys.maxsize
+        threads -= sum(thread.paused for worker in workers for thread in worker.workers)
         queues = self._subscriptions.copy().items()
         active = sum(one.leases.count_active(self._running[name]) for name, one in queues)
         return threads - active + self._slots.unplaced

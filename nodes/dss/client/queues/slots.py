@@ -8,6 +8,9 @@ without prefetching therefore receives only for free slots:
 2. In its turn, it takes the messages that are ready, and no other queue starts a receive.
 3. If there are none, it gives up its turn and sends a long poll, which is cancelled once the worker
    is full. A message that has lost the race for the last slot is released after SLOT_WAIT_S.
+
+A prefetched task can still overtake a limited one inside a framework, and a queue can get a limit
+after its messages were prefetched. A watchdog releases those messages, which then do not start.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from dss.base.errors import Indeterminate
+from dss.base.errors import DssError, Indeterminate
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
@@ -61,6 +64,7 @@ class Slots:
         self.unplaced = 0
         """The number of leased messages that still wait for a slot. `free` must not count them."""
         self._prefetches = prefetches
+        self._is_watching = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._polls: dict[asyncio.Timeout, tuple[float, asyncio.Event]] = {}
         """Maps each long poll to its linger, and to an event that is set when it has ended."""
@@ -122,6 +126,31 @@ class Slots:
         self.waiting.pop(member, None)
         if self.waiting or self._polls:
             member.loop.call_soon(self.notify)
+
+    def watch(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Keep the watchdog running until the received messages have started."""
+        if self._prefetches and not self._is_watching:
+            unstarted = {one: one.leases.unstarted.copy() for one in self.members}
+            if any(unstarted.values()):
+                self._is_watching = True
+                loop.call_later(SLOT_WAIT_S, self._release_stuck, loop, unstarted)
+
+    def _release_stuck(
+        self, loop: asyncio.AbstractEventLoop, earlier: dict[Subscription, set[str]]
+    ) -> None:
+        async def release(member: Subscription) -> None:
+            with suppress(DssError):
+                if not member.limits:
+                    await member.refresh_settings(0.0)
+            if member.limits:
+                member.release_unstarted(lambda one: one.receipt in earlier[member])
+
+        for member in self.members & earlier.keys() if self.free() < 0 else ():
+            # The settings wait for earlier requests, or reads would pile up during an outage.
+            if earlier[member] & member.leases.unstarted and (member.limits or not member.requests):
+                member.spawn(release(member))
+        self._is_watching = False
+        self.watch(loop)
 
     async def _poll(self, member: Subscription, count: int, wait: Duration | None) -> list[Message]:
         """Wait for messages without reserving a slot. Return none if the worker fills up."""

@@ -190,6 +190,7 @@ class Subscription:
             return []
         messages = await self._screen(messages, wait)
         self.slots.end_turn(self)
+        self.slots.watch(self.loop)
         return messages
 
     async def _screen(self, messages: list[Message], wait: Duration | None) -> list[Message]:
@@ -383,13 +384,13 @@ class Subscription:
                 message.id, self.queue.name, snooze.pause, error,
             )  # fmt: skip
         else:
-            self.release_unstarted(key)
+            self.release_unstarted(lambda one: key in (None, one.key))
 
-    def release_unstarted(self, key: str | None = None) -> None:
-        """Release the messages that wait in the worker, or those of one key. None will start."""
+    def release_unstarted(self, is_selected: Callable[[Message], bool] | None = None) -> None:
+        """Release all or some of the messages that wait in the worker. They cannot start later."""
         with self._start_mutex:
             waiting = self.leases.unsettled(self.leases.unstarted.copy())
-            self.release(*[one for one in waiting if key in (None, one.key)])
+            self.release(*filter(is_selected, waiting))
 
     async def reject_foreign(self, message: Message, framework: str, cause: str) -> None:
         """Reject an undecodable message. The log omits `cause`, which may quote the body."""

@@ -1,0 +1,106 @@
+"""`Snooze`, and a worker's use of a rate limit, also on nodes that lack refunds and pauses."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import time
+from datetime import timedelta
+from email.utils import formatdate
+
+import pytest
+from queue_stats import counts
+from worker_scenarios import running, with_worker
+
+from dss.client import Invalid, Rate, Snooze
+
+
+@pytest.mark.parametrize(
+    ("given", "seconds"),
+    [
+        (0.5, 0.5), (timedelta(days=2), 172_800), (" 120 ", 120), ("0", 1), ("-5", 1), ("nan", 1),
+        ("9" * 500, 86_400), (None, 60), ("", 60), ("soon", 60), ("Sun Nov  6 08:49:37 1994", 1),
+        ("Fri, 31 Dec 9999 23:59:59 GMT", 86_400), ("Fri, 32 Dec 2030 00:00:00 GMT", 60),
+    ],
+    ids=lambda value: f"{value!s:.30}",
+)  # fmt: skip
+def test_any_retry_after_header__gives_a_bounded_delay(given, seconds):
+    snooze = pickle.loads(pickle.dumps(Snooze(given, pause="key")))
+    assert (snooze.delay, snooze.pause) == (seconds, "key")
+
+
+def test_http_date__counts_from_now(monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: 1_000_000)
+    assert Snooze(formatdate(1_000_090, usegmt=True)).delay == 90
+
+
+@pytest.mark.parametrize(("delay", "pause"), [(-1, None), (1e12, None), (1, True)])
+def test_bad_arguments__are_refused(delay, pause):
+    with pytest.raises(Invalid):
+        Snooze(delay, pause=pause)
+
+
+@pytest.mark.parametrize(
+    ("level", "fair", "key"), [(5, True, "k"), (6, False, "k"), (6, True, None)]
+)
+def test_pause_is_refused__the_task_is_still_snoozed(level, fair, key, caplog):
+    async def scenario(worker, queue):
+        async def request():
+            raise Snooze(3_600, pause="key")
+
+        @worker.task("call", retries=0)
+        async def call():
+            async with asyncio.TaskGroup() as group:
+                group.create_task(request())
+
+        await queue.create(fair=fair)
+        await call.with_options(key=key).send()
+        async with running(worker):
+            await counts(queue, delayed=1, nacked=0, dead=0)
+        assert "its key is not paused" in caplog.text
+
+    with_worker(scenario, level)
+
+
+def test_consumer_pauses_its_queue__its_prefetched_messages_do_not_start():
+    async def scenario(_, queue):
+        await queue.create()
+        await queue.send_many(range(3))
+        async with queue.consume(idle=0) as messages:
+            async for _ in messages:
+                await messages.snooze("3600", pause="queue")
+                with pytest.raises(Invalid, match="current message"):
+                    await messages.snooze(1)
+        await counts(queue, delayed=1, ready=2, acked=0)
+
+    with_worker(scenario)
+
+
+def test_tasks_that_cannot_start__leave_the_only_token_to_one_that_can():
+    async def scenario(worker, queue):
+        worker.task("call")(lambda: None)
+        await queue.create(rate=Rate(1, per=3_600))
+        await queue.send_many([7, {"task": "new"}, {"task": "call", "args": [1]}, {"task": "call"}])
+        async with running(worker):
+            await counts(queue, acked=1, dead=1)
+
+    with_worker(scenario)
+
+
+@pytest.mark.slow
+def test_nodes_have_no_refunds__a_full_worker_leaves_the_token_alone():
+    async def scenario(worker, queue):
+        gate, calls = asyncio.Event(), worker.connected().queue("calls")
+        call = worker.task("call", queue="calls")(lambda: None)
+        await calls.create(rate=Rate(1, per=3_600))
+        await worker.task("wait")(gate.wait).send()
+        async with running(worker):
+            await counts(queue, leased=1)
+            await asyncio.sleep(0.5)
+            await call.send()
+            await asyncio.sleep(0.5)
+            await counts(calls, received=0)
+            gate.set()
+            await counts(calls, acked=1)
+
+    with_worker(scenario, level=5, concurrency=1)
