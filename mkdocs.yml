@@ -75,6 +75,7 @@ nav:
       - operations/compose.md
       - operations/systemd.md
       - operations/kubernetes.md
+      - operations/queues-and-users.md
       - operations/maintenance.md
       - operations/upgrading.md
       - operations/backup.md
@@ -102,6 +103,7 @@ nav:
       - reference/failure-matrix.md
       - reference/operator.md
       - DSSCluster: reference/dsscluster.md
+      - DSSQueue and DSSUser: reference/dssqueue-dssuser.md
       - reference/conditions.md
       - reference/compatibility.md
       - reference/performance.md

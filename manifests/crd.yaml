@@ -1363,7 +1363,7 @@ spec:
                   tokenSecrets:
                     type: array
                     x-kubernetes-list-type: atomic
-                    maxItems: 16
+                    maxItems: 500
                     items:
                       type: object
                       description: A Secret in the same namespace. Each of its values is a bearer token.
@@ -1446,14 +1446,55 @@ spec:
                     format: int64
                     minimum: 0
                     maximum: 604800
-                    description: How long a token from tokenSecrets stays valid after it is replaced
-                      or removed.
+                    description: How long a token stays valid after it is rotated, or removed from tokenSecrets.
                     default: 600
+                  namespaces:
+                    type: array
+                    x-kubernetes-list-type: map
+                    maxItems: 500
+                    items:
+                      type: object
+                      description: Another namespace whose DSSUsers and DSSQueues may use the cluster.
+                      required:
+                      - name
+                      - prefixes
+                      properties:
+                        name:
+                          type: string
+                          minLength: 1
+                          maxLength: 253
+                          x-kubernetes-validations:
+                          - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                            message: 'spec.auth.namespaces.name: expected lower-case letters, digits,
+                              ''-'' and ''.'', beginning and ending with a letter or digit'
+                          description: The namespace to admit.
+                        role:
+                          type: string
+                          enum:
+                          - admin
+                          - client
+                          - viewer
+                          description: The highest role of its users. A DSSQueue needs client.
+                          default: client
+                        prefixes:
+                          type: array
+                          x-kubernetes-list-type: atomic
+                          maxItems: 32
+                          items:
+                            type: string
+                            maxLength: 256
+                          description: The prefixes of the names that its users and queues may use.
+                          minItems: 1
+                    description: The other namespaces whose DSSUsers and DSSQueues may use the cluster.
+                    x-kubernetes-list-map-keys:
+                    - name
+                    default: []
                 default:
                   enabled: true
                   allowedHosts: []
                   tokenSecrets: []
                   overlapSeconds: 600
+                  namespaces: []
               tls:
                 type: object
                 description: TLS for clients, between the nodes, and to the managed Redis.
@@ -2653,6 +2694,7 @@ spec:
                 allowedHosts: []
                 tokenSecrets: []
                 overlapSeconds: 600
+                namespaces: []
               tls:
                 enabled: false
                 mode: ''

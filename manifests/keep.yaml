@@ -23,11 +23,13 @@ spec:
       resourceNames:
       - dssclusters.dss.io
       - dssbackups.dss.io
+      - dssqueues.dss.io
+      - dssusers.dss.io
   validations:
   - expression: 'false'
     reason: Forbidden
-    message: 'deleting this CRD would delete every DSSCluster or DSSBackup in all namespaces, with their
-      pods. To delete it anyway, first run: kubectl delete validatingadmissionpolicies,validatingadmissionpolicybindings
+    message: 'deleting this CRD would delete every DSSCluster, DSSBackup, DSSQueue or DSSUser in all
+      namespaces. To delete it anyway, first run: kubectl delete validatingadmissionpolicies,validatingadmissionpolicybindings
       -l app.kubernetes.io/name=dss-operator'
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -6,8 +6,11 @@ kind: Kustomization
 resources:
 - crd.yaml
 - backup-crd.yaml
+- queue-crd.yaml
+- user-crd.yaml
 - namespace.yaml
 - rbac.yaml
+- aggregated-roles.yaml
 - operator.yaml
 - keep.yaml
 images:

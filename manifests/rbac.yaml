@@ -46,6 +46,43 @@ rules:
   verbs:
   - patch
 - apiGroups:
+  - dss.io
+  resources:
+  - dssqueues
+  verbs:
+  - list
+  - patch
+- apiGroups:
+  - dss.io
+  resources:
+  - dssqueues/status
+  verbs:
+  - patch
+- apiGroups:
+  - dss.io
+  resources:
+  - dssusers
+  verbs:
+  - list
+- apiGroups:
+  - dss.io
+  resources:
+  - dssusers/status
+  verbs:
+  - patch
+- apiGroups:
+  - apps
+  resources:
+  - deployments
+  verbs:
+  - patch
+- apiGroups:
+  - apps
+  resources:
+  - daemonsets
+  verbs:
+  - patch
+- apiGroups:
   - batch
   resources:
   - jobs

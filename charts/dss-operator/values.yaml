@@ -29,6 +29,8 @@ crds:
   # Install and upgrade the CRDs with the release. Uninstalling keeps them. Set to `false` if
   # another release or an administrator manages them.
   install: true
+  # With `crds.install`, extend the roles `view`, `edit` and `admin` to the resources of DSS.
+  aggregatedRoles: true
 
 # The resources of the operator's container.
 resources:

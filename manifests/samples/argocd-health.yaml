@@ -1,8 +1,8 @@
-# Argo CD health checks for DSSCluster and DSSBackup. This file is a patch, not a resource:
+# Argo CD health checks for the resources of DSS. This file is a patch, not a resource:
 #
 #   kubectl -n argocd patch configmap argocd-cm --type merge --patch-file manifests/samples/argocd-health.yaml
 #
-# With Argo CD's Helm chart, put the two keys under `configs.cm`. The scripts need no `useOpenLibs`.
+# With Argo CD's Helm chart, put the keys under `configs.cm`. The scripts need no `useOpenLibs`.
 data:
   resource.customizations.health.dss.io_DSSCluster: |
     local conditions = {}
@@ -52,7 +52,7 @@ data:
       return {status = "Progressing", message = "Waiting for the rollout to finish"}
     end
     return health("Healthy", ready)
-  resource.customizations.health.dss.io_DSSBackup: |
+  resource.customizations.health.dss.io_DSSBackup: &ready |
     local unfinished = {Running = "Progressing", Waiting = "Progressing", Suspended = "Suspended"}
     if obj.status and obj.status.observedGeneration == obj.metadata.generation then
       for _, condition in ipairs(obj.status.conditions or {}) do
@@ -65,3 +65,5 @@ data:
       end
     end
     return {status = "Progressing", message = "Waiting for the operator to see this spec"}
+  resource.customizations.health.dss.io_DSSQueue: *ready
+  resource.customizations.health.dss.io_DSSUser: *ready

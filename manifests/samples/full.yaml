@@ -114,6 +114,7 @@ spec:
     allowedHosts: []
     tokenSecrets: []
     overlapSeconds: 600
+    namespaces: []
   tls:
     enabled: false
     mode: ''

@@ -46,7 +46,9 @@ from dss_operator.changes.sampler import Sampler, lock_disruption
 from dss_operator.changes.secret_cache import SecretCache
 from dss_operator.changes.stages import next_stages, refresh_mounted_files, render_stages
 from dss_operator.changes.tls import reconcile_tls, trust_of
+from dss_operator.changes.token_rotation import TokenRotation
 from dss_operator.changes.tokens import UserTokens, supports_viewers
+from dss_operator.changes.view import ClusterView, view_of
 from dss_operator.clients.events import Event, EventRecorder
 from dss_operator.clients.kube import CLUSTERS, ApiError, Kube, LeaseNotHeld
 from dss_operator.clients.lease import Leadership
@@ -165,7 +167,10 @@ class ClusterReconciler:
         self._healer = Healer(deps.kube)
         self._mover = Mover(deps.kube, self._nodes)
         self._machines = MachineTracker(self.name)
-        self._user_tokens = UserTokens(deps.kube, self._nodes)
+        self._user_tokens = UserTokens(deps.kube, self._nodes, self.wake)
+        self._rotation = TokenRotation(self._nodes, deps.new_secret)
+        self.view: ClusterView | None = None
+        """None while the cluster's queues and users cannot be changed."""
         self._changes = Findings()
         self._pod_problems = PodProblems(deps.kube, self._nodes, deps.clock)
         self._status_writer = StatusWriter(deps.kube, deps.clock)
@@ -307,7 +312,7 @@ class ClusterReconciler:
         self._nodes.use_trust(trust_of(observed, ref))
         self._secrets.remember(observed, resource.uid)
         if resource.spec_error:
-            self._outcome = Outcome()
+            self._outcome, self.view = Outcome(), None
         else:
             await self._converge(resource, observed)
         await self._pod_problems.update(self.namespace, observed)
@@ -321,7 +326,12 @@ class ClusterReconciler:
         """Stop polling and reporting on a cluster that is deleted, or is another operator's."""
         self._resource, self._observed, self._ownership_recorded = None, None, False
         self._secrets.clear()  # the other operator may replace the Secrets
+        self.forget_users()
         self._deps.metrics.forget(self.namespace, self.name)
+
+    def forget_users(self) -> None:
+        """Discard the DSSUsers' tokens, because another operator may change them."""
+        self.view = self._user_tokens.users = None
 
     @property
     def _operator_id(self) -> str:
@@ -345,7 +355,8 @@ class ClusterReconciler:
         kube, context = self._deps.kube, self._new_context(resource, observed)
         findings = context.findings
         viewers = await supports_viewers(context, generated="viewer" in self._secrets.tokens)
-        tokens = await self._user_tokens.reconcile(context, viewers=viewers)
+        await self._rotation.advance(context, resource.annotations, self._secrets.tokens)
+        tokens = await self._user_tokens.reconcile(context, self._rotation, viewers=viewers)
         stages = await next_stages(context, kube, self._nodes)
         ca_request = resource.annotations.get(ROTATE_CA, "")
         tls = await reconcile_tls(context, kube, self._nodes, ca_request)
@@ -365,9 +376,10 @@ class ClusterReconciler:
                 await self._mover.reconcile(context, lambda: self._new_context(resource, observed))
         await check_restore(context, self._nodes, resource.created)
         self._changes = findings
+        self.view = view_of(context, self._nodes, self._user_tokens.users)
         await self._emit(findings.events)
         try:
-            secrets = self._secrets.render(context, tokens, viewers=viewers)
+            secrets = self._secrets.render(context, tokens, self._rotation.values, viewers=viewers)
             rendered = [*tls.objects, *secrets, *render_stages(context, stages)]
         except ConfigProblem as problem:
             # The current member counts may be incompatible with the rest of a changed spec.
@@ -390,7 +402,8 @@ class ClusterReconciler:
         outcome.interrupted = False
         for action in outcome.done:
             self._deps.metrics.actions.labels(action.verb, action.kind).inc()
-        events, has_new_files = self._reporter.report(resource, context, outcome, bool(tokens))
+        has_tokens = bool(tokens) or self._user_tokens.had_any
+        events, has_new_files = self._reporter.report(resource, context, outcome, has_tokens)
         await self._emit(events)
         if has_new_files:
             await refresh_mounted_files(context, kube)

@@ -1,6 +1,7 @@
 """Assembles the operator process: API client, leader election, metrics and background tasks.
 
-There is one task per DSSCluster, and one for all DSSBackups. This module does not depend on kopf.
+There is one task per DSSCluster, one for all DSSBackups, and one for all DSSQueues and DSSUsers.
+This module does not depend on kopf.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from dss_operator.cluster import ClusterReconciler, Deps
 from dss_operator.metrics import Metrics
 from dss_operator.observe.observe import Observer
 from dss_operator.plan.crd_protection import protect_crd
+from dss_operator.resources.controller import ResourceController
 from dss_operator.settings import Settings
 from dss_operator.state import FIELD_MANAGER
 
@@ -80,7 +82,7 @@ class Runtime:
             identity=settings.pod_id,
             lease_s=settings.lease_s,
             clock=time.monotonic,
-            on_standby=self.metrics.forget_all,
+            on_standby=self._on_standby,
         )
         self._own_nodes = HttpNodeClient() if nodes is None else None
         self._deps = Deps(
@@ -97,6 +99,11 @@ class Runtime:
         )
         self._clusters: dict[tuple[str, str], ClusterReconciler] = {}
         self._tasks = TaskSet()
+
+    def _on_standby(self) -> None:
+        self.metrics.forget_all()
+        for cluster in self._clusters.values():
+            cluster.forget_users()
 
     async def wait_for_crd(self) -> None:
         """Wait until the API server serves DSSClusters.
@@ -124,6 +131,7 @@ class Runtime:
         loops: dict[str, Callable[[], Awaitable[None]]] = {
             "lease": self.leadership.run,
             "backups": BackupController(self._deps).run,
+            "resources": ResourceController(self._deps, self._clusters).run,
         }
         if not self.settings.watch_namespaces:
             loops["keep"] = partial(protect_crd, self.kube, self.leadership)

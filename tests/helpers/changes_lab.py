@@ -18,10 +18,11 @@ from dss_operator.clients.node_client import NodeError
 from dss_operator.plan.plan import decoded_secret
 
 OLD, NEW, BROKEN = "dss-node:0.1.0", "dss-node:0.2.0", "dss-node:0.2.1"
-PAIRED = "dss-node:0.2.2"
+PAIRED, CURRENT = "dss-node:0.2.2", "dss-node:0.2.3"
 RELEASES = {
     OLD: ("0.1.0", 3), NEW: ("0.2.0", 4), BROKEN: ("0.2.1", 4),
     "dss-node:0.3.0": ("0.3.0", 4), "dss-node:first": ("0.1.0", 2), PAIRED: ("0.2.2", 5),
+    CURRENT: ("0.2.3", 6),
 }  # fmt: skip
 PARTITIONS = 4
 

@@ -31,6 +31,8 @@ PLURALS = {
     "poddisruptionbudgets": "PodDisruptionBudget", "networkpolicies": "NetworkPolicy",
     "statefulsets": "StatefulSet", "ingresses": "Ingress", "secrets": "Secret", "pods": "Pod",
     "dssbackups": "DSSBackup", "jobs": "Job", "cronjobs": "CronJob",
+    "dssqueues": "DSSQueue", "dssusers": "DSSUser",
+    "deployments": "Deployment", "daemonsets": "DaemonSet",
     "dssclusters": "DSSCluster", "leases": "Lease", "events": "Event",
     "persistentvolumeclaims": "PersistentVolumeClaim",
     "persistentvolumes": "PersistentVolume", "nodes": "Node",

@@ -78,7 +78,7 @@ class TlsMembers(Members):
         if path != "/v1/node":
             return await super().get(host, path, token)
         if RELEASES[self.image(member)][1] < 4:
-            raise NodeError("answered 404", no_route=True)
+            raise NodeError("answered 404", status=404)
         started = self.started[self.pods()[member]["metadata"]["uid"]]
         body = {"uptime_ms": (self.clock() - started) * 1_000}
         if loaded := self.loaded(member):

@@ -353,3 +353,26 @@ def test_refused_queue_settings__end_the_dramatiq_command(cluster, queue, tmp_pa
     done = python(cluster, tmp_path, "-m", "dramatiq", "actors", "-p", "1", NAME=queue.name)
     assert done.returncode != 0
     assert "is not fair" in done.stdout
+
+
+@pytest.mark.slow
+def test_managed_settings__win_over_workers_and_other_requests(client, queue, caplog):
+    managed = {
+        "by": "DSSQueue shop/mail",
+        "settings": ["max_in_flight", "max_deliveries", "paused"],
+    }
+    queue.create(max_in_flight=2, max_deliveries=3, managed=managed)
+    declared = {queue.name: {"max_in_flight": 9, "max_length": 7}}
+    worker, done = Worker(client, queue=queue.name, queue_settings=declared), threading.Event()
+    worker.task("finish", retries=30)(lambda: done.set()).send()
+    with running(worker):
+        assert done.wait(TIMEOUT_S)
+    queue.create(max_in_flight=None)  # the request of an older worker
+    assert caplog.text.count("keeps its max_in_flight, because 'DSSQueue shop/mail'") == 2
+    assert "keeps its max_deliveries" in caplog.text
+    with pytest.raises(Conflict, match="keeps its paused"):
+        queue.pause()
+    expected = {"max_in_flight": 2, "max_deliveries": 3, "max_length": 7, "paused": False}
+    assert expected.items() <= queue.settings().items()
+    queue.create(managed=None)
+    assert "managed" not in queue.settings()

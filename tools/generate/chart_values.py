@@ -120,6 +120,11 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
             "Set to `false` if another release or an administrator manages them.",
         ),
         Value(
+            path="crds.aggregatedRoles", default=True, schema=_BOOLEAN,
+            description="With `crds.install`, extend the roles `view`, `edit` and `admin` to the "
+            "resources of DSS.",
+        ),
+        Value(
             path="resources", default=container["resources"], schema=_OBJECT,
             description="The resources of the operator's container.",
         ),

@@ -21,6 +21,7 @@ from dss.deploy.monitoring.render_prometheus import (
     render_prometheus,
     render_rules,
 )
+from tools.generate.crd.resources import render_queue_defaults
 from tools.generate.render_chart import chart_files
 from tools.generate.render_cli import render_cli_page
 from tools.generate.render_compose import (
@@ -31,7 +32,7 @@ from tools.generate.render_compose import (
     render_compose_tls,
 )
 from tools.generate.render_env import render_configuration_page, render_env
-from tools.generate.render_fields import render_fields_page
+from tools.generate.render_fields import render_fields_page, render_resources_page
 from tools.generate.render_limits import render_limits_page
 from tools.generate.render_manifests import manifest_files
 from tools.generate.render_metrics import render_metrics_page
@@ -54,12 +55,14 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
             "docker/prometheus/rules.yml": render_rules(cluster),
             "docker/grafana/provisioning/datasources/prometheus.yml": render_datasource(),
             "docker/grafana/provisioning/dashboards/dss.yml": render_dashboard_provider(),
+            "nodes/dss/deploy/queue_defaults.py": render_queue_defaults(),
             "docs/operations/runbook.md": render_runbook_links(cluster),
             "docs/reference/runbook.md": render_runbook(cluster),
             "docs/reference/cli.md": render_cli_page(),
             # The release compatibility check reads the variables from this path.
             "docs/configuration.md": render_configuration_page(),
             "docs/reference/dsscluster.md": render_fields_page(),
+            "docs/reference/dssqueue-dssuser.md": render_resources_page(),
             "docs/reference/limits.md": render_limits_page(),
             "docs/reference/metrics.md": render_metrics_page(),
             "docs/reference/python.md": render_python_page(),

@@ -34,6 +34,7 @@ from tools.generate.chart_values import (
 )
 from tools.generate.crd.backup import render_backup_crd
 from tools.generate.crd.cluster import render_crd
+from tools.generate.crd.resources import render_queue_crd, render_user_crd
 from tools.generate.render_manifests import manifest_files
 
 CHART: Final = "charts/dss-operator"
@@ -58,6 +59,11 @@ def chart_files() -> dict[str, str]:
     templates = {
         "crd.yaml": _crd(),
         "rbac.yaml": _rbac(),
+        # Like the CRDs, these roles are cluster-scoped, so only one release can own them.
+        "aggregated-roles.yaml": when(
+            "and .Values.crds.install .Values.crds.aggregatedRoles",
+            template(*_manifest("aggregated-roles.yaml")),
+        ),
         "operator.yaml": _operator(),
         "test.yaml": _test(),
         "monitoring.yaml": _monitoring(),
@@ -94,7 +100,7 @@ def _manifest(name: str) -> list[Object]:
 
 
 def _crd() -> str:
-    crds = (render_crd(), render_backup_crd())
+    crds = (render_crd(), render_backup_crd(), render_queue_crd(), render_user_crd())
     for crd in crds:
         crd["metadata"].setdefault("annotations", {})["helm.sh/resource-policy"] = "keep"
     return when(".Values.crds.install", template(*crds))

@@ -9,15 +9,16 @@ import yaml
 
 from dss import __version__
 from dss.deploy import backup_crd
-from dss.deploy.crd import API_VERSION, KIND, default_spec
+from dss.deploy.crd import API_VERSION, GROUP, KIND, default_spec
 from dss.deploy.kube import pods, rbac
-from dss.deploy.kube.crd_protection import MANIFEST_POLICY, protection_objects
+from dss.deploy.kube.crd_protection import MANIFEST_POLICY, PLURALS, protection_objects
 from dss.deploy.kube.monitoring import OPERATOR_METRICS, OPERATOR_METRICS_PORT
 from dss.deploy.kube.policies import OPERATOR_LABELS
 from dss.deploy.model import KUBE_DEFAULTS
 from dss.deploy.monitoring.render_prometheus import HEADER
 from tools.generate.crd.backup import render_backup_crd
 from tools.generate.crd.cluster import render_crd
+from tools.generate.crd.resources import render_queue_crd, render_user_crd
 
 NAMESPACE: Final = "dss-system"
 NAME: Final = "dss-operator"
@@ -33,14 +34,20 @@ def manifest_files() -> dict[str, str]:
     base = [
         "crd.yaml",
         "backup-crd.yaml",
+        "queue-crd.yaml",
+        "user-crd.yaml",
         "namespace.yaml",
         "rbac.yaml",
+        "aggregated-roles.yaml",
         "operator.yaml",
         "keep.yaml",
     ]
     return {
         "manifests/crd.yaml": _file("", render_crd()),
         "manifests/backup-crd.yaml": _file("", render_backup_crd()),
+        "manifests/queue-crd.yaml": _file("", render_queue_crd()),
+        "manifests/user-crd.yaml": _file("", render_user_crd()),
+        "manifests/aggregated-roles.yaml": _file(_AGGREGATED_NOTE, *_aggregated_roles()),
         "manifests/namespace.yaml": _file("", _namespace()),
         "manifests/rbac.yaml": _file(_RBAC_NOTE, *_rbac()),
         "manifests/operator.yaml": _file(_OPERATOR_NOTE, _deployment(_EVERYWHERE), _service()),
@@ -67,7 +74,7 @@ _INSTALL_NOTE: Final = """\
 _NAMESPACED_NOTE: Final = """\
 # The operator watches only its own namespace and has no permissions outside it. Set `namespace`
 # below to an existing namespace. The CRDs are cluster-scoped, so an administrator must apply them
-# first: kubectl apply -f manifests/crd.yaml (and backup-crd.yaml, for DSSBackups).
+# first: kubectl apply -f manifests/crd.yaml (and each *-crd.yaml whose resource you need).
 """
 _KEEP_NOTE: Final = """\
 # This policy blocks deletion of the CRDs, so `kubectl delete -k manifests` keeps the clusters. That
@@ -75,6 +82,10 @@ _KEEP_NOTE: Final = """\
 """
 _RBAC_NOTE: Final = """\
 # The operator's minimal permissions. nodes/dss/deploy/kube/rbac.py gives the reason for each.
+"""
+_AGGREGATED_NOTE: Final = """\
+# These roles extend Kubernetes's view, edit and admin roles to the resources of DSS. They give no
+# new access to a cluster: edit can already read the tokens of a cluster in its own namespace.
 """
 _OPERATOR_NOTE: Final = """\
 # An empty WATCH_NAMESPACE means all namespaces. For a single namespace, use manifests/namespaced.
@@ -125,6 +136,18 @@ def _namespace() -> Object:
 def _rbac() -> list[Object]:
     account = _base_object("v1", "ServiceAccount", NAME, automountServiceAccountToken=False)
     return [account, *_roles("ClusterRole", ("watched", "everywhere")), *_roles("Role", ("own",))]
+
+
+def _aggregated_roles() -> list[Object]:
+    """Return the roles for people. None can write a status, which the operator trusts."""
+    read, write = ["get", "list", "watch"], ["create", "update", "patch", "delete"]
+    roles = []
+    for name, verbs in (("view", read), ("edit", [*read, *write, "deletecollection"])):
+        rule = {"apiGroups": [GROUP], "resources": [*PLURALS, "dssclusters/scale"], "verbs": verbs}
+        role = _base_object(_ROLES, "ClusterRole", f"dss-{name}", rules=[rule])
+        role["metadata"]["labels"][f"rbac.authorization.k8s.io/aggregate-to-{name}"] = "true"
+        roles.append(role)
+    return roles
 
 
 def _roles(kind: str, scopes: tuple[str, ...]) -> list[Object]:

@@ -1193,7 +1193,7 @@ spec:
                   tokenSecrets:
                     type: array
                     x-kubernetes-list-type: atomic
-                    maxItems: 16
+                    maxItems: 500
                     items:
                       type: object
                       description: A Secret in the same namespace. Each of its values is a bearer token.
@@ -1271,13 +1271,54 @@ spec:
                     format: int64
                     minimum: 0
                     maximum: 604800
-                    description: How long a token from tokenSecrets stays valid after it is replaced or removed.
+                    description: How long a token stays valid after it is rotated, or removed from tokenSecrets.
                     default: 600
+                  namespaces:
+                    type: array
+                    x-kubernetes-list-type: map
+                    maxItems: 500
+                    items:
+                      type: object
+                      description: Another namespace whose DSSUsers and DSSQueues may use the cluster.
+                      required:
+                      - name
+                      - prefixes
+                      properties:
+                        name:
+                          type: string
+                          minLength: 1
+                          maxLength: 253
+                          x-kubernetes-validations:
+                          - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                            message: 'spec.auth.namespaces.name: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                          description: The namespace to admit.
+                        role:
+                          type: string
+                          enum:
+                          - admin
+                          - client
+                          - viewer
+                          description: The highest role of its users. A DSSQueue needs client.
+                          default: client
+                        prefixes:
+                          type: array
+                          x-kubernetes-list-type: atomic
+                          maxItems: 32
+                          items:
+                            type: string
+                            maxLength: 256
+                          description: The prefixes of the names that its users and queues may use.
+                          minItems: 1
+                    description: The other namespaces whose DSSUsers and DSSQueues may use the cluster.
+                    x-kubernetes-list-map-keys:
+                    - name
+                    default: []
                 default:
                   enabled: true
                   allowedHosts: []
                   tokenSecrets: []
                   overlapSeconds: 600
+                  namespaces: []
               tls:
                 type: object
                 description: TLS for clients, between the nodes, and to the managed Redis.
@@ -2432,6 +2473,7 @@ spec:
                 allowedHosts: []
                 tokenSecrets: []
                 overlapSeconds: 600
+                namespaces: []
               tls:
                 enabled: false
                 mode: ''
@@ -3233,6 +3275,521 @@ spec:
     - name: Last success
       type: date
       jsonPath: .status.lastSuccessfulBackup.at
+    - name: Message
+      type: string
+      jsonPath: .status.conditions[?(@.type=="Ready")].message
+      priority: 1
+    - name: Age
+      type: date
+      jsonPath: .metadata.creationTimestamp
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: dssqueues.dss.io
+  labels:
+    app.kubernetes.io/name: dss-operator
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  group: dss.io
+  scope: Namespaced
+  names:
+    kind: DSSQueue
+    listKind: DSSQueueList
+    plural: dssqueues
+    singular: dssqueue
+  versions:
+  - name: v1alpha1
+    served: true
+    storage: true
+    schema:
+      openAPIV3Schema:
+        type: object
+        description: A queue of a DSSCluster, and its settings.
+        required:
+        - spec
+        properties:
+          apiVersion:
+            type: string
+          kind:
+            type: string
+          metadata:
+            type: object
+          spec:
+            type: object
+            description: A queue of a DSSCluster, and its settings.
+            properties:
+              cluster:
+                type: string
+                minLength: 1
+                maxLength: 253
+                x-kubernetes-validations:
+                - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                  message: 'spec.cluster: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                - rule: self == oldSelf
+                  message: 'spec.cluster cannot change: recreate the resource'
+                description: The DSSCluster's name.
+              clusterNamespace:
+                type: string
+                maxLength: 253
+                x-kubernetes-validations:
+                - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                  message: 'spec.clusterNamespace: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                - rule: self == oldSelf
+                  message: 'spec.clusterNamespace cannot change: recreate the resource'
+                description: The DSSCluster's namespace, if it is another one. The cluster must then list this resource's namespace in auth.namespaces.
+                default: ''
+              queueName:
+                type: string
+                maxLength: 256
+                x-kubernetes-validations:
+                - rule: self == oldSelf
+                  message: 'spec.queueName cannot change: recreate the resource'
+                description: The queue's name. Empty means metadata.name.
+                default: ''
+              reclaim:
+                type: string
+                enum:
+                - Delete
+                - Retain
+                description: With Delete, deleting this resource deletes the queue and its messages.
+                default: Retain
+              settings:
+                description: The user-configurable settings of a queue. Times are in milliseconds.
+                type: object
+                properties:
+                  visibilityMs:
+                    type: integer
+                    minimum: 1
+                    maximum: 43200000
+                    default: 30000
+                    description: 'The default visibility timeout in ms: how long a received message is hidden from other consumers.'
+                    format: int64
+                  maxDeliveries:
+                    type: integer
+                    minimum: 1
+                    maximum: 1000
+                    description: A message becomes a dead letter after this many failed attempts. A delivery that the consumer releases unprocessed does not count as an attempt. If absent, an existing queue keeps its value.
+                    format: int64
+                  maxLength:
+                    type: integer
+                    minimum: 1
+                    maximum: 10000000
+                    default: 10000000
+                    description: The maximum number of messages, excluding dead letters. Further sends fail with `queue_full`.
+                    format: int64
+                  maxDeadLetters:
+                    type: integer
+                    minimum: 0
+                    maximum: 10000000
+                    default: 10000000
+                    description: The maximum number of dead letters. The oldest are dropped beyond it, so that neglected failures cannot block the queue.
+                    format: int64
+                  deadLetterQueue:
+                    type: string
+                    maxLength: 256
+                    minLength: 1
+                    description: The queue that receives failed messages. If absent, they stay in this queue as dead letters.
+                  ordered:
+                    type: boolean
+                    description: 'Enforce FIFO order per key: a message is delivered only after all earlier messages with its key have left the queue. This setting cannot change after the queue is created. If absent, an existing queue keeps its value.'
+                  dedupWindowMs:
+                    type: integer
+                    minimum: 1000
+                    maximum: 86400000
+                    default: 300000
+                    description: How long a `dedup_id` is remembered, in ms.
+                    format: int64
+                  paused:
+                    type: boolean
+                    description: If true, no messages are delivered. All other operations still work. If absent, an existing queue keeps its value.
+                  expiresMs:
+                    type: integer
+                    minimum: 60000
+                    maximum: 31622400000
+                    description: The queue and its messages are deleted once the queue has been unused for this many ms. If absent, the queue never expires.
+                    format: int64
+                  maxBytes:
+                    type: integer
+                    minimum: 1
+                    maximum: 9007199254740991
+                    description: The limit in bytes on the bodies, headers and keys of the queue's messages and dead letters. A send beyond it is refused with `queue_full`. If absent, only the cluster's capacity limits them.
+                    format: int64
+                  partitions:
+                    type: integer
+                    minimum: 1
+                    maximum: 256
+                    description: How many of the cluster's partitions the queue uses. It cannot change after the queue is created. A new queue has one by default, which makes it FIFO within a priority. A queue that was created below feature level 4 has null, and uses all partitions. If absent, an existing queue keeps its value.
+                    format: int64
+                  maxInFlight:
+                    type: integer
+                    minimum: 1
+                    maximum: 1000000
+                    description: The most messages that all consumers together can have leased, or absent for no limit.
+                    format: int64
+                  rate:
+                    description: The limit on the deliveries to all consumers together, or absent for no limit.
+                    type: object
+                    properties:
+                      count:
+                        type: integer
+                        minimum: 1
+                        maximum: 1000000
+                        description: The number of deliveries per period. Redeliveries count too.
+                        format: int64
+                      perMs:
+                        type: integer
+                        minimum: 1
+                        maximum: 2678400000
+                        default: 1000
+                        description: The length of the period in ms.
+                        format: int64
+                      burst:
+                        type: integer
+                        minimum: 1
+                        maximum: 1000000
+                        description: How many deliveries can happen at once after an idle time. If absent, that is the deliveries of 100 ms, and at least one.
+                        format: int64
+                    required:
+                    - count
+                  fair:
+                    type: boolean
+                    default: false
+                    description: Among the messages of the highest priority, deliver one of the key that has the fewest leases. From feature level 6, the keys share a `rate` equally, and this setting can change.
+                  keyMaxInFlight:
+                    type: integer
+                    minimum: 1
+                    maximum: 1000000
+                    description: In a fair queue, the most leased messages of each key, or absent for no limit.
+                    format: int64
+                  keyRate:
+                    description: In a fair queue, the limit on the deliveries of each key, or absent for no limit.
+                    type: object
+                    properties:
+                      count:
+                        type: integer
+                        minimum: 1
+                        maximum: 1000000
+                        description: The number of deliveries per period. Redeliveries count too.
+                        format: int64
+                      perMs:
+                        type: integer
+                        minimum: 1
+                        maximum: 2678400000
+                        default: 1000
+                        description: The length of the period in ms.
+                        format: int64
+                      burst:
+                        type: integer
+                        minimum: 1
+                        maximum: 1000000
+                        description: How many deliveries can happen at once after an idle time. If absent, that is the deliveries of 100 ms, and at least one.
+                        format: int64
+                    required:
+                    - count
+                x-kubernetes-validations:
+                - rule: (has(self.fair) && self.fair) || !(has(self.keyRate) || has(self.keyMaxInFlight))
+                  message: 'spec.settings: keyRate and keyMaxInFlight need fair: true'
+                default: {}
+            required:
+            - cluster
+          status:
+            type: object
+            description: The observed state. Only the operator writes it.
+            properties:
+              observedGeneration:
+                type: integer
+                format: int64
+                description: The spec generation that the operator last observed.
+              conditions:
+                type: array
+                maxItems: 16
+                x-kubernetes-list-type: map
+                x-kubernetes-list-map-keys:
+                - type
+                items:
+                  type: object
+                  required:
+                  - type
+                  - status
+                  - reason
+                  - message
+                  - lastTransitionTime
+                  properties:
+                    type:
+                      type: string
+                      description: 'The condition type: Ready.'
+                    status:
+                      type: string
+                      description: Whether the condition is true.
+                      enum:
+                      - 'True'
+                      - 'False'
+                      - Unknown
+                    reason:
+                      type: string
+                      description: A machine-readable reason.
+                    message:
+                      type: string
+                      description: A human-readable explanation.
+                    lastTransitionTime:
+                      type: string
+                      format: date-time
+                      description: When the status changed.
+                    observedGeneration:
+                      type: integer
+                      format: int64
+                      description: The spec generation that the operator last observed.
+              queueName:
+                type: string
+                description: The queue's name.
+              ownsQueue:
+                type: boolean
+                description: True once this resource manages the queue.
+              limits:
+                type: string
+                description: A summary of the applied flow control.
+    subresources:
+      status: {}
+    additionalPrinterColumns:
+    - name: Cluster
+      type: string
+      jsonPath: .spec.cluster
+    - name: Queue
+      type: string
+      jsonPath: .status.queueName
+    - name: Limits
+      type: string
+      jsonPath: .status.limits
+    - name: Reclaim
+      type: string
+      jsonPath: .spec.reclaim
+    - name: Ready
+      type: string
+      jsonPath: .status.conditions[?(@.type=="Ready")].status
+    - name: State
+      type: string
+      jsonPath: .status.conditions[?(@.type=="Ready")].reason
+    - name: Message
+      type: string
+      jsonPath: .status.conditions[?(@.type=="Ready")].message
+      priority: 1
+    - name: Age
+      type: date
+      jsonPath: .metadata.creationTimestamp
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: dssusers.dss.io
+  labels:
+    app.kubernetes.io/name: dss-operator
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  group: dss.io
+  scope: Namespaced
+  names:
+    kind: DSSUser
+    listKind: DSSUserList
+    plural: dssusers
+    singular: dssuser
+  versions:
+  - name: v1alpha1
+    served: true
+    storage: true
+    schema:
+      openAPIV3Schema:
+        type: object
+        description: An application's access to a DSSCluster.
+        required:
+        - spec
+        properties:
+          apiVersion:
+            type: string
+          kind:
+            type: string
+          metadata:
+            type: object
+          spec:
+            type: object
+            description: An application's access to a DSSCluster.
+            properties:
+              cluster:
+                type: string
+                minLength: 1
+                maxLength: 253
+                x-kubernetes-validations:
+                - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                  message: 'spec.cluster: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                - rule: self == oldSelf
+                  message: 'spec.cluster cannot change: recreate the resource'
+                description: The DSSCluster's name.
+              clusterNamespace:
+                type: string
+                maxLength: 253
+                x-kubernetes-validations:
+                - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                  message: 'spec.clusterNamespace: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                - rule: self == oldSelf
+                  message: 'spec.clusterNamespace cannot change: recreate the resource'
+                description: The DSSCluster's namespace, if it is another one. The cluster must then list this resource's namespace in auth.namespaces.
+                default: ''
+              secretName:
+                type: string
+                maxLength: 253
+                x-kubernetes-validations:
+                - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                  message: 'spec.secretName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                - rule: self == oldSelf
+                  message: 'spec.secretName cannot change: recreate the resource'
+                description: The Secret to generate. Empty means metadata.name.
+                default: ''
+              role:
+                type: string
+                enum:
+                - admin
+                - client
+                - viewer
+                description: The token's role.
+                default: client
+              allow:
+                type: array
+                x-kubernetes-list-type: atomic
+                maxItems: 32
+                items:
+                  type: object
+                  description: Allows some actions on the lock names, queue names and cache keys with some prefixes.
+                  required:
+                  - actions
+                  - prefixes
+                  properties:
+                    actions:
+                      type: array
+                      x-kubernetes-list-type: atomic
+                      maxItems: 15
+                      items:
+                        type: string
+                        enum:
+                        - lock.read
+                        - lock.acquire
+                        - lock.break
+                        - queue.describe
+                        - queue.peek
+                        - queue.create
+                        - queue.send
+                        - queue.receive
+                        - queue.manage
+                        - cache.read
+                        - cache.write
+                        - lock.*
+                        - queue.*
+                        - cache.*
+                        - '*'
+                      description: The allowed actions.
+                    prefixes:
+                      type: array
+                      x-kubernetes-list-type: atomic
+                      maxItems: 32
+                      items:
+                        type: string
+                        maxLength: 256
+                      description: The prefixes of the allowed names. An empty prefix allows all names.
+                description: The token's scope. If absent, it is all that the namespace may use.
+              rotation:
+                type: object
+                description: How applications move to a new token.
+                properties:
+                  overlapSeconds:
+                    type: integer
+                    format: int64
+                    minimum: 0
+                    maximum: 604800
+                    description: The minimum time for which a replaced token stays valid. 0 revokes it even if pods still use it. If absent, the cluster's auth.overlapSeconds applies.
+                  restartWorkloads:
+                    type: boolean
+                    description: When the Secret changes, restart the Deployments, StatefulSets and DaemonSets that take environment variables from it.
+                    default: true
+                default:
+                  restartWorkloads: true
+            required:
+            - cluster
+          status:
+            type: object
+            description: The observed state. Only the operator writes it.
+            properties:
+              observedGeneration:
+                type: integer
+                format: int64
+                description: The spec generation that the operator last observed.
+              conditions:
+                type: array
+                maxItems: 16
+                x-kubernetes-list-type: map
+                x-kubernetes-list-map-keys:
+                - type
+                items:
+                  type: object
+                  required:
+                  - type
+                  - status
+                  - reason
+                  - message
+                  - lastTransitionTime
+                  properties:
+                    type:
+                      type: string
+                      description: 'The condition type: Ready.'
+                    status:
+                      type: string
+                      description: Whether the condition is true.
+                      enum:
+                      - 'True'
+                      - 'False'
+                      - Unknown
+                    reason:
+                      type: string
+                      description: A machine-readable reason.
+                    message:
+                      type: string
+                      description: A human-readable explanation.
+                    lastTransitionTime:
+                      type: string
+                      format: date-time
+                      description: When the status changed.
+                    observedGeneration:
+                      type: integer
+                      format: int64
+                      description: The spec generation that the operator last observed.
+              secretName:
+                type: string
+                description: The generated Secret.
+              tokenIssuedAt:
+                type: string
+                description: When the Secret got its token.
+                format: date-time
+    subresources:
+      status: {}
+    additionalPrinterColumns:
+    - name: Cluster
+      type: string
+      jsonPath: .spec.cluster
+    - name: Role
+      type: string
+      jsonPath: .spec.role
+    - name: Secret
+      type: string
+      jsonPath: .status.secretName
+    - name: Token age
+      type: date
+      jsonPath: .status.tokenIssuedAt
+    - name: Ready
+      type: string
+      jsonPath: .status.conditions[?(@.type=="Ready")].status
+    - name: State
+      type: string
+      jsonPath: .status.conditions[?(@.type=="Ready")].reason
     - name: Message
       type: string
       jsonPath: .status.conditions[?(@.type=="Ready")].message

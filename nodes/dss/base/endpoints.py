@@ -10,8 +10,9 @@ _PORTS: Final = (8001, 8002, 8003, 8011, 8012, 8013, 8021, 8022)
 
 
 def local_endpoints(*, tls: bool = False) -> list[str]:
-    """Return the URLs of `dss up` and Compose. They use TLS if `tls` or DSS_CA_FILE is set."""
-    scheme = "https" if tls or os.environ.get("DSS_CA_FILE", "").strip() else "http"
+    """Return the URLs of `dss up` and Compose. They use TLS if `tls` or a CA is set."""
+    has_ca = any(os.environ.get(name, "").strip() for name in ("DSS_CA_FILE", "DSS_CA_PEM"))
+    scheme = "https" if tls or has_ca else "http"
     return [f"{scheme}://127.0.0.1:{port}" for port in _PORTS]
 
 

@@ -81,3 +81,7 @@ def suggested_command(words: tuple[str, ...], queue: str) -> str:
     `words` is one of `CAPACITY_COMMANDS`.
     """
     return f"(dss queue {' '.join(words)} {queue})"
+
+
+def managed_settings(queue: str, by: str, names: list[str]) -> str:
+    return f"queue {queue!r} keeps its {', '.join(names)}, because {by!r} manages it: edit that"

@@ -88,6 +88,11 @@ sequence number from the clock.
 FULL_DISK_LEVEL: Final = 6
 """The lowest feature level at which a group leaves a replica with a nearly full disk behind."""
 
+MANAGED_LEVEL: Final = 6
+"""The lowest feature level at which a queue keeps the settings that a DSSQueue declares."""
+MANY_TOKENS_LEVEL: Final = 6
+"""The lowest feature level whose nodes accept a list of more than 100 tokens or 64 KiB."""
+
 LINK_WINDOWS_LEVEL: Final = 6
 """The lowest feature level whose nodes know link windows, fragments and compact heartbeats."""
 

@@ -327,9 +327,8 @@ PEER_LIST_CHARS_MAX: Final = 64 * KIB
 """The length of a peer list. Nine entries need about 1 KiB, so a longer list is a mistake, and it
 approaches the kernel's limit for an environment variable.
 """
-AUTH_TOKENS_MAX: Final = 100
-"""The number of API tokens. To prevent timing attacks, every request is compared with all of them.
-"""
+AUTH_TOKENS_MAX: Final = 1_000
+"""The number of API tokens. With typical scopes, so many fill a setting's file."""
 SCOPE_PREFIXES_MAX: Final = 32
 """The number of name prefixes in a token's `allow`. Each request is compared with all of them."""
 AUDIT_WINDOW_S: Final = 60.0
@@ -363,9 +362,9 @@ PLAINTEXT_CLIENT_MS: Final = 60_000
 """With TLS=allow, a node lists a client as using plaintext for this long after it disconnects."""
 PLAINTEXT_CLIENTS_MAX: Final = 100
 """How many plaintext clients a node remembers and lists."""
-SETTING_FILE_BYTES_MAX: Final = 64 * KIB
-"""The size of a file named by a `*_FILE` variable. The file holds one value; the limit protects
-against a path that points to a device or a log by mistake.
+SETTING_FILE_BYTES_MAX: Final = 512 * KIB
+"""The size of a file named by a `*_FILE` variable. The largest is the token list, which must
+fit into a Kubernetes Secret. The limit also protects against a mistaken path to a log.
 """
 ENV_FILE_BYTES_MAX: Final = 1 * MIB
 """The size of a Docker Compose `.env` file."""

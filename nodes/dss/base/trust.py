@@ -94,24 +94,32 @@ def system_context() -> ssl.SSLContext:
 
 
 def client_context(ca_file: str | os.PathLike[str] | None = None) -> ssl.SSLContext | None:
-    """Return a context that trusts only `ca_file`, or by default DSS_CA_FILE.
+    """Return a context that trusts only `ca_file`, or else DSS_CA_FILE, or else DSS_CA_PEM.
 
-    Return None if neither is set, in which case the caller uses `system_context`.
+    Return None if none is set, in which case the caller uses `system_context`.
 
     Raises:
         Invalid: the file is not a readable CA bundle.
     """
     setting = "DSS_CA_FILE" if ca_file is None else "ca_file"
     path = os.environ.get(setting, "").strip() if ca_file is None else os.fspath(ca_file)
-    if not path:
-        return None
-    context = _ReloadingContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.source = setting, os.path.abspath(os.path.expanduser(path))
+    pem = os.environ.get("DSS_CA_PEM", "").strip() if ca_file is None else ""
     try:
+        if not path:
+            return _checked_context("DSS_CA_PEM", os.fsencode(pem)) if pem else None
+        context = _ReloadingContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.source = setting, os.path.abspath(os.path.expanduser(path))
         context.reload()
     except ConfigProblem as problem:
         raise Invalid(problem.message) from None
     return context
+
+
+def _checked_context(source: str, data: bytes) -> ssl.SSLContext:
+    try:
+        return bundle_context(certificate_blocks(source, data))
+    except ssl.SSLError:
+        raise ConfigProblem(f"{source} has a damaged certificate. Copy the file again.") from None
 
 
 class _ReloadingContext(ssl.SSLContext):
@@ -127,14 +135,7 @@ class _ReloadingContext(ssl.SSLContext):
     def reload(self) -> None:
         data = read_pem(*self.source)
         if data != self._data:
-            source = ": ".join(self.source)
-            try:
-                context = bundle_context(certificate_blocks(source, data))
-            except ssl.SSLError:
-                raise ConfigProblem(
-                    f"{source} has a damaged certificate. Copy the file again."
-                ) from None
-            self._current, self._data = context, data
+            self._current, self._data = _checked_context(": ".join(self.source), data), data
 
     def _newest(self) -> ssl.SSLContext:
         with contextlib.suppress(ConfigProblem):

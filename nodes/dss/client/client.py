@@ -259,7 +259,7 @@ def connect(
         near_cache: the size of an in-process cache for values that were read, such as "16 MB". Its
             values are never older than the last acknowledged write.
         ca_file: a PEM file with the CAs to trust for https:// endpoints, which is read again for
-            each new connection. The default is DSS_CA_FILE, or else the system's CAs.
+            each new connection. The default is DSS_CA_FILE, DSS_CA_PEM, or else the system's CAs.
 
     Example:
         async with connect(name="worker-7") as client:

@@ -21,6 +21,8 @@ ADMIN: Final = "admin"
 CLIENT: Final = "client"
 VIEWER: Final = "viewer"
 ROLES: Final = (ADMIN, CLIENT, VIEWER)
+RANKS: Final = {VIEWER: 0, CLIENT: 1, ADMIN: 2}
+"""A role includes those with a lower rank."""
 _NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?")
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
 _EMPTY_LIST: Final = re.compile(r"\s*\[\s*\]\s*")
@@ -56,16 +58,17 @@ class _TokenReader(ListReader):
     def __init__(self, text: str) -> None:
         super().__init__(text)
         self.tokens: list[TokenSpec] = []
+        self._names: set[str] = set()
+        self._name_by_hash: dict[str, str] = {}
 
     def accept(self, fields: Fields) -> None:
         token = msgspec.convert({name: value for name, (value, _) in fields.items()}, TokenSpec)
-        for other in self.tokens:
-            if other.name == token.name:
-                self.fault(fields["name"][1], f'the name "{token.name}" appears twice')
-            elif other.sha256 == token.sha256:
-                self.fault(
-                    fields["sha256"][1], f'"{other.name}" and "{token.name}" have the same token'
-                )
+        other = self._name_by_hash.setdefault(token.sha256, token.name)
+        if token.name in self._names:
+            self.fault(fields["name"][1], f'the name "{token.name}" appears twice')
+        elif other != token.name:
+            self.fault(fields["sha256"][1], f'"{other}" and "{token.name}" have the same token')
+        self._names.add(token.name)
         self.tokens.append(token)
 
     def check(self, name: str, value: Any, at: int) -> None:

@@ -273,7 +273,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
     ),
     Variable(
         name="AUTH_TOKENS", field="auth_tokens", scope="cluster", default="", secret=True,
-        parse=None, expected="a JSON array of 1 to 100 {name, sha256, role}", example="[{"
+        parse=None, expected="a JSON array of 1 to 1000 {name, sha256, role}", example="[{"
         '"name": "ops", "sha256": "<hex SHA-256 of the token>", "role": "admin"}]',
         description="The bearer tokens that may call /v1, each as its SHA-256 and a role (admin, "
         "client or viewer), and optionally a scope (allow) and an expiry time (until). If unset, "

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from dss.base.limits import (
+    AUTH_TOKENS_MAX,
     MEMORY_MIB_MAX,
     NAME_BYTES_MAX,
     NODES_PER_ROLE_MAX,
@@ -90,6 +91,8 @@ LabelValue = Annotated[
     ),
 ]  # fmt: skip
 Labels = Annotated[dict[str, LabelValue], Meta(max_length=32)]
+TokenRole = Literal["client", "admin", "viewer"]
+OverlapSeconds = Annotated[int, Meta(ge=0, le=604_800)]
 PodTemplate = Annotated[
     dict[str, Any],
     Meta(
@@ -430,9 +433,7 @@ class TokenSecret(SpecSection, frozen=True, kw_only=True):
     """A Secret in the same namespace. Each of its values is a bearer token."""
 
     name: Annotated[Name, Meta(min_length=1, description="A Secret whose values are tokens.")]
-    role: Annotated[
-        Literal["client", "admin", "viewer"], Meta(description="The role of these tokens.")
-    ] = "client"
+    role: Annotated[TokenRole, Meta(description="The role of these tokens.")] = "client"
     allow: Annotated[
         Annotated[list[ScopeRule], Meta(max_length=SCOPE_PREFIXES_MAX)] | None,
         Meta(description="The scope of these tokens. If absent, only their role limits them."),
@@ -444,6 +445,23 @@ class TokenSecret(SpecSection, frozen=True, kw_only=True):
             description="When the tokens expire, such as 2030-01-31T00:00:00Z. Empty means never.",
         ),
     ] = ""
+
+
+class AllowedNamespace(SpecSection, frozen=True, kw_only=True):
+    """Another namespace whose DSSUsers and DSSQueues may use the cluster."""
+
+    name: Annotated[Name, Meta(min_length=1, description="The namespace to admit.")]
+    role: Annotated[
+        TokenRole, Meta(description="The highest role of its users. A DSSQueue needs client.")
+    ] = "client"
+    prefixes: Annotated[
+        list[Annotated[str, Meta(max_length=NAME_BYTES_MAX)]],
+        Meta(
+            max_length=SCOPE_PREFIXES_MAX,
+            description="The prefixes of the names that its users and queues may use.",
+            extra_json_schema={"minItems": 1},
+        ),
+    ]
 
 
 class AuthSpec(SpecSection, frozen=True, kw_only=True):
@@ -463,17 +481,27 @@ class AuthSpec(SpecSection, frozen=True, kw_only=True):
         ),
     ] = []
     token_secrets: Annotated[
-        list[TokenSecret], Meta(max_length=16, description="Secrets with additional tokens.")
+        list[TokenSecret],
+        Meta(max_length=AUTH_TOKENS_MAX // 2, description="Secrets with additional tokens."),
     ] = []
     overlap_seconds: Annotated[
-        int,
+        OverlapSeconds,
         Meta(
-            ge=0,
-            le=604_800,
-            description="How long a token from tokenSecrets stays valid after it is replaced or "
-            "removed.",
+            description="How long a token stays valid after it is rotated, or removed from "
+            "tokenSecrets."
         ),
     ] = 600
+    namespaces: Annotated[
+        list[AllowedNamespace],
+        Meta(
+            max_length=AUTH_TOKENS_MAX // 2,
+            description="The other namespaces whose DSSUsers and DSSQueues may use the cluster.",
+            extra_json_schema={
+                "x-kubernetes-list-type": "map",
+                "x-kubernetes-list-map-keys": ["name"],
+            },
+        ),
+    ] = []
 
 
 class NetworkSpec(SpecSection, frozen=True, kw_only=True):

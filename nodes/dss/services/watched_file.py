@@ -15,7 +15,7 @@ import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import SETTING_FILE_BYTES_MAX, SETTING_FILE_POLL_S
@@ -35,6 +35,7 @@ class WatchedFile(BackgroundService):
         name: the setting's environment variable, for log messages.
         on_change: applies the text and returns True if the setting changed. It may raise
             ConfigProblem, which is logged, to keep the previous value.
+        parse: converts the text for `on_change`, in a thread. It may raise ConfigProblem too.
         on_empty: called when the file has been emptied or deleted. Without it, an empty text goes
             to `on_change`, and a missing file is an error that keeps the previous value.
     """
@@ -43,8 +44,9 @@ class WatchedFile(BackgroundService):
         self,
         name: str,
         path: str,
-        on_change: Callable[[str], bool],
+        on_change: Callable[[Any], bool],
         *,
+        parse: Callable[[str], object] = str,
         on_empty: Callable[[], object] | None = None,
         poll_s: float = SETTING_FILE_POLL_S,
     ) -> None:
@@ -52,6 +54,7 @@ class WatchedFile(BackgroundService):
         self._name = name
         self._path = Path(path)
         self._on_change = on_change
+        self._parse = parse
         self._on_empty = on_empty
         self._empty_polls = 0
         self._is_rejected = False
@@ -68,7 +71,7 @@ class WatchedFile(BackgroundService):
     async def _run(self) -> None:
         while True:
             try:
-                self._apply(await asyncio.to_thread(self._read))
+                await self._apply(await asyncio.to_thread(self._read))
                 self._problem = ""
             except ConfigProblem as problem:
                 self._is_rejected = True
@@ -78,16 +81,17 @@ class WatchedFile(BackgroundService):
                 self._report(f"{self._name}_FILE: {self._path} cannot be read: {reason}.")
             await asyncio.sleep(self._poll_s)
 
-    def _apply(self, changed_text: str | None) -> None:
+    async def _apply(self, changed_text: str | None) -> None:
         if self._on_empty is not None and not self._text:
             self._empty_polls += 1
             if self._empty_polls == EMPTY_POLLS:
                 self._is_rejected = False
                 self._on_empty()
         elif changed_text is not None:
-            self._empty_polls, self._is_rejected = 0, False
-            if self._on_change(changed_text):
+            self._empty_polls = 0
+            if self._on_change(await asyncio.to_thread(self._parse, changed_text)):
                 log.info("%s: reloaded from %s", self._name, self._path)
+            self._is_rejected = False
 
     def _read(self) -> str | None:
         """Return the file's text if it has changed since the previous call, else None."""

@@ -11,7 +11,6 @@ import asyncio
 import hashlib
 import json
 import logging
-import secrets
 from http import HTTPStatus
 from typing import Final
 
@@ -25,7 +24,7 @@ from dss.deploy.model import DSSCluster
 from dss_operator.backup import adoption, report
 from dss_operator.backup.report import State
 from dss_operator.backup.runs import STOP_DEADLINE_S, Run, run_of
-from dss_operator.clients.events import MESSAGE_CHARS_MAX
+from dss_operator.clients.events import Event, event_body
 from dss_operator.clients.kube import CLUSTERS, EVENTS, PODS, Api, ApiError, LeaseNotHeld
 from dss_operator.cluster import Deps
 from dss_operator.observe.members import pod_ready
@@ -33,7 +32,7 @@ from dss_operator.observe.observe import read_resource
 from dss_operator.observe.pod_problems import STARTUP_GRACE_S, describe_event
 from dss_operator.plan.compare import differences
 from dss_operator.plan.plan import DECLARED, DIGEST_CHARS
-from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Object, Resource, ever_ready, owner_uid
+from dss_operator.state import CLUSTER_LABEL, Object, Resource, ever_ready, owner_uid
 from dss_operator.status import uses_https
 
 log = logging.getLogger(__name__)
@@ -324,18 +323,6 @@ class BackupController:
 
     async def _emit(self, about: Object, state: State, *, warning: bool) -> None:
         log.info("backup %s/%s: %s: %s", about["namespace"], about["name"], *state)
-        at = report.timestamp(self._deps.wall())
-        event = {
-            "apiVersion": "v1",
-            "kind": "Event",
-            "metadata": {"name": f"{about['name']}.{secrets.token_hex(8)}"},
-            "involvedObject": about,
-            "type": "Warning" if warning else "Normal",
-            "reason": state.reason,
-            "message": state.message[:MESSAGE_CHARS_MAX],
-            "source": {"component": FIELD_MANAGER},
-            "firstTimestamp": at,
-            "lastTimestamp": at,
-            "count": 1,
-        }
-        await self._kube.create(EVENTS, about["namespace"], event)
+        event = Event("Warning" if warning else "Normal", *state)
+        body = event_body(about, event, self._deps.settings.pod_id)
+        await self._kube.create(EVENTS, about["namespace"], body)

@@ -148,8 +148,10 @@ def choose_state(backup: Backup, status: Object, runs: Sequence[Run], *, overdue
     return succeeded if success else State("Scheduled", "the first backup has not run yet")
 
 
-def with_state(status: Object, state: State, generation: int, now: float) -> Object:
-    previous, holds = _ready(status), str(state.reason in GOOD)
+def with_state(
+    status: Object, state: State, generation: int, now: float, good: Sequence[str] = GOOD
+) -> Object:
+    previous, holds = _ready(status), str(state.reason in good)
     since = timestamp(now)
     ready = {
         "type": "Ready",

@@ -47,13 +47,22 @@ class SecretCache:
                 self.stored[name] = values if rotated else values | known
 
     def render(
-        self, context: ReconcileContext, tokens: list[TokenSpec], *, viewers: bool
+        self,
+        context: ReconcileContext,
+        tokens: list[TokenSpec],
+        rotated: dict[str, str],
+        *,
+        viewers: bool,
     ) -> list[Object]:
-        """Render the Secrets with the known values, and generate the missing ones."""
+        """Render the Secrets with the known values, and generate the missing ones.
+
+        `rotated` overrides values in the Secret of the generated tokens.
+        """
         known = {
             name: self._rendered.get(name, {}) | self.stored.get(name, {})
             for name in secret_names(self._cluster)
         }
+        known[f"{self._cluster}-tokens"] |= rotated
         secrets = render_secrets(
             context.spec, context.ref, known, self._new_secret, tokens, viewer=viewers
         )

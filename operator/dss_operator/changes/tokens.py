@@ -1,4 +1,4 @@
-"""Decides which API tokens the nodes get, including those in `spec.auth.tokenSecrets`.
+"""Decides which API tokens the nodes get, including those of `tokenSecrets` and DSSUsers.
 
 A token that is removed from its Secret stays valid for `spec.auth.overlapSeconds`. During that
 period, the token's hash stays in the list of accepted tokens that the nodes mount. The operator
@@ -7,17 +7,17 @@ writes the time of removal into the name of that list entry, so it needs no othe
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
+from collections.abc import Callable
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from dss.base.bearer import require_single_line
 from dss.base.errors import Invalid
-from dss.base.levels import VIEWER_LEVEL
+from dss.base.levels import MANY_TOKENS_LEVEL, VIEWER_LEVEL
 from dss.base.limits import AUTH_TOKENS_MAX, KIB, SETTING_FILE_BYTES_MAX
 from dss.config.nodes import TokenSpec
 from dss.config.scopes import Rule, rules_problem
@@ -26,9 +26,10 @@ from dss.deploy.kube.secrets import TOKENS, sha256_of
 from dss.deploy.model import ROLES
 from dss.deploy.spec import TokenSecret
 from dss_operator.changes.context import ReconcileContext, member_ids
+from dss_operator.changes.token_rotation import TokenRotation
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import SECRETS, Kube
-from dss_operator.clients.node_client import NodeClient, NodeError
+from dss_operator.clients.node_client import NodeClient, all_accept
 from dss_operator.observe.members import data_level
 from dss_operator.plan.plan import decoded_secret
 
@@ -36,15 +37,33 @@ TOKEN_CHARS: Final = range(16, 1_025)
 """The allowed token lengths. Nodes store a fast hash, which protects only tokens that are too long
 to guess, and a token must fit in an HTTP header.
 """
-CAPACITY: Final = AUTH_TOKENS_MAX - len(TOKENS)
-USER_TOKENS_MAX: Final = CAPACITY // 2
-"""The most user-provided API tokens in a cluster.
+USER_PREFIX: Final = "user."
+"""The start of the name of a DSSUser's token."""
+_RETIRES: Final = re.compile(r"own\.|gone-(\d+)\.")
 
-It is half of what the nodes can hold, so that old and new tokens both fit during a full rotation.
-"""
-CAPACITY_BYTES: Final = SETTING_FILE_BYTES_MAX - KIB
-"""The part of the token file that the generated tokens leave for the user-provided ones."""
-_USER_TOKEN_NAME: Final = re.compile(r"own\.|gone-(\d+)\.")
+
+class Capacity(NamedTuple):
+    """The part of the nodes' token list that the generated tokens leave for the others."""
+
+    tokens: int
+    size: int
+
+    def fitting(self, tokens: list[TokenSpec]) -> list[TokenSpec]:
+        """Return the tokens that fit, with priority for the first ones."""
+        kept, free = [], self.size
+        for token in tokens:
+            size = len(json.dumps(msgspec.to_builtins(token))) + len(", ")
+            if size <= free:
+                kept.append(token)
+                free -= size
+        return kept[: self.tokens]
+
+
+CAPACITY: Final = Capacity(AUTH_TOKENS_MAX - len(TOKENS), SETTING_FILE_BYTES_MAX - KIB)
+OLD_CAPACITY: Final = Capacity(100 - len(TOKENS), 63 * KIB)
+"""The capacity below MANY_TOKENS_LEVEL. Such a node cannot start with a longer list."""
+SECRET_TOKENS_MAX: Final = CAPACITY.tokens // 2
+"""The most tokens in `spec.auth.tokenSecrets`, so that all of them can be rotated at once."""
 
 
 async def supports_viewers(context: ReconcileContext, *, generated: bool) -> bool:
@@ -59,18 +78,23 @@ async def supports_viewers(context: ReconcileContext, *, generated: bool) -> boo
     """
     if not context.spec.auth.enabled:
         return False
-    if generated and context.status.get("featureLevel", 0) >= VIEWER_LEVEL:
+    if not await _supports(context, VIEWER_LEVEL, in_use=generated):
+        return False
+    if not generated and not context.spec.paused:
+        context.findings.in_progress.append(("NewTokens", "generating the viewer token"))
+    return True
+
+
+async def _supports(context: ReconcileContext, level: int, *, in_use: bool) -> bool:
+    """Return True if the data and all nodes are at `level`. `in_use` means that they once were."""
+    if in_use and context.status.get("featureLevel", 0) >= level:
         return True
     members = {member for role in ROLES for member in member_ids(role, context.spec.replicas(role))}
     if not members <= context.addresses().keys():
         return False
     statuses = await context.poll()
     levels = [(status.body or {}).get("feature_level", 0) for status in statuses.values()]
-    if min([data_level(statuses), *levels]) < VIEWER_LEVEL:
-        return False
-    if not generated and not context.spec.paused:
-        context.findings.in_progress.append(("NewTokens", "generating the viewer token"))
-    return True
+    return bool(min([data_level(statuses), *levels]) >= level)
 
 
 def _needs_new_nodes(token: TokenSpec) -> bool:
@@ -89,27 +113,93 @@ def _restrictions(source: TokenSecret) -> tuple[tuple[Rule, ...] | None, datetim
     return allow, until
 
 
-def _fitting(tokens: list[TokenSpec]) -> list[TokenSpec]:
-    """Return as many of the first tokens as fit into the token file."""
-    size = 0
-    for count, token in enumerate(tokens):
-        size += len(json.dumps(msgspec.to_builtins(token))) + len(", ")
-        if size > CAPACITY_BYTES:
-            return tokens[:count]
-    return tokens
+def _retiring(
+    context: ReconcileContext,
+    listed: list[TokenSpec],
+    own: list[TokenSpec],
+    rotation: TokenRotation,
+) -> list[TokenSpec]:
+    """Return the listed tokens that were removed or rotated less than the overlap ago."""
+    current = {token.sha256 for token in own} | {*rotation.current.values()}
+    retiring = []
+    for token in listed:
+        named = _RETIRES.match(token.name)
+        if (named or token.name in rotation.current) and token.sha256 not in current:
+            since = int((named and named[1]) or context.now)
+            if context.now < since + context.spec.auth.overlap_seconds:
+                name = f"gone-{since}.{token.sha256[:12]}"
+                retiring.append(msgspec.structs.replace(token, name=name))
+    return retiring
+
+
+async def _fit(
+    context: ReconcileContext, requested: list[TokenSpec], listed: list[TokenSpec]
+) -> tuple[list[TokenSpec], str]:
+    """Return the tokens that the nodes can hold, and the reason for omitting any others.
+
+    A new token, or one with a new scope, never displaces a token that is in use.
+    """
+    if OLD_CAPACITY.fitting(requested) == requested:
+        return requested, ""
+    listed = [token for token in listed if token.name not in TOKENS]
+    capacity, advice = OLD_CAPACITY, f", or run every node at feature level {MANY_TOKENS_LEVEL}"
+    if await _supports(context, MANY_TOKENS_LEVEL, in_use=OLD_CAPACITY.fitting(listed) != listed):
+        capacity, advice = CAPACITY, ""
+    in_use = {(token.sha256, token.allow) for token in listed}
+    kept = {*capacity.fitting(sorted(requested, key=lambda t: (t.sha256, t.allow) not in in_use))}
+    return [token for token in requested if token in kept], (
+        f"the cluster's token list is limited to {capacity.tokens} tokens and "
+        f"{capacity.size // KIB} KiB: use fewer tokens or prefixes{advice}"
+    )
+
+
+class DeclaredTokens:
+    """The tokens of a cluster's DSSUsers, which their task passes to the cluster's task.
+
+    Args:
+        stored: the entries in the nodes' list. They stay until that task declares others.
+        on_change: requests a reconcile of the cluster.
+    """
+
+    def __init__(self, stored: list[TokenSpec], on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
+        self.declared = [token for token in stored if token.name.startswith(USER_PREFIX)]
+        self.listed: dict[str, TokenSpec] = {}
+        """The entries that the nodes' Secret had in the last reconcile, by hash."""
+        self.listed_since: dict[str, float] = {}
+        """When a reconcile first found each of those entries."""
+        self.omitted: dict[str, str] = {}
+        """Why the nodes cannot get a declared token, by hash."""
+
+    def declare(self, tokens: list[TokenSpec]) -> None:
+        tokens = sorted(tokens, key=lambda token: token.name)
+        if tokens != self.declared:
+            self.declared = tokens
+            self._on_change()
 
 
 class UserTokens:
-    """Tracks the user-provided API tokens of one cluster."""
+    """Tracks the API tokens that one cluster has besides its current generated ones."""
 
-    def __init__(self, kube: Kube, nodes: NodeClient) -> None:
+    def __init__(self, kube: Kube, nodes: NodeClient, on_change: Callable[[], None]) -> None:
         self._kube = kube
         self._nodes = nodes
+        self._on_change = on_change
+        self.users: DeclaredTokens | None = None
+        """None before the first reconcile, and after another operator may have changed the list."""
         self._accepted: set[str] = set()
         """The hashes of the tokens that every node is known to accept."""
 
-    async def reconcile(self, context: ReconcileContext, *, viewers: bool) -> list[TokenSpec]:
-        """Return the user-provided API tokens that the nodes must accept.
+    @property
+    def had_any(self) -> bool:
+        """True if the nodes' list had such tokens before the last reconcile."""
+        listed = self.users.listed.values() if self.users else ()
+        return any(token.name not in TOKENS for token in listed)
+
+    async def reconcile(
+        self, context: ReconcileContext, rotation: TokenRotation, *, viewers: bool
+    ) -> list[TokenSpec]:
+        """Return the additional API tokens that the nodes must accept.
 
         The list includes tokens that were removed less than `spec.auth.overlapSeconds` ago. May
         raise ApiError.
@@ -117,6 +207,11 @@ class UserTokens:
         Args:
             viewers: False to withhold the tokens that have the viewer role, a scope or an expiry.
         """
+        live = context.observed.owned.get(("Secret", f"{context.ref.name}-auth"), {})
+        listed = list(parse_tokens(decoded_secret(live).get("tokens.json", "[]"))[0])
+        users = self.users = self.users or DeclaredTokens(listed, self._on_change)
+        users.listed = {token.sha256: token for token in listed}
+        users.listed_since = {h: users.listed_since.get(h, context.now) for h in users.listed}
         if not context.spec.auth.enabled:
             return []
         present = await self._read(context)
@@ -129,27 +224,21 @@ class UserTokens:
                     f"{VIEWER_LEVEL} or higher"
                 )
                 context.findings.degraded.append(("TokensUnusable", problem))
-        live = context.observed.owned.get(("Secret", f"{context.ref.name}-auth"), {})
-        listed = parse_tokens(decoded_secret(live).get("tokens.json", "[]"))[0]
-        hashes = {token.sha256 for token in present.values()}
-        retiring = []
-        for token in listed:
-            if (named := _USER_TOKEN_NAME.match(token.name)) and token.sha256 not in hashes:
-                since = int(named[1] or context.now)
-                if context.now < since + context.spec.auth.overlap_seconds:
-                    name = f"gone-{since}.{token.sha256[:12]}"
-                    retiring.append(msgspec.structs.replace(token, name=name))
-        tokens = _fitting([*present.values(), *retiring][:CAPACITY])
-        if (omitted := len(present) - len(tokens)) > 0:
-            problem = (
-                f"the last {omitted} tokens of spec.auth.tokenSecrets are ignored, because the "
-                f"token list would exceed {CAPACITY_BYTES // KIB} KiB: use fewer prefixes"
-            )
-            context.findings.degraded.append(("TokensUnusable", problem))
+        own = list(present.values())
+        declared = [each for each in users.declared if viewers or not _needs_new_nodes(each)]
+        needed = f"every node must first be ready at feature level {VIEWER_LEVEL} or higher"
+        omitted = {each.sha256: needed for each in {*users.declared} - {*declared}}
+        requested = [*own, *rotation.pending, *_retiring(context, listed, own, rotation), *declared]
+        tokens, problem = await _fit(context, requested, listed)
+        dropped = {*requested} - {*tokens}
+        users.omitted = omitted | {token.sha256: problem for token in dropped}
+        if count := len(dropped.intersection([*own, *rotation.pending])):
+            message = f"the last {count} tokens are ignored, because {problem}"
+            context.findings.degraded.append(("TokensUnusable", message))
         usable = {
             value: token
-            for value, token in list(present.items())[: len(tokens)]
-            if token.until is None or token.until.timestamp() > context.now
+            for value, token in present.items()
+            if token not in dropped and (not token.until or token.until.timestamp() > context.now)
         }
         await self._confirm(context, usable)
         return tokens
@@ -184,9 +273,9 @@ class UserTokens:
                         f"{place}: expected text of {TOKEN_CHARS[0]} to {TOKEN_CHARS[-1]} "
                         "characters"
                     )
-                elif len(tokens) == USER_TOKENS_MAX:
+                elif len(tokens) == SECRET_TOKENS_MAX:
                     problems.append(
-                        f"{place} is ignored: expected at most {USER_TOKENS_MAX} tokens"
+                        f"{place} is ignored: expected at most {SECRET_TOKENS_MAX} tokens"
                     )
                 else:
                     digest = sha256_of(value)
@@ -202,16 +291,11 @@ class UserTokens:
         addresses = context.addresses().values()
         if not new or not addresses:
             return
-        try:
-            for value in new:
-                await asyncio.gather(
-                    *(self._nodes.get(at, "/v1/cluster", value) for at in addresses)
-                )
-        except NodeError:
-            context.findings.in_progress.append(
-                ("NewTokens", "some nodes do not accept the new tokens yet")
-            )
-            return
+        for value in new:
+            if not await all_accept(self._nodes, addresses, value):
+                message = "some nodes do not accept the new tokens yet"
+                context.findings.in_progress.append(("NewTokens", message))
+                return
         self._accepted.update(token.sha256 for token in new.values())
         names = ", ".join(token.name.removeprefix("own.") for token in new.values())
         context.findings.events.append(Event("Normal", "TokensValid", f"all nodes accept {names}"))

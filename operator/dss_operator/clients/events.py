@@ -66,29 +66,33 @@ class EventRecorder:
                     log.warning("event %s not recorded: %s", event.reason, error)
 
     def _body(self, resource: Resource, event: Event) -> Object:
-        at = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        return {
-            "apiVersion": "v1",
-            "kind": "Event",
-            "metadata": {
-                "name": f"{resource.name}.{secrets.token_hex(8)}",
-                "namespace": resource.namespace,
-            },
-            "involvedObject": {
-                "apiVersion": CLUSTERS.api_version,
-                "kind": CLUSTERS.kind,
-                "name": resource.name,
-                "namespace": resource.namespace,
-                "uid": resource.uid,
-                "resourceVersion": resource.resource_version,
-            },
-            "type": event.type,
-            "reason": event.reason,
-            "message": event.message[:MESSAGE_CHARS_MAX],
-            "source": {"component": FIELD_MANAGER},
-            "reportingComponent": FIELD_MANAGER,
-            "reportingInstance": self._identity[:128],
-            "firstTimestamp": at,
-            "lastTimestamp": at,
-            "count": 1,
+        about = {
+            "apiVersion": CLUSTERS.api_version,
+            "kind": CLUSTERS.kind,
+            "name": resource.name,
+            "namespace": resource.namespace,
+            "uid": resource.uid,
+            "resourceVersion": resource.resource_version,
         }
+        return event_body(about, event, self._identity)
+
+
+def event_body(about: Object, event: Event, identity: str) -> Object:
+    """Return the Event object for the object reference `about`, from the operator `identity`."""
+    at = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    name = f"{about['name'][:200].rstrip('.-')}.{secrets.token_hex(8)}"
+    return {
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {"name": name, "namespace": about["namespace"]},
+        "involvedObject": about,
+        "type": event.type,
+        "reason": event.reason,
+        "message": event.message[:MESSAGE_CHARS_MAX],
+        "source": {"component": FIELD_MANAGER},
+        "reportingComponent": FIELD_MANAGER,
+        "reportingInstance": identity[:128],
+        "firstTimestamp": at,
+        "lastTimestamp": at,
+        "count": 1,
+    }

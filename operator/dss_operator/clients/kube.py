@@ -197,9 +197,19 @@ class Kube:
             raise
 
     async def list(
-        self, api: Api, namespace: str, *, labels: str = "", name: str = "", fields: str = ""
+        self,
+        api: Api,
+        namespace: str,
+        *,
+        labels: str = "",
+        name: str = "",
+        fields: str = "",
+        convert: Callable[[Object], Object | None] = lambda item: item,
     ) -> list[Object]:
-        """Return the items of all pages, with `apiVersion` and `kind` filled in."""
+        """Return the items of all pages, with `apiVersion` and `kind` filled in.
+
+        `convert` reduces each item as its page arrives, or drops it by returning None.
+        """
         query = {"limit": str(LIST_LIMIT)}
         if labels:
             query["labelSelector"] = labels
@@ -209,7 +219,8 @@ class Kube:
         for _ in range(LIST_PAGES_MAX):
             page = await self.request("list", api, api.path(namespace), query=query)
             for item in page.get("items") or []:
-                items.append({"apiVersion": api.api_version, "kind": api.kind, **item})
+                if kept := convert({"apiVersion": api.api_version, "kind": api.kind, **item}):
+                    items.append(kept)
             token = (page.get("metadata") or {}).get("continue")
             if not token:
                 return items

@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import json
 import ssl
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -78,19 +78,18 @@ class NodeClient(Protocol):
     async def change(
         self, method: str, host: str, path: str, token: str, body: dict[str, Any] | None = None
     ) -> dict[str, Any]:
-        """Request a membership change, which may take up to `CHANGE_TIMEOUT_S`."""
+        """Send a request, such as a membership change, that may take up to `CHANGE_TIMEOUT_S`."""
 
 
 class NodeError(Exception):
     """A node did not respond, or returned an error. `detail` is the node's own explanation."""
 
-    def __init__(
-        self, text: str, detail: str = "", *, no_route: bool = False, cause: str = ""
-    ) -> None:
+    def __init__(self, text: str, detail: str = "", *, status: int = 0, cause: str = "") -> None:
         super().__init__(text)
         self.detail = detail
         self.cause = cause
-        self.no_route = no_route
+        self.status = status
+        self.no_route = status == HTTPStatus.NOT_FOUND
         """True if the node responded with 404."""
 
 
@@ -133,7 +132,8 @@ class HttpNodeClient:
     async def change(
         self, method: str, host: str, path: str, token: str, body: dict[str, Any] | None = None
     ) -> dict[str, Any]:
-        return _json_object(await self._send(method, host, path, token, body, CHANGE_TIMEOUT_S))
+        data = await self._send(method, host, path, token, body, CHANGE_TIMEOUT_S)
+        return _json_object(data) if data else {}
 
     async def close(self) -> None:
         if self._session is not None:
@@ -180,7 +180,7 @@ class HttpNodeClient:
             text = f"answered {status} {problem.get('code') or ''}".rstrip()
             detail = str(problem.get("detail") or "")
             cause = str(problem.get("cause") or "")
-            raise NodeError(text, detail, no_route=status == HTTPStatus.NOT_FOUND, cause=cause)
+            raise NodeError(text, detail, status=status, cause=cause)
         return data
 
 
@@ -213,6 +213,15 @@ def member_of(pod: Object) -> tuple[str, str]:
     if role not in ("lock", "queue", "cache") or not ordinal.isdigit():
         return "", ""
     return role, f"{role}-{ordinal}"
+
+
+async def all_accept(nodes: NodeClient, hosts: Collection[str], token: str) -> bool:
+    """Return True if there are `hosts`, and each of them accepts `token`."""
+    try:
+        await asyncio.gather(*(nodes.get(host, "/v1/cluster", token) for host in hosts))
+    except NodeError:
+        return False
+    return bool(hosts)
 
 
 async def fetch_statuses(

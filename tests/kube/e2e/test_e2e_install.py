@@ -11,7 +11,7 @@ from e2e_kubectl import Kubectl, Object, condition, forwarded
 from e2e_operator import METRICS_PORT, SYSTEM, TICK_S, USER, Operator
 from waiting import wait_until
 
-from dss.deploy.kube.crd_protection import BACKUP_CRD, CRD, UNPROTECT_COMMAND
+from dss.deploy.kube.crd_protection import CRD, PLURALS, UNPROTECT_COMMAND
 from tools.cluster.http import http
 
 pytestmark = pytest.mark.kube
@@ -110,7 +110,7 @@ def test_uninstalled_repeatedly__clusters_stay_until_crd_protection_is_lifted(
             assert "would delete every DSSCluster" in done.stderr
             wait_until("the operator is gone", lambda: kubectl.find("namespace", SYSTEM) is None)
             assert uids() == made
-            assert kubectl.find("crd", BACKUP_CRD)
+            assert all(kubectl.find("crd", f"{plural}.dss.io") for plural in PLURALS)
     namespaces = {found["metadata"]["namespace"] for found in kubectl.items("dss", "-A")}
     if all(name.startswith("dss-e2e") for name in namespaces):  # all clusters belong to the tests
         kubectl(*UNPROTECT_COMMAND.split()[1:])

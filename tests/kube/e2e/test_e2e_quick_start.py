@@ -1,4 +1,4 @@
-"""The application pod in the manual's Kubernetes quick start acquires and holds its lock."""
+"""The application pod, the queue and the user of the manual's Kubernetes pages work."""
 
 from __future__ import annotations
 
@@ -33,3 +33,17 @@ def test_application_pod__from_the_manual__holds_the_lock(demo) -> None:
         assert re.search(rf"Held by .*token {token}\b", competitor.stderr)
     finally:
         demo.kubectl(*namespace, "delete", "pod", "app", "--now")
+
+
+@pytest.mark.smoke
+def test_queue_and_user__from_the_manual__become_ready(demo) -> None:
+    page, namespace = ROOT / "docs/operations/queues-and-users.md", ("-n", demo.namespace)
+    resources = [yaml.safe_load(each.text) for each in examples(page) if "kind: DSS" in each.text]
+    names = ("dssqueue/mail", "dssuser/shop")
+    demo.kubectl.apply(*resources, args=namespace)
+    try:
+        wait = ("wait", "--for=condition=Ready", "--timeout=180s")
+        demo.kubectl(*namespace, *wait, *names, timeout_s=200)
+        assert "fair, 600/60s, 2 in flight per key" in demo.kubectl(*namespace, "get", "dssqueues")
+    finally:
+        demo.kubectl(*namespace, "delete", *names)

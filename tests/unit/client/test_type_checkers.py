@@ -62,7 +62,7 @@ def options_of(function: Callable[..., Any]) -> set[str]:
 
 def test_keywords__name_every_option_that_exists() -> None:
     send = options_of(Queue.send) | keywords.WireSendKeywords.__optional_keys__
-    settings = {*QueueSettings.__struct_fields__}
+    settings = {*QueueSettings.__struct_fields__} - {"managed"}
     in_seconds = {name.removesuffix("_ms") for name in settings}
     assert keywords.ConnectKeywords.__optional_keys__ == options_of(connect)
     assert keywords.TaskSendKeywords.__optional_keys__ == send | {"queue"}

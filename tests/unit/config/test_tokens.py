@@ -123,3 +123,11 @@ def test_without_tokens__authentication_is_off() -> None:
     assert (config.auth_tokens, config.auth_tokens_file, config.cluster_secret_file) == (
         ((), "", "")
     )
+
+
+def test_a_thousand_scoped_tokens__are_read_from_a_file(tmp_path: Path) -> None:
+    scoped = entry() | {"allow": [{"actions": ["queue.*"], "prefixes": ["team/" * 40]}]}
+    entries = [scoped | {"name": f"team-{at}", "sha256": f"{at:064}"} for at in range(1_000)]
+    path = tmp_path / "tokens.json"
+    path.write_text(json.dumps(entries))
+    assert len(load_node_config(good(AUTH_TOKENS_FILE=str(path))).auth_tokens) == 1_000

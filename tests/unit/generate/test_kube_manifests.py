@@ -88,7 +88,7 @@ def test_crd__is_protected_by_a_policy_listed_after_it() -> None:
     assert kustomization["resources"][-1] == "keep.yaml"
     found = by_kind("manifests/keep.yaml")
     (rule,) = found["ValidatingAdmissionPolicy"]["spec"]["matchConstraints"]["resourceRules"]
-    files = ("manifests/crd.yaml", "manifests/backup-crd.yaml")  # one document each
+    files = [f"manifests/{kind}crd.yaml" for kind in ("", "backup-", "queue-", "user-")]
     defined = [yaml.safe_load(FILES[file])["metadata"]["name"] for file in files]
     assert rule["resourceNames"] == defined
     assert rule["operations"] == ["DELETE"]

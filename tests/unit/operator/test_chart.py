@@ -86,10 +86,11 @@ def test_lint__reports_only_the_missing_icon() -> None:
 
 def test_defaults__are_the_manifests() -> None:
     chart = by_name(rendered())
-    for name in ("dssclusters.dss.io", "dssbackups.dss.io"):
+    for name in (f"dss{kind}s.dss.io" for kind in ("cluster", "backup", "queue", "user")):
         annotations = chart["CustomResourceDefinition", "", name]["metadata"]["annotations"]
         assert annotations.pop("helm.sh/resource-policy") == "keep", "an uninstall deletes none"
-    expected = manifests("crd.yaml", "backup-crd.yaml", "rbac.yaml", "operator.yaml")
+    crds = ("crd.yaml", "backup-crd.yaml", "queue-crd.yaml", "user-crd.yaml")
+    expected = manifests(*crds, "aggregated-roles.yaml", "rbac.yaml", "operator.yaml")
     for each in expected:
         if each["kind"] == "CustomResourceDefinition":
             each["metadata"].setdefault("annotations", {}).pop("helm.sh/resource-policy", None)

@@ -6,6 +6,7 @@ from typing import Any
 
 from backup_lab import BackupLab
 from operator_lab import Lab
+from resources_lab import resources_lab
 from waiting import run
 
 from dss.deploy.kube.crd_protection import OPERATOR_POLICY
@@ -65,6 +66,19 @@ async def _backups(lab: Lab) -> None:
     await once.recreated(to={"claimName": "other"}).reconcile()
 
 
+async def _queues_and_users() -> set[tuple[str, str]]:
+    """Declare a queue, rotate a user's token, and return the permissions that were used."""
+    lab = await resources_lab()
+    lab.declare("dssqueues", "mail", reclaim="Delete")
+    lab.declare("dssusers", "shop")
+    await lab.steps()
+    for kind in ("Deployment", "DaemonSet"):
+        lab.start_pod(kind.lower(), "shop", kind)
+    lab.rotate("shop")
+    await lab.steps()
+    return lab.api.used
+
+
 async def _unschedulable_pod(lab: Lab) -> None:
     lab.pin_volume("cache-1")
     lab.api.get("pods", "demo-cache-1")["status"] = lab.unschedulable_status()
@@ -109,6 +123,7 @@ def test_full_lifecycle_with_the_granted_permissions__none_is_missing_or_unused(
         await _lifecycle(lab)
         assert lab.condition("Ready") == ("True", "Serving")
         assert lab.condition("Degraded") == ("False", "AsDeclared")
+        lab.api.used |= await _queues_and_users()
         assert lab.api.used <= RIGHTS
         assert RIGHTS - WATCHES - ADMISSION - OPTIONAL - lab.api.used == set()
 

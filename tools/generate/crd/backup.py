@@ -34,12 +34,6 @@ def _status() -> Schema:
     def count(description: str) -> Schema:
         return {"type": "integer", "format": "int64", "description": description}
 
-    conditions = status_schema()["properties"]["conditions"]
-    observed_generation = count("The spec generation that the operator last observed.")
-    conditions["items"]["properties"] |= {
-        "type": text("The condition type: Ready."),
-        "observedGeneration": observed_generation,
-    }
     ended = {
         "at": text("When the backup ended.") | {"format": "date-time"},
         "job": text("The Job that ran the backup."),
@@ -54,12 +48,8 @@ def _status() -> Schema:
         "path": success["path"],
         "messages": count("The number of queue messages in the backup."),
     }
-    return {
-        "type": "object",
-        "description": "The observed state. Only the operator writes it.",
-        "properties": {
-            "observedGeneration": observed_generation,
-            "conditions": conditions,
+    return ready_status(
+        {
             "lastSuccessfulBackup": {"type": "object", "properties": success},
             "lastFailure": {
                 "type": "object",
@@ -72,7 +62,23 @@ def _status() -> Schema:
                 "x-kubernetes-list-type": "atomic",
                 "items": {"type": "object", "properties": previous},
             },
-        },
+        }
+    )
+
+
+def ready_status(properties: Schema) -> Schema:
+    """Return the schema of a status with `properties`, whose only condition is Ready."""
+    conditions = status_schema()["properties"]["conditions"]
+    description = "The spec generation that the operator last observed."
+    generation = {"type": "integer", "format": "int64", "description": description}
+    conditions["items"]["properties"] |= {
+        "type": {"type": "string", "description": "The condition type: Ready."},
+        "observedGeneration": generation,
+    }
+    return {
+        "type": "object",
+        "description": "The observed state. Only the operator writes it.",
+        "properties": {"observedGeneration": generation, "conditions": conditions, **properties},
     }
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
-from hmac import compare_digest
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -23,7 +22,7 @@ from dss.base.errors import Forbidden, Unauthenticated
 from dss.base.limits import NAME_BYTES_MAX
 from dss.config.nodes import TokenSpec
 from dss.config.scopes import Scope
-from dss.config.tokens import ADMIN, CLIENT, VIEWER
+from dss.config.tokens import CLIENT, RANKS, VIEWER
 
 SCHEME: Final = "bearer "
 GUARDED_PREFIX: Final = "/v1"
@@ -31,7 +30,6 @@ NO_TOKENS: Final = "AUTH_TOKENS has no valid token, so this node refuses all req
 _AUTH_HINT: Final = (
     'send "Authorization: Bearer <token>" (the SDK, dss and Locust take it from DSS_TOKEN)'
 )
-_RANKS: Final = {VIEWER: 0, CLIENT: 1, ADMIN: 2}
 _PREFIXES_SHOWN_MAX: Final = 5
 
 
@@ -44,13 +42,14 @@ class Token:
             a function that closes the connection.
     """
 
-    __slots__ = ("connections", "name", "role", "scope", "until", "until_s")
+    __slots__ = ("connections", "name", "role", "scope", "spec", "until", "until_s")
 
     def __init__(self, spec: TokenSpec) -> None:
         self.connections: dict[object, Callable[[], None]] = {}
         self._apply(spec)
 
     def _apply(self, spec: TokenSpec) -> None:
+        self.spec = spec
         self.name = spec.name
         self.role = spec.role
         self.scope = None if spec.allow is None else Scope(spec.allow)
@@ -66,7 +65,7 @@ class Token:
         role, scope = self.role, self.scope
         self._apply(spec)
         keeps_scope = self.scope is None or (scope is not None and self.scope.includes(scope))
-        if _RANKS[self.role] < _RANKS[role] or not keeps_scope:
+        if RANKS[self.role] < RANKS[role] or not keeps_scope:
             self.close_connections("narrowed")
 
     def close_connections(self, reason: str) -> None:
@@ -94,10 +93,10 @@ class Guard:
         previous, self._tokens, self._specs = self._tokens, {}, tuple(specs)
         for spec in specs:
             digest = bytes.fromhex(spec.sha256)
-            token = self._tokens[digest] = (
-                previous.pop(digest) if digest in previous else Token(spec)
-            )
-            token.update(spec)
+            known = previous.pop(digest, None)
+            token = self._tokens[digest] = known or Token(spec)
+            if token.spec != spec:
+                token.update(spec)
         for token in previous.values():
             token.close_connections("removed")
         self.close_expired()
@@ -130,11 +129,8 @@ class Guard:
             raise Unauthenticated(f"the Authorization header is not a bearer token: {_AUTH_HINT}")
         value = authorization[len(SCHEME) :].strip()
         digest = sha256(value.encode("utf-8", "surrogateescape")).digest()
-        found: Token | None = None
-        # Compare all tokens, so that the timing does not reveal which one matched.
-        for known, token in self._tokens.items():
-            if compare_digest(known, digest):
-                found = token
+        # The timing of this lookup depends only on hashes, from which no token can be derived.
+        found = self._tokens.get(digest)
         if found is None:
             raise Unauthenticated("the token is not known here, or not any more")
         return found
@@ -156,7 +152,7 @@ def authorize(token: Token, permission: Permission | None, args: Any, role: str 
         raise Unauthenticated(
             f"the token {token.name!r} expired at {token.until.isoformat()}: use a new one"
         )
-    if _RANKS[token.role] < _RANKS[role]:
+    if RANKS[token.role] < RANKS[role]:
         held = "read-only viewer" if role == CLIENT else token.role
         needed = "a client or admin" if role == CLIENT else "an admin"
         raise Forbidden(

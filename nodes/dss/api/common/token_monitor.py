@@ -35,8 +35,9 @@ class TokenMonitor:
         self.guard = guard
         self._path = path
         self._file = WatchedFile(
-            "AUTH_TOKENS", path, self._reload, on_empty=lambda: guard.replace(()), poll_s=poll_s
-        )
+            "AUTH_TOKENS", path, guard.replace,
+            parse=self._parse, on_empty=lambda: guard.replace(()), poll_s=poll_s,
+        )  # fmt: skip
         self._timer: asyncio.TimerHandle | None = None
         self._is_locked_out = False
         registry.gauge(
@@ -73,9 +74,8 @@ class TokenMonitor:
     def reload_failed(self) -> bool:
         return self._file.is_failing
 
-    def _reload(self, text: str) -> bool:
-        tokens = () if is_empty_list(text) else parse_watched("AUTH_TOKENS", self._path, text)
-        return self.guard.replace(tokens)
+    def _parse(self, text: str) -> object:
+        return () if is_empty_list(text) else parse_watched("AUTH_TOKENS", self._path, text)
 
     def _check_expiry(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(EXPIRY_POLL_S, self._check_expiry)

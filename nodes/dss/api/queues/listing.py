@@ -27,7 +27,7 @@ class ListRequest(msgspec.Struct):
     sort: Literal["name", "ready", "dead", "age"] = "name"
 
 
-class QueueItem(msgspec.Struct):
+class QueueItem(msgspec.Struct, omit_defaults=True):
     """A queue's name, current message counts and main lifetime counters."""
 
     described_by: ClassVar[type] = QueueStats
@@ -59,6 +59,8 @@ class QueueItem(msgspec.Struct):
     """How many of the queue's partitions have no reachable leader."""
     throttled: int
     demand: int
+    managed_by: str = ""
+    """Where the queue's settings are declared. Absent unless they are `managed`."""
 
 
 class QueuePage(msgspec.Struct):
@@ -104,6 +106,7 @@ async def list_queues(service: QueueService, args: ListRequest, caller: Caller) 
                 settings.dead_letter_queue, consumers[name], part.get("oldest_age_ms"),
                 part.get("oldest_ready_age_ms"), part["dead_from_others"],
                 part.get("leaderless_partitions", 0), part["throttled"], part["demand"],
+                managed_by=settings.managed.by if settings.managed else "",
             )
         )  # fmt: skip
     return QueuePage(items, following, len(names))

@@ -229,7 +229,7 @@ def routes(service: QueueService) -> list[Route]:
             status=201, response=QueueDetail, also={200: QueueDetail}, errors=write_errors,
             action=QUEUE_MANAGE,
             summary="Create a queue (201) or replace its settings; omitted ones get their "
-            "defaults, except `ordered`, `fair`, `partitions` and `paused`, which are kept",
+            "defaults, except `ordered`, `fair`, `partitions`, `paused` and managed ones",
         ),
         Route(
             method="PATCH", path=queue, handler=handlers.change, request=QueueSettings,

@@ -31,6 +31,7 @@ from dss.core.queues.commands import (
     DedupId,
     Key,
     LongDelayMs,
+    Managed,
     Message,
     MessageWithOptions,
     Priority,
@@ -285,7 +286,7 @@ class ReceivedMessages(msgspec.Struct):
     """The leased messages. The list is empty if none became ready within `wait_ms`."""
 
 
-class QueueDetail(msgspec.Struct):
+class QueueDetail(msgspec.Struct, omit_defaults=True):
     """A queue's name and current settings."""
 
     described_by: ClassVar[type] = QueueSettings
@@ -310,6 +311,7 @@ class QueueDetail(msgspec.Struct):
     key_rate: Rate | None
     version: int
     """A number that increases with every change of the settings."""
+    managed: Managed | None = None
 
 
 class QueueStats(msgspec.Struct, omit_defaults=True):

@@ -39,14 +39,14 @@ class TargetQueue:
 
     def create(self, settings: QueueSettings) -> RestoreStatus:
         """Create the queue unless it exists, with those `settings` that the cluster allows."""
-        fields = msgspec.to_builtins(settings)
+        fields = msgspec.to_builtins(msgspec.structs.replace(settings, managed=None))
         while (status := self.status()) is None:
             self._retry(partial(self._create, fields))
         return status
 
     def settings(self) -> QueueSettings:
         found = self._retry(partial(self._client.request, "queue", "GET", self._path)).json()
-        known = {name: found[name] for name in QueueSettings.__struct_fields__}
+        known = {name: found[name] for name in QueueSettings.__struct_fields__ if name in found}
         return msgspec.convert(known, QueueSettings)
 
     def add_key_settings(self, saved: dict[str, KeySettings]) -> None:

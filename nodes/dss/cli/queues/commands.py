@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from dss.base.error_text import managed_settings
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.common.http import CliError, Problem
@@ -45,6 +46,9 @@ def create(args: argparse.Namespace) -> int:
     )
     settings = {name: None if value == "" else value for name, value in given.items()}
     result = _create(QueueClient(args), args.queue, settings)
+    managed = result.get("managed", {})
+    if kept := [name for name in settings if name in managed.get("settings", ())]:
+        print(f"warning: {managed_settings(args.queue, managed['by'], kept)}", file=sys.stderr)
     Output(args.json).show(result, f'queue "{args.queue}" is ready')
     return 0
 

@@ -39,7 +39,7 @@ from dss.client.queues.new_messages import (
     listed,
     message_arguments,
 )
-from dss.client.queues.settings import wire_settings
+from dss.client.queues.settings import wire_settings, without_managed
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler
 from dss.client.transport.channel import Channel
@@ -358,7 +358,8 @@ class Queue:
         """
         fields = wire_settings(settings)
         try:
-            await self._call("queue.change", {"settings": fields})
+            stored = await self._call("queue.change", {"settings": fields})
+            without_managed(self.name, stored, fields)
         except OlderNode:
             await older_nodes.change(self._call, fields)
 

@@ -2,7 +2,7 @@
 
 Any process that finds a queue missing creates it with its `queue_settings`. Only a starting worker
 changes an existing queue. A change at run time therefore survives sends, reconnections and the
-replacement of child processes.
+replacement of child processes. Settings that a DSSQueue manages are never changed.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
+from dss.base.error_text import managed_settings
 from dss.base.errors import Conflict, DssError, Forbidden, Invalid, NotFound
 from dss.client.checks import check_seconds
 from dss.client.keywords import QueueKeywords
@@ -81,6 +82,18 @@ def check_queue_settings(declared: Mapping[str, Any] | None) -> dict[str, Any]:
     return {name: wire_settings(settings) for name, settings in declared.items()}
 
 
+def without_managed(
+    queue: str, current: Mapping[str, Any], requested: Mapping[str, Any]
+) -> Mapping[str, Any]:
+    """Return the `requested` settings that are not managed. Warn about the others that differ."""
+    if not (managed := current.get("managed")):
+        return requested
+    names = [name for name in requested if name in managed["settings"]]
+    if kept := [name for name in names if requested[name] != current.get(name)]:
+        _log.warning("%s", managed_settings(queue, managed["by"], kept))
+    return {name: value for name, value in requested.items() if name not in names}
+
+
 async def create_queue(queue: Queue, settings: Mapping[str, Any] | None) -> None:
     """Create or change a queue with its entry of `queue_settings`, or raise Invalid if refused."""
     try:
@@ -101,6 +114,7 @@ async def apply_settings(queue: Queue, settings: Mapping[str, Any]) -> None:
     except NotFound:
         await create_queue(queue, settings)
         return
+    settings = without_managed(queue.name, current, settings)
     if changed := [name for name in settings if current.get(name) != settings[name]]:
         await create_queue(queue, settings)
         changes = [f"{name} from {current.get(name)} to {settings[name]}" for name in changed]

@@ -27,7 +27,7 @@ from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
-from dss.client.queues.settings import apply_settings, create_queue
+from dss.client.queues.settings import apply_settings, create_queue, without_managed
 from dss.client.queues.snooze import snooze_in
 from dss.client.queues.subscription import Request, Subscription
 from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
@@ -182,7 +182,8 @@ class QueueRunner:
             await create_queue(self._queue, self._settings)
             settings = await self._queue.settings()
         needed = max(map(_deliveries_for, self._tasks.values()), default=1)
-        if settings["max_deliveries"] < needed:
+        raised = {"max_deliveries": needed} if settings["max_deliveries"] < needed else {}
+        if without_managed(self._queue.name, settings, raised):
             await self._queue.create(max_deliveries=needed)
             _log.info("queue %r: max_deliveries is %d now, for retries", self._queue.name, needed)
 

@@ -334,10 +334,12 @@ def merge_settings(
     """Return `settings` with the `named` fields taken from `requested`.
 
     If `settings` is None, the queue is new and the other fields get their defaults. The default of
-    `partitions` is its value in `requested`.
+    `partitions` is its value in `requested`. Managed fields change only if `managed` is named.
     """
     known = [name for name in QueueSettings.__struct_fields__ if name in named]
     base = settings or QueueSettings(partitions=requested.partitions)
+    if base.managed and "managed" not in named:
+        known = [name for name in known if name not in base.managed.settings]
     return msgspec.structs.replace(base, **{name: getattr(requested, name) for name in known})
 
 

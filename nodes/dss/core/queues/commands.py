@@ -14,7 +14,13 @@ from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
-from dss.base.levels import FLOW_CONTROL_LEVEL, KEY_CONTROL_LEVEL, PROVISIONAL_LEVEL, TIMERS_LEVEL
+from dss.base.levels import (
+    FLOW_CONTROL_LEVEL,
+    KEY_CONTROL_LEVEL,
+    MANAGED_LEVEL,
+    PROVISIONAL_LEVEL,
+    TIMERS_LEVEL,
+)
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
@@ -85,6 +91,17 @@ class Rate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.burst or max(1, min(default, FLOW_LIMIT_MAX))
 
 
+class Managed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The settings of a queue that a controller, such as the Kubernetes operator, declares."""
+
+    by: Annotated[str, msgspec.Meta(min_length=1, max_length=384)]
+    """Where the settings are declared, such as `DSSQueue shop/mail`."""
+    settings: Annotated[
+        tuple[Annotated[str, msgspec.Meta(max_length=24)], ...], msgspec.Meta(max_length=32)
+    ]
+    """The names of the settings."""
+
+
 class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The user-configurable settings of a queue. Times are in milliseconds."""
 
@@ -102,6 +119,7 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "fair": FLOW_CONTROL_LEVEL,
         "key_max_in_flight": FLOW_CONTROL_LEVEL,
         "key_rate": FLOW_CONTROL_LEVEL,
+        "managed": MANAGED_LEVEL,
     }
     """The cluster feature level that each newer setting requires. A command that uses the setting
     is refused until all nodes support that level.
@@ -159,6 +177,10 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """In a fair queue, the most leased messages of each key, or null for no limit."""
     key_rate: Rate | None = None
     """In a fair queue, the limit on the deliveries of each key, or null for no limit."""
+    managed: Managed | None = None
+    """The settings that keep their values in every request that omits this field, or null for none.
+    Such a request still succeeds, so that a worker with other settings can start.
+    """
 
     @property
     def limits_concurrency(self) -> bool:

@@ -15,12 +15,8 @@ from dss.deploy.kube.names import Object
 from dss.deploy.kube.policies import OPERATOR_LABELS
 
 CRD: Final = f"{PLURAL}.{GROUP}"
-BACKUP_CRD: Final = f"{backup_crd.PLURAL}.{GROUP}"
-"""The name of the DSSBackup CRD.
-
-Like the DSSCluster CRD, it is protected from deletion, so that scheduled backups continue after the
-operator is uninstalled.
-"""
+PLURALS: Final = (PLURAL, backup_crd.PLURAL, "dssqueues", "dssusers")
+"""All of DSS's CRDs. Backups, queues and the users' Secrets must outlive the operator too."""
 MANIFEST_POLICY: Final = f"keep-{CRD}.once"
 """The name of the CRD-protecting admission policy that ships in the manifests."""
 OPERATOR_POLICY: Final = f"keep-{CRD}"
@@ -42,11 +38,12 @@ def protection_objects(name: str) -> list[Object]:
     """Return an admission policy that blocks deletion of DSS's CRDs, and the policy's binding."""
     rule = {
         "apiGroups": ["apiextensions.k8s.io"], "apiVersions": ["*"], "operations": ["DELETE"],
-        "resources": ["customresourcedefinitions"], "resourceNames": [CRD, BACKUP_CRD],
+        "resources": ["customresourcedefinitions"],
+        "resourceNames": [f"{plural}.{GROUP}" for plural in PLURALS],
     }  # fmt: skip
     message = (
-        "deleting this CRD would delete every DSSCluster or DSSBackup in all namespaces, with "
-        f"their pods. To delete it anyway, first run: {UNPROTECT_COMMAND}"
+        "deleting this CRD would delete every DSSCluster, DSSBackup, DSSQueue or DSSUser in all "
+        f"namespaces. To delete it anyway, first run: {UNPROTECT_COMMAND}"
     )
     policy = {
         "failurePolicy": "Fail",

@@ -45,6 +45,12 @@ GRANTS: Final = (
     Grant("dss.io", "dssclusters/status", ("patch",), "report a cluster's status"),
     Grant("dss.io", "dssbackups", ("list", "patch"), "read backups; annotate their last result"),
     Grant("dss.io", "dssbackups/status", ("patch",), "report backup results"),
+    Grant("dss.io", "dssqueues", ("list", "patch"), "read queues; set their finalizer"),
+    Grant("dss.io", "dssqueues/status", ("patch",), "report a queue's status"),
+    Grant("dss.io", "dssusers", ("list",), "read users"),
+    Grant("dss.io", "dssusers/status", ("patch",), "report a user's status"),
+    Grant("apps", "deployments", ("patch",), "restart the users of a DSSUser's changed Secret"),
+    Grant("apps", "daemonsets", ("patch",), "restart the users of a DSSUser's changed Secret"),
     Grant("batch", "jobs", _DELETABLE_VERBS, "run backups; adopt orphans; delete stuck ones"),
     Grant(
         "batch", "cronjobs", ("get", "create", "patch", "delete"),

@@ -64,6 +64,8 @@ def render_secrets(
         names = [name for name, role in TOKENS.items() if viewer or role != VIEWER]
         values["tokens"] = {name: existing_or_new("tokens", name) for name in names}
         values["auth"] = {"tokens.json": tokens_file(values["tokens"], extra_tokens)}
+        if rotation := existing.get(f"{ref.name}-tokens", {}).get(ROTATION):
+            values["tokens"][ROTATION] = rotation
     if cluster.redis.enabled:
         password = existing_or_new("redis", "password")
         values["redis"] = {"password": password} | memory_urls(ref, password)
@@ -105,8 +107,10 @@ def _cluster_secret(
 def tokens_file(tokens: Mapping[str, str], extra_tokens: Sequence[TokenSpec] = ()) -> str:
     """Return the content of AUTH_TOKENS_FILE. It has only hashes, so nodes cannot leak tokens."""
     own = [TokenSpec(name, sha256_of(value), TOKENS[name]) for name, value in tokens.items()]
-    taken = {token.sha256 for token in own}  # nodes reject a list with duplicate tokens
-    return json.dumps(msgspec.to_builtins(own + [t for t in extra_tokens if t.sha256 not in taken]))
+    unique: dict[str, TokenSpec] = {}  # nodes reject a list with a duplicate token or name
+    for token in (*own, *{each.name: each for each in extra_tokens}.values()):
+        unique.setdefault(token.sha256, token)
+    return json.dumps(msgspec.to_builtins(list(unique.values())))
 
 
 def sha256_of(token: str) -> str:

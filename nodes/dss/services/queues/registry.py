@@ -11,11 +11,13 @@ lookup cannot detect an outdated definition, so a change or deletion waits for t
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import msgspec
 
+from dss.base.error_text import managed_settings
 from dss.base.errors import Conflict, Invalid, RemoteError, Unavailable
 from dss.base.levels import KEY_CONTROL_LEVEL
 from dss.core.machine import Result
@@ -39,11 +41,13 @@ from dss.transport.rpc import Method
 
 CATCH_UP: Final = Method[int, None]("queue.catch_up", round(CATCH_UP_S * 1_000))
 """The RPC that returns once a queue node's copy of the metadata has reached the given version."""
-PRESERVED_SETTINGS: Final = ("ordered", "fair", "partitions", "paused")
+PRESERVED_SETTINGS: Final = ("ordered", "fair", "partitions", "paused", "managed")
 """The settings that `put` preserves unless the caller sets them explicitly. `ordered` and
 `partitions` cannot change, and an application that declares its queue at startup must not resume a
 paused queue or key.
 """
+
+_log = logging.getLogger("dss.queues")
 
 
 class Registry:
@@ -137,6 +141,8 @@ class Registry:
             raise Invalid(body["message"])
         _checked(status, body)
         entry = as_kind(QueueEntry, body["queue"])
+        if isinstance(command, ChangeQueue):
+            _report_managed(command, entry.settings)
         await self._configure(entry)
         if not body["created"] and entry != previous:
             await self._wait_for_peers(entry.version)
@@ -287,6 +293,18 @@ class Registry:
         """
         await self._view.refresh()
         return sorted(self._view.queues.values(), key=lambda entry: entry.name)
+
+
+def _report_managed(command: ChangeQueue, stored: QueueSettings) -> None:
+    """Log the requested values that were not stored, because their settings are managed."""
+    if (managed := stored.managed) is None or "managed" in command.named:
+        return
+    names = [name for name in command.named if name in managed.settings]
+    if kept := [name for name in names if getattr(command.settings, name) != getattr(stored, name)]:
+        message = managed_settings(command.name, managed.by, kept)
+        if command.named == ("paused",):  # The caller would believe that deliveries have stopped.
+            raise Conflict("managed", message)
+        _log.warning("%s", message)
 
 
 def _checked(status: int, body: Any) -> Any:

@@ -62,7 +62,7 @@ def test_saves_that_truncate_or_remove_the_file_first__never_count_as_emptying_i
 
     def poll(times):
         for _ in range(times):
-            watched._apply(watched._read())
+            run(watched._apply(watched._read()))
 
     for begin_save in (lambda: path.write_text(""), path.unlink, path.unlink):
         path.write_text(GOOD)

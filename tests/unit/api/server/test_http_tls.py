@@ -14,6 +14,7 @@ from waiting import run
 from dss.api.common.plaintext import PlaintextClients
 from dss.api.server import connections
 from dss.api.server.app import build_app, serve
+from dss.base.errors import Invalid
 from dss.base.trust import client_context
 from dss.cli.main import main
 from dss.config.nodes import NodeSpec
@@ -73,6 +74,23 @@ def test_certificate_has_expired__status_and_console_say_so(directory, capsys):
             http = await stack.enter_async_context(aiohttp.ClientSession(good.url))
             response = await http.get("/ui/api/nodes/cache-2/v1/node", ssl=client_context())
             assert "certificate has expired" in (await response.json())["detail"]
+
+    run(scenario())
+
+
+def test_ca_given_as_text__is_trusted_unless_a_file_is_set(directory, monkeypatch):
+    monkeypatch.setenv("DSS_CA_PEM", "ca.crt")
+    assert client_context() is not None
+    monkeypatch.delenv("DSS_CA_FILE")
+    with pytest.raises(Invalid, match="DSS_CA_PEM has no PEM certificate"):
+        client_context()
+    monkeypatch.setenv("DSS_CA_PEM", directory.bundle.read_text())
+
+    async def scenario():
+        async with AsyncExitStack() as stack:
+            node = await start(stack, directory, "cache-1", [])
+            http = await stack.enter_async_context(aiohttp.ClientSession(node.url))
+            assert (await http.get("/healthz", ssl=client_context())).ok
 
     run(scenario())
 

@@ -30,6 +30,7 @@ from dss.core.metadata.commands import (
     Sync,
 )
 from dss.core.metadata.machine import MetaMachine
+from dss.core.queues.commands import Managed
 
 
 def apply(machine: MetaMachine, *commands: Any) -> list[tuple[int, Any]]:
@@ -147,6 +148,24 @@ def test_change_queue__updates_only_named_settings_and_creates_a_missing_queue()
     assert entry.settings == QueueSettings(5, 3, 8)
     [(status, body)] = apply(machine, ChangeQueue("jobs", wanted), one)[:1]
     assert (status, body["created"], body["queue"]) == (200, False, entry), "nothing to change"
+
+
+def test_random_changes_with_restores__only_the_manager_changes_a_managed_setting() -> None:
+    rng, machine, names = random.Random(3), MetaMachine(), ("visibility_ms", "max_length")
+    apply(machine, PutQueue("jobs"))
+    for value in range(1, 300):
+        managed = rng.choice([None, Managed("resource", names[:1]), Managed("resource", names)])
+        named = tuple(rng.sample([*names, "managed"], rng.randint(0, 3)))
+        wanted = QueueSettings(visibility_ms=value, max_length=value, managed=managed)
+        before = machine.queues["jobs"].settings.managed
+        kept = before.settings if before and "managed" not in named else ()
+        assert apply(machine, ChangeQueue("jobs", wanted, named))[0][0] == 200
+        machine.restore(machine.snapshot())
+        after = machine.queues["jobs"].settings
+        assert {n for n in names if getattr(after, n) == value} == {*named} - {*kept, "managed"}
+        assert after.managed == (managed if "managed" in named else before)
+    command = ChangeQueue("jobs", QueueSettings(managed=Managed("resource", ())))
+    assert machine.codec.level_of(command) == 6
 
 
 def test_deleted_and_recreated__higher_incarnation() -> None:

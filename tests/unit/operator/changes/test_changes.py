@@ -413,7 +413,7 @@ async def test_invalid_token_values__reported_and_the_valid_ones_are_used():
     await lab.converge()
     tokens, faults = parse_tokens(lab.nodes.mounted)
     assert (faults, tokens[1].role, tokens[3].role) == ([], "client", "admin")
-    for part in ("Secret typo", "short of Secret apps", "lines of Secret apps", "at most 48"):
+    for part in ("Secret typo", "short of Secret apps", "lines of Secret apps", "limited to 96"):
         assert part in lab.message("Degraded")
     assert "token-of" not in lab.message("Degraded")
 

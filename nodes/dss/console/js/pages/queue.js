@@ -202,6 +202,7 @@ function Summary({ queue: { name, route, settings, stats, consumers, history } }
   const missing = consumers.missing_nodes;
   const target = settings.dead_letter_queue;
   const facts = [
+    ["Managed by", settings.managed?.by],
     ["Visibility timeout", duration(settings.visibility_ms)],
     ["Delivery attempts", settings.max_deliveries],
     ["Maximum length", number(settings.max_length)],

@@ -1,0 +1,1 @@
+"""Reconciles DSSQueues and DSSUsers, the resources with which teams use a cluster."""

@@ -1,0 +1,136 @@
+"""DSSQueues: settings, adoption, drift, conflicts and deletion."""
+
+import pytest
+from changes_lab import PAIRED, scenario
+from operator_lab import NS
+from resources_lab import resources_lab
+
+from dss.core.queues.commands import Rate
+
+QUEUES = "dssqueues"
+LIMITED = {"rate": {"count": 600, "perMs": 60_000}}
+RATE = Rate(600, 60_000)
+
+
+def start_deletion(lab, name, namespace=NS):
+    lab.set_metadata(QUEUES, name, namespace, deletionTimestamp="2026-01-01T00:00:00Z")
+
+
+def finalizers(lab, name, namespace=NS):
+    return lab.api.get(QUEUES, name, namespace)["metadata"].get("finalizers")
+
+
+@scenario
+async def test_existing_queue__is_adopted_kept_from_workers_and_released():
+    lab = await resources_lab()
+    lab.queues.patch("shop/mail", max_length=5, max_deliveries=50, ordered=True)
+    lab.declare(QUEUES, "mail", queueName="shop/mail", settings=LIMITED)
+    await lab.steps(1)
+    assert "maxLength from 5 to" in lab.event_messages("Adopted")[0]
+    assert lab.api.get(QUEUES, "mail")["status"]["limits"] == "600/60s"
+    lab.queues.patch("shop/mail", rate=None, max_in_flight=1, paused=True)
+    writes = lab.queues.writes
+    lab.api.forget_calls()
+    await lab.steps(2, every_s=40)
+    assert (lab.queues.writes, lab.api.writes, finalizers(lab, "mail")) == (writes, [], None)
+    lab.api.remove(QUEUES, "mail")
+    lab.process()
+    await lab.steps(2)
+    kept = lab.queues.settings("shop/mail")
+    assert (kept.managed, kept.rate, kept.max_in_flight) == (None, RATE, None)
+    assert (kept.paused, kept.max_deliveries, kept.ordered) == (True, 50, True)
+
+
+@scenario
+async def test_spec_edited__removed_settings_are_reset_and_immutable_ones_refused():
+    lab = await resources_lab()
+    lab.declare(QUEUES, "mail", settings=LIMITED | {"paused": True})
+    await lab.steps(1)
+    lab.change(QUEUES, "mail", settings={"ordered": True})
+    await lab.steps(1)
+    assert "cannot be changed" in lab.ready(QUEUES, "mail").message
+    lab.change(QUEUES, "mail", settings={})
+    await lab.steps(1)
+    assert (lab.queues.settings("mail").rate, lab.queues.settings("mail").paused) == (None, False)
+    assert lab.event_messages("DriftCorrected") == []
+
+
+@scenario
+async def test_drift_on_older_nodes__is_corrected_with_a_warning():
+    lab = await resources_lab(image=PAIRED)
+    lab.declare(QUEUES, "mail", settings=LIMITED)
+    await lab.steps(2)
+    for drift in (lambda: lab.queues.patch("mail", rate=None), lab.queues.machine.queues.clear):
+        drift()
+        await lab.steps(3)
+        assert lab.queues.settings("mail").rate == RATE
+    assert len(lab.event_messages("DriftCorrected")) == 2
+
+
+@scenario
+async def test_two_resources__the_first_wins_and_only_the_last_deletes_the_queue():
+    lab = await resources_lab()
+    lab.declare(QUEUES, "mail", settings=LIMITED, reclaim="Delete")
+    await lab.steps(1)
+    lab.declare(QUEUES, "copy", queueName="mail", reclaim="Delete")
+    await lab.steps(1)
+    assert "DSSQueue ns/mail already manages" in lab.ready(QUEUES, "copy").message
+    assert (lab.queues.settings("mail").rate, finalizers(lab, "copy")) == (RATE, None)
+    start_deletion(lab, "mail")
+    await lab.steps(1)
+    assert (lab.queues.settings("mail").rate, finalizers(lab, "mail")) == (RATE, [])
+    lab.api.remove(QUEUES, "mail")
+    await lab.steps(1)
+    assert lab.queues.settings("mail").rate is None
+    start_deletion(lab, "copy")
+    await lab.steps(1)
+    assert (lab.queues.machine.queues, finalizers(lab, "copy")) == ({}, [])
+
+
+@pytest.mark.parametrize("remedy", ["retain", "delete the cluster"])
+@scenario
+async def test_deletion_during_an_outage__waits_only_while_it_can_succeed(remedy):
+    lab = await resources_lab()
+    lab.declare(QUEUES, "mail", reclaim="Delete")
+    await lab.steps(1)
+    lab.queues.is_down = True
+    start_deletion(lab, "mail")
+    await lab.steps(1)
+    assert "set spec.reclaim to Retain" in lab.ready(QUEUES, "mail").message
+    assert finalizers(lab, "mail")
+    if remedy == "retain":
+        lab.change(QUEUES, "mail", reclaim="Retain")
+    else:
+        lab.api.remove("dssclusters", "demo")
+        await lab.reconcile()
+    await lab.poll()
+    assert finalizers(lab, "mail") == []
+
+
+@scenario
+async def test_other_namespace__reaches_only_its_prefixes_while_it_is_admitted():
+    lab = await resources_lab(auth={"namespaces": [{"name": "team", "prefixes": ["team-"]}]})
+    lab.declare(QUEUES, "mail", "team")
+    lab.declare(QUEUES, "team-a", "stranger")
+    lab.declare(QUEUES, "team-a", "team", reclaim="Delete")
+    lab.declare(QUEUES, "team-b", "team", settings={"deadLetterQueue": "mail"})
+    await lab.steps(1)
+    assert (list(lab.queues.machine.queues), lab.api.reasons().count("Forbidden")) == (
+        ["team-a"],
+        3,
+    )
+    lab.want(auth={})
+    await lab.steps(1)
+    start_deletion(lab, "team-a", "team")
+    await lab.steps(1)
+    assert (lab.queues.settings("team-a").managed, finalizers(lab, "team-a", "team")) == (None, [])
+
+
+@scenario
+async def test_queue_and_user_applied_together__the_secret_waits_for_the_queue():
+    lab = await resources_lab()
+    lab.declare(QUEUES, "mail", settings={"ordered": True})
+    lab.declare("dssusers", "shop")
+    for lab.queues.is_down in (True, False):
+        await lab.steps()
+        assert lab.api.has("secrets", "shop") != lab.queues.is_down
