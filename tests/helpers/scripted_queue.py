@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from functools import partialmethod
+from unittest.mock import Mock
 
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
@@ -13,7 +14,7 @@ from dss.client.transport.installation import Installation
 
 def message(receipt, **fields):
     defaults = dict.fromkeys(Message.__struct_fields__) | {"tries": 1, "deliveries": 1, "token": 1}
-    return Message(**defaults | {"id": f"id-{receipt}", "receipt": receipt} | fields)
+    return Message(**defaults | {"id": f"id-{receipt}", "receipt": receipt, "headers": {}} | fields)
 
 
 class ScriptedQueue:
@@ -29,6 +30,7 @@ class ScriptedQueue:
     def __init__(self, name="jobs"):
         self.name, self.ready, self.delay_s = name, [], 0
         self._installation = Installation()
+        self._channel, self.heartbeats = Mock(), []
         self.errors, self.requests, self.options = {}, defaultdict(list), {}
 
     async def receive(self, max, **options):
@@ -36,6 +38,10 @@ class ScriptedQueue:
 
     async def _receive(self, args, wait, visibility):
         return await self._take("provisional", args)
+
+    async def _call(self, op, args):
+        self.heartbeats.append(args)
+        return {"interrupt": []}
 
     async def _take(self, op, options):
         await self._settle(op, [""], **options)

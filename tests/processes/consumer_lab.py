@@ -48,7 +48,7 @@ class Site:
     def _start(self, role, lease_s, env=None, **pipes):
         env = self._env | {"LEASE": str(lease_s)} | (env or {})
         code = f"import consumer_site; consumer_site.main({role!r})"
-        if role == "work" and self.kind == "celery-gevent":
+        if role == "work" and self.kind.endswith("-gevent"):
             code = f"from gevent import monkey; monkey.patch_all(); {code}"
         process = subprocess.Popen(
             [sys.executable, "-c", code], cwd=self.folder, env=env,

@@ -4,6 +4,7 @@
 command per line of stdin. The environment names the kind, the queue and the attempts per task.
 """
 
+import copy
 import ctypes
 import json
 import os
@@ -11,7 +12,7 @@ import signal
 import sys
 import time
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, reduce
 from pathlib import Path
 
 from dss.client import Snooze, TaskFailed, Worker, sync
@@ -36,6 +37,10 @@ def job(name):
         os.killpg(0, signal.SIGKILL)
     if name.startswith("frozen"):
         ctypes.PyDLL(None).sleep(8)  # It holds the GIL.
+    if name == "stuck":
+        ctypes.PyDLL(None).sleep(600)
+    if name == "broken":  # The error has hundreds of library frames.
+        copy.deepcopy(reduce(lambda inner, _: [inner], range(2_000)))
     if name.startswith("slow"):
         time.sleep(0.4)
     if name == "retried" and is_first:
@@ -128,6 +133,7 @@ class DjangoTasks(Native):
 
         options = {"concurrency": SLOTS, "retries": ATTEMPTS - 1, "queue_settings": SETTINGS}
         options["grace"] = 600
+        options |= {"processes": 1} if KIND == "django-processes" else {}
         backend = {"BACKEND": "dss.django_tasks.DssBackend", "QUEUES": QUEUES, "OPTIONS": options}
         settings.configure(USE_TZ=True, TASKS={"default": backend})
         django.setup()
@@ -209,6 +215,8 @@ class Celery:
         acks_late = not KIND.endswith("-early")
         self.app = celery.Celery(broker=f"dss:///{QUEUE.partition('/')[0]}", backend="dss://")
         self.app.conf.update(broker_transport="dss.celery:Transport", task_acks_late=acks_late)
+        if KIND.endswith("-rejecting"):
+            self.app.conf.task_acks_on_failure_or_timeout = False
         self.app.conf.broker_transport_options = {"queue_settings": SETTINGS}
         self.app.conf.worker_soft_shutdown_timeout = 600
         self.task = self.app.task(

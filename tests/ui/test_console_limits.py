@@ -60,13 +60,13 @@ def test_waiting_messages__say_why(console, new_queue):
     queue.send("later", delay=7_000)
     console.open("queues/reasons?tab=messages")
     reasons = console.card("Messages").locator("small")
-    expect(reasons.first).to_have_text("No consumer")
+    expect(reasons.first).to_have_text("no worker is connected")
     queue.ack(queue.receive()[0])
     queue.send("b", key="b")
-    others = ["After an earlier message", "in 1 h"]
-    expect(reasons).to_contain_text(["Rate limit per key", *others, "No free consumer"])
+    others = ["an earlier message", "in 1 h"]
+    expect(reasons).to_contain_text(["key's rate limit", *others, "no worker has received it"])
     queue.pause()
-    expect(reasons).to_contain_text(["The queue is paused", *others, "The queue is paused"])
+    expect(reasons).to_contain_text(["the queue is paused", *others, "the queue is paused"])
 
 
 def test_old_limited_backlogs__are_problems_only_if_the_consumers_cause_them(console, new_queue):

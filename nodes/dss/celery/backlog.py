@@ -51,6 +51,7 @@ class Backlog:
 
     def __init__(self, consumer: Any, is_stopping: Callable[[], bool]) -> None:
         self.app = consumer.app
+        self.pool = consumer.pool
         self._consumer = consumer
         self.is_stopping = is_stopping
         self._pid = os.getpid()
@@ -71,10 +72,13 @@ class Backlog:
 
     def free_slots(self) -> int:
         """Return the size of the worker's pool, minus the tasks that run or wait for the pool."""
-        pool = self._consumer.pool
+        return self.pool_size() - len(reserved_requests)
+
+    def pool_size(self) -> int:
+        pool = self.pool
         size = pool._pool.size if pool.is_green else pool.num_processes
         autoscaler = getattr(self._consumer.controller, "autoscaler", None)
-        return int(autoscaler.max_concurrency if autoscaler else size) - len(reserved_requests)
+        return int(autoscaler.max_concurrency if autoscaler else size)
 
     def write(self, task_id: str, work: Callable[[], object]) -> None:
         """Execute `work` now or after the outage, before the task is acknowledged."""

@@ -1,4 +1,4 @@
-"""Stores results in a worker that receives a cancellation's notice (base/celery_results.py)."""
+"""Stores the results of cancelled tasks. A waiting task has a notice (base/celery_results.py)."""
 
 from __future__ import annotations
 
@@ -38,6 +38,20 @@ def record(notice: Message, settle: Callable[[Outcome], None]) -> None:
     backlog.write(task_id, store)
     if not backlog.hold(task_id, lambda: settle(outcome)):
         settle(outcome)
+
+
+def revoke_running(request: Any) -> None:
+    """Mark an interrupted task and its successors as revoked, and acknowledge the task."""
+    context = request._context
+
+    def store() -> None:
+        for task_id, name in _tasks_in([context.callbacks, context.chain]):
+            _revoke(request.app, name, task_id, request.reply_to)
+
+    if (backlog := Backlog.current()) is not None:
+        backlog.write(request.id, store)
+    request._on_ack = request.message.ack_log_error  # The main loop may have stopped.
+    request._announce_revoked("cancelled", True, None, False)
 
 
 def _revoke(app: Any, name: str, task_id: str, reply_to: str | None) -> bool:

@@ -27,6 +27,7 @@ from dss.base.errors import DssError, NotFound
 from dss.base.limits import QUEUE_EXPIRES_MS_MIN
 from dss.base.names import is_direct_queue
 from dss.celery import at_exit, cancellations, final_results, ignored_options
+from dss.celery.backlog import Backlog
 from dss.celery.bindings import Binding
 from dss.celery.envelope import Envelope, encode, message_ttl
 from dss.celery.inbox import Consumer, Delivery, Outcome, Window
@@ -421,6 +422,11 @@ class Channel(base.StdChannel):  # type: ignore[misc]
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         """Make a message a dead letter, or `requeue` it, which uses up a delivery attempt."""
+        delivery, worker = self._unacknowledged.get(delivery_tag), Backlog.current()
+        if delivery and worker and delivery.consumer.runs_tasks and not delivery.reason:
+            name = delivery.envelope.headers.get("task")
+            if isinstance(name, str) and name not in worker.app.tasks:
+                delivery.reason = f"unknown task {name!r:.100}: the Celery worker rejected it"
         self._settle(delivery_tag, "nack" if requeue else "reject")
 
     def basic_recover(self, requeue: bool = True) -> None:

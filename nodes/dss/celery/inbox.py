@@ -30,7 +30,9 @@ from functools import partial
 from typing import Final, Literal
 
 from dss.base.celery_results import NOTICE_HEADER
+from dss.base.client_identity import default_name
 from dss.base.errors import DssError
+from dss.celery import activity
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import Envelope, decode
 from dss.celery.large_messages import LOST_REASON, RETRY_S, LargeMessages
@@ -43,6 +45,7 @@ from dss.client.queues.messages import Message
 from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription
+from dss.client.worker.reports import Reporter
 
 READY_MAX: Final = 256
 """The most messages that wait for Celery's thread, whatever the prefetch limit."""
@@ -99,6 +102,10 @@ class Delivery:
     revoked: bool = False
     reason: str = ""
     """The reason for the dead letter, if it is known."""
+    traceback: str = ""
+    has_ended: bool = False
+    is_cancelled: bool = False
+    """True if a user has cancelled the task while it ran (activity.py)."""
 
 
 class Inbox:
@@ -217,7 +224,9 @@ class Inbox:
                 self._undelivered.discard(message.receipt)
                 releases[subscription].append(message)
             else:
-                subscription.fail(outcome, message, reason=delivery.reason or _REASONS[outcome])
+                reason, stack = delivery.reason or _REASONS[outcome], delivery.traceback
+                report = Reporter(default_name()).report(stack) if stack else None
+                subscription.fail(outcome, message, reason=reason, report=report)
         for subscription, messages in releases.items():
             subscription.release(*messages)
         self._notify()
@@ -243,6 +252,9 @@ class Inbox:
         if consumer.runs_tasks and self._worker is None:
             self._worker = Backlog.current()
             self._drain_if_stopping()
+        if consumer.runs_tasks and self._worker is not None:
+            subscription = self._subscription_of(consumer)
+            subscription.heartbeats.start(partial(activity.sample, self._worker, subscription))
 
     def _drain_if_stopping(self) -> None:
         if self._worker is not None and self._worker.is_stopping():
@@ -267,6 +279,8 @@ class Inbox:
             consumer.window.passed_over.remove(consumer)
         if subscription := self._subscriptions.get((consumer.queue, consumer.runs_tasks)):
             subscription.stop_receiving()
+            if self._worker is None or not self._worker.is_stopping():
+                subscription.spawn(subscription.heartbeats.end())
         self._release_ready(lambda other: other is consumer)
 
     def _release_ready(self, is_selected: Callable[[Consumer], bool]) -> None:

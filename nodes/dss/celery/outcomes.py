@@ -6,9 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
+from celery.exceptions import TimeLimitExceeded
 from celery.worker import state
 
-from dss.celery import keys
+from dss.celery import activity, cancellations, keys
 from dss.celery.backlog import Backlog
 from dss.celery.outages import Abandoned, Waiter, bound, waiter
 from dss.celery.worker import ACKNOWLEDGED_GRACE_S
@@ -29,7 +30,9 @@ def report(request: Any, outcome: Any) -> None:
     """Pass the result of `run_task` to Celery, in the worker's main process."""
     message = request.message
     subscription = message.delivery.subscription
-    if isinstance(outcome, Snooze):
+    if activity.finish(request, _failure_of(outcome)):
+        cancellations.revoke_running(request)
+    elif isinstance(outcome, Snooze):
         _snooze(request, outcome)
     else:
         if not request.acknowledged and (subscription.limits or _is_stopping()):
@@ -37,6 +40,29 @@ def report(request: Any, outcome: Any) -> None:
             request._on_ack, request._on_reject = message.ack_log_error, message.reject_log_error
         request.on_success(outcome)
     subscription.wake()
+
+
+def _failure_of(outcome: Any) -> Any:
+    if not isinstance(outcome, tuple):
+        return outcome
+    has_failed, value, runtime_s = outcome
+    if has_failed:
+        return value
+    return SystemExit("its greenlet was killed") if runtime_s is None else None
+
+
+def report_error(request: Any, failure: Any) -> None:
+    """Handle the loss of a task's child process."""
+    if activity.finish(request, failure):
+        cancellations.revoke_running(request)
+    else:
+        request.on_failure(failure)
+
+
+def report_timeout(request: Any, soft: bool, timeout: float) -> None:
+    if not soft:
+        activity.finish(request, TimeLimitExceeded(timeout))
+    request.on_timeout(soft, timeout)
 
 
 def _snooze(request: Any, snooze: Snooze) -> None:

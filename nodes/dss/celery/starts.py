@@ -76,6 +76,8 @@ class _Guard:
         delivery = request.message.delivery
         target = partial(outcomes.run_task, KEY_HEADER in request.request_dict, target)
         options["callback"] = partial(outcomes.report, request)
+        options["error_callback"] = partial(outcomes.report_error, request)
+        options["timeout_callback"] = partial(outcomes.report_timeout, request)
         if delivery.subscription.is_exhausted(delivery.message):
             _dead_letter(request)
         elif self._pool_waits:

@@ -50,6 +50,7 @@ def worker(alias: str = "default") -> Worker:
         queues=sorted(backend.queues) or None,
         **backend.options_named(WORKER_OPTIONS),
     )
+    made._framework = "django"
     registered = {}
     for path, task in imported_tasks().items():
         options = backend.task_options(task)

@@ -40,6 +40,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import check_unknown_retries
+from dss.client.queues.heartbeat import Sample
 from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, retry_during_outage
 from dss.client.queues.queue import Queue
 from dss.client.queues.settings import (
@@ -52,6 +53,7 @@ from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze, snooze_in
 from dss.client.queues.subscription import Subscription
 from dss.client.queues.task_options import UniqueSend, id_text, unique_id_text
+from dss.dramatiq import activity
 from dss.dramatiq.consumer import DssConsumer, Received, Redelivery
 
 UNFINISHED_STATES: Final = ("ready", "leased", "delayed", "behind")
@@ -119,6 +121,7 @@ class DssBroker(Broker):
         """
         self._workers: set[Worker] = set()
         """The workers that have booted, and are not stopping."""
+        self._threads = 1
         self._prefix = "" if namespace is None else prefix_of(namespace)
         self._lease = lease_seconds(lease)
         self._unknown_retries = check_unknown_retries(unknown_retries)
@@ -147,6 +150,8 @@ class DssBroker(Broker):
             if signal == "process_message":
                 self._start(args[0])
                 return
+            if signal in ("ack", "nack"):
+                activity.finish(args[0])
         if signal == "worker_shutdown":
             self._workers.discard(args[0])
             if not self._workers:
@@ -161,6 +166,8 @@ class DssBroker(Broker):
         try:
             super().emit_before("process_message", message)
             is_skipped = message.failed
+            if not is_skipped:
+                activity.begin(message, self.get_actor(message.actor_name))
         finally:
             if is_skipped:
                 message.consumer.skip(message)
@@ -168,10 +175,14 @@ class DssBroker(Broker):
     async def _drain(self, _: Client) -> None:
         self._slots.drain()
 
+    async def _end_heartbeats(self, _: Client) -> None:
+        await asyncio.gather(*[one.heartbeats.end() for one in self._subscriptions.values()])
+
     def _on_worker_boot(self, worker: Worker) -> None:
         """Apply `queue_settings`. An error here ends the worker, whereas `consume` is retried."""
         logging.getLogger("dramatiq.worker.WorkerThread").addFilter(_is_no_snooze)
         self._workers.add(worker)
+        self._threads = sum(one.worker_threads for one in self._workers)
         self._slots.is_draining = False
         self._applied.clear()
         for name in self._queue_settings:
@@ -196,6 +207,8 @@ class DssBroker(Broker):
         message, to keep it from being acknowledged.
         """
         if signal == "worker_shutdown":
+            if not self._workers:
+                self.client.run(self._end_heartbeats)
             self._slots.is_draining = False
         outer = getattr(self._thread, "finishing", None)
         if args and isinstance(args[0], Received):
@@ -375,15 +388,25 @@ class DssBroker(Broker):
             await queue.settings()  # If this raises NotFound, `ask` creates the queue.
             return Subscription(Leases(queue, self._lease), self._slots)
 
+        async def report(_: Client) -> None:
+            subscription = self._subscriptions[queue_name]
+            subscription.heartbeats.start(partial(self._sample, subscription))
+
         self._apply_settings(queue_name)
         if queue_name not in self._subscriptions:
             self._subscriptions[queue_name] = self.ask(queue_name, subscribe)
+        self.client.run(report)
         return DssConsumer(
             self, partial(self.ask, queue_name), self._subscriptions[queue_name],
             self._running[queue_name], prefetch=prefetch, timeout_s=timeout / 1_000,
             unknown_retries=self._unknown_retries, queue_name=queue_name,
             apply_settings=partial(self._apply_settings, queue_name),
         )  # fmt: skip
+
+    def _sample(self, subscription: Subscription) -> Sample:
+        used = sum(map(len, self._running.copy().values()))
+        running = activity.running(subscription.heartbeats)
+        return Sample("dramatiq", self._threads, used, self._slots.is_draining, running)
 
     def _free_threads(self) -> int:
         """Count the idle threads. A consumer without a worker has only its prefetch limit."""

@@ -23,6 +23,7 @@ from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription, exhausted_reason
+from dss.client.worker.reports import Reporter
 from dss.dramatiq.acks import BACKLOG_LINGER_S, LINGER_S, SHARED_WAIT_S, AckBatch
 
 Run = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
@@ -54,6 +55,7 @@ class Received(MessageProxy):
         """True if the lease ended before an actor started. The middleware must not see it."""
         self.retried = False
         """True if a retry was sent as a new message, so this failed message may be acknowledged."""
+        self.is_cancelled = False
         self.redelivery: Redelivery | None = None
         self.snooze: Snooze | None = None
         self.rejection = ""
@@ -88,6 +90,7 @@ class DssConsumer(Consumer):
         self._run = run
         self._subscription = subscription
         self._leases = subscription.leases
+        self.heartbeats = subscription.heartbeats
         self._queue = self._leases.queue
         self._queue_name = queue_name
         """Dramatiq's name for the queue, which lacks the namespace."""
@@ -206,7 +209,7 @@ class DssConsumer(Consumer):
         """
         if message.actor_name in self._broker.actors:
             return False
-        reason = f"ActorNotFound: {message.actor_name}"
+        reason = f"unknown task {message.actor_name!r:.100}"
         if self._run(
             lambda _: defer(self._leases, message.received, reason, self._unknown_retries)
         ):
@@ -307,10 +310,15 @@ class DssConsumer(Consumer):
         """Make the message a dead letter. Ignore one that was not received from a DSS queue."""
         if not hasattr(message, "received"):
             return
+        if message.is_cancelled:
+            self.ack(message)
+            return
         error = message._exception
+        is_skipped = isinstance(error, SkipMessage)  # The actor has not run in this process.
+        report = None if is_skipped else Reporter("dramatiq").report(error)
         reasons = [message.rejection, "" if error is None else reason_of(error)]
         reason = "; ".join(filter(None, reasons)) or "it was rejected"
-        self._settle(message, self._queue.reject, reason=reason)
+        self._settle(message, self._queue.reject, reason=reason, report=report)
 
     def _settle(self, message: MessageProxy, settle: Callable[..., Any], **more: Any) -> None:
         try:

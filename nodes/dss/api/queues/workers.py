@@ -95,7 +95,8 @@ def worker_view(one: WorkerRecord) -> WorkerView:
 
 
 def running_task(worker: WorkerRecord, attempt: RunningAttempt) -> RunningTask:
-    fields = msgspec.structs.asdict(attempt) | {"running_ms": attempt.running_ms + worker.silent_ms}
+    fields = msgspec.structs.asdict(attempt)
+    fields["running_ms"] += worker.silent_ms
     host = worker.process.rpartition(":")[0] or worker.process
     process = f"{host}:{attempt.pid}" if attempt.pid else worker.process
     return RunningTask(**fields, queue=worker.queue, worker=worker.id, process=process)

@@ -17,6 +17,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.checks import Duration, check_seconds
 from dss.client.clock import clock_s
+from dss.client.queues.heartbeat import Running, Sample
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.settings import PREFETCH_HARM, warn_defeated
@@ -35,6 +36,7 @@ ACK_LINGER_S: Final = 0.001
 that the collected acks are sent as one batch.
 """
 ONE_LOOP: Final = "one loop per consumer: call queue.consume() in each"
+_OWN_LOOP: Final = "it runs in the application's own consume() loop, which DSS cannot interrupt"
 
 RunInBackground = Callable[[Coroutine[Any, Any, None]], None]
 """Starts a background task that the client waits for before it disconnects."""
@@ -195,6 +197,7 @@ class _ConsumerState:
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._subscription = Subscription(self._leases)
+            self._subscription.heartbeats.start(self._sample)
         task = asyncio.current_task(self._loop)
         if not (
             self._consuming_task is task
@@ -229,6 +232,11 @@ class _ConsumerState:
             if is_leased:
                 self._current = message
                 return message
+
+    def _sample(self) -> Sample:
+        current = self._current  # It has started within ACK_LINGER_S of the last yield.
+        running = [] if current is None else [Running(current, self._yielded_s, _OWN_LOOP)]
+        return Sample("consume", 1, len(running), self._ending is not None, running)
 
     async def _receive(self) -> None:
         if self._previous is not None:

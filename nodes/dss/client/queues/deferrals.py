@@ -15,6 +15,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
+from dss.client.queues.queue import _sendable
 
 UNKNOWN_RETRIES: Final = 100
 """How many times by default a message for an unknown task is requeued for other workers. With the
@@ -55,7 +56,10 @@ async def defer(leases: Leases, message: Message, reason: str, retries: int) -> 
 
 async def postpone(leases: Leases, message: Message, delay_s: float, reason: str) -> None:
     """Requeue a message after a delay, if possible without using up an attempt."""
+    reason = _sendable(reason)
     if message.lost_leases is not None:
-        await leases.settle(leases.queue._release, message, delay_ms=round(1_000 * delay_s))
+        await leases.settle(
+            leases.queue._release, message, delay_ms=round(1_000 * delay_s), reason=reason
+        )
     elif not leases.release_later(message, delay_s):
         await leases.settle(leases.queue.nack, message, delay=BACKOFF.max_s, reason=reason)

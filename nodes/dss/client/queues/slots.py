@@ -16,6 +16,7 @@ after its messages were prefetched. A watchdog releases those messages, which th
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -55,6 +56,7 @@ class Slots:
 
     def __init__(self, free: Callable[[], int], *, prefetches: bool) -> None:
         self.free = free
+        self._nonce = os.urandom(6).hex()
         self.members: set[Subscription] = set()
         self.isolation = Isolation(lambda: sum(one.leases.in_progress for one in self.members))
         self.is_draining = False
@@ -68,6 +70,11 @@ class Slots:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._polls: dict[asyncio.Timeout, tuple[float, asyncio.Event]] = {}
         """Maps each long poll to its linger, and to an event that is set when it has ended."""
+
+    @property
+    def worker_id(self) -> str:
+        """Identifies the worker in its heartbeats. The slots can be older than a fork."""
+        return f"{self._nonce}{os.getpid():x}"
 
     async def receive(
         self, member: Subscription, count: int, wait: Duration | None

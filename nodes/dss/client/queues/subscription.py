@@ -33,6 +33,7 @@ from dss.base.errors import DssError, Invalid
 from dss.base.limits import PAUSE_MS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
+from dss.client.queues.heartbeat import Heartbeats
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import ALONE_FROM_ATTEMPT, Isolation, PoisonDetector
@@ -82,6 +83,7 @@ class Subscription:
         self.leases = leases
         self.queue = leases.queue
         self.detector = PoisonDetector(leases.queue)
+        self.heartbeats = Heartbeats(leases, slots.worker_id if slots else "")
         self.requests: set[Request] = set()
         self.limits: dict[str, Any] = {}
         """The queue's flow control settings. It is empty for a plain queue."""
@@ -430,6 +432,7 @@ class Subscription:
 
     async def end(self, timeout_s: float = END_S, running: Collection[str] = ()) -> None:
         """Wait up to `timeout_s` for the pending requests, and then do as `Leases.end` does."""
+        self.heartbeats.stop()
         try:
             await self.settled(timeout_s)
         finally:
@@ -438,6 +441,7 @@ class Subscription:
             self._members.discard(self)
             self._end_turn()
         await self.leases.end(running)
+        await self.heartbeats.end()
 
 
 def exhausted_reason(message: Message) -> str:

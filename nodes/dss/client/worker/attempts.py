@@ -41,6 +41,8 @@ class Attempt:
         self.began_s = clock_s()
         self.loop = asyncio.get_running_loop()
         self.pid = os.getpid()
+        self.is_cancelled = False
+        """True if a user has cancelled the task, so that it must not be retried."""
         self.time_limit: AbstractContextManager[None] = nullcontext()
         """The context for an `async def` task's function. In a child process, it makes the parent
         kill the child if the task blocks the event loop or ignores its cancellation.

@@ -61,6 +61,8 @@ class WorkerBase(Generic[C]):
 
     _may_await: ClassVar[bool] = False
 
+    _framework = "worker"
+
     def __init__(
         self,
         client: C | None = None,
@@ -232,7 +234,13 @@ class WorkerBase(Generic[C]):
     def _context(self, client: Client, recycle: Callable[[str], None]) -> WorkerContext:
         capacity = Capacity(self._options, recycle)
         return WorkerContext(
-            self._tasks, self._options, self._hooks, capacity, client.cache, Reporter(client)
+            self._tasks,
+            self._options,
+            self._hooks,
+            capacity,
+            client.cache,
+            Reporter(client._locks.pool._name),
+            self._framework,
         )
 
     async def _apply_queue_settings(self, client: Client) -> None:

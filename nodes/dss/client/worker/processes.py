@@ -192,7 +192,9 @@ class _Child:
         earlier, self._overdue = self._overdue, self.overdue()
         # Requiring two sightings filters out garbled entries.
         if earlier & self._overdue and not self.killed and self.process.is_alive():
-            _log.warning("killing worker process %s: a task exceeded its timeout", self.pid)
+            is_cancelled = any(limit.is_cancelled for limit in self._overdue)
+            cause = "was cancelled" if is_cancelled else "exceeded its timeout"
+            _log.warning("killing worker process %s: a task %s", self.pid, cause)
             self.killed = True
             self.kill()
 

@@ -7,21 +7,22 @@ import socket
 from typing import Any
 
 from dss.base.limits import NAME_BYTES_MAX, TRACEBACK_CHARS_MAX
-from dss.client.client import Client
-from dss.client.worker.tracebacks import format_traceback
+from dss.client.worker.tracebacks import format_traceback, shorten_traceback
 
 
 class Reporter:
     """Builds the `report` of a worker's nacks and rejects."""
 
-    def __init__(self, client: Client) -> None:
-        self._name = _sendable(client._locks.pool._name)[:NAME_BYTES_MAX]
+    def __init__(self, name: str) -> None:
+        self._name = _sendable(name)[:NAME_BYTES_MAX]
         self._host = _sendable(socket.gethostname())[:NAME_BYTES_MAX]
 
-    def report(self, error: BaseException | None = None, **more: Any) -> dict[str, Any]:
+    def report(self, error: BaseException | str | None = None, **more: Any) -> dict[str, Any]:
         """Return this process's identity and the traceback of `error`, with `more` fields."""
         stack = ""
-        if error is not None:
+        if isinstance(error, str):
+            stack = shorten_traceback(_sendable(error), TRACEBACK_CHARS_MAX)
+        elif error is not None:
             # The text often differs for each message, and nodes store equal tracebacks only once.
             stack = format_traceback(error, TRACEBACK_CHARS_MAX, with_text=False).rstrip()
         identity = {"worker": self._name, "host": self._host, "pid": os.getpid()}

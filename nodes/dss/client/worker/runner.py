@@ -14,22 +14,25 @@ import logging
 import signal
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
+from dss.base.heartbeats import Outcome
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
+from dss.client.queues.heartbeat import CANCELLED_REASON, Sample
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.settings import apply_settings, create_queue, without_managed
 from dss.client.queues.snooze import snooze_in
 from dss.client.queues.subscription import Request, Subscription
+from dss.client.worker.activity import describe, task_id_of
 from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.errors import Reject, Retry
@@ -93,6 +96,7 @@ class WorkerContext(NamedTuple):
     capacity: Capacity
     cache: Cache
     reporter: Reporter
+    framework: str = "worker"
 
 
 async def run_queues(
@@ -123,7 +127,10 @@ class QueueRunner:
 
     def __init__(self, leases: Leases, context: WorkerContext, *, only_queue: bool) -> None:
         self._queue = leases.queue
-        self._tasks, options, self._hooks, self._capacity, self._cache, self._reporter = context
+        self._tasks, options, self._hooks, self._capacity, self._cache, self._reporter, _ = context
+        self._framework = context.framework
+        self._has_own_process = isinstance(leases, SharedLeases) and options.slots == 1
+        """True if killing a task's process affects no other task."""
         self._concurrency = options.slots
         self._grace = options.grace_s
         self._unknown_retries = options.unknown_retries
@@ -191,6 +198,7 @@ class QueueRunner:
         installation = self._queue._installation
         resets = installation.resets
         await retry_during_outage(self._queue, self._prepare)
+        self._subscription.heartbeats.start(self._sample)
         own_tasks = [task for task in self._tasks.values() if task.queue == self._queue.name]
         if any(task.retry_policy.result_ttl is not None for task in own_tasks):
             await check_may_store(self._cache, self._queue.name)
@@ -346,7 +354,10 @@ class QueueRunner:
             args, kwargs = task.arguments(call.args, call.kwargs)
         except Invalid as error:
             self._subscription.undo_start(message)
-            if not await defer(self._leases, message, str(error), self._unknown_retries):
+            problem = f"unknown task {call.name!r:.100}"
+            if call.name in self._tasks:
+                problem = f"wrong arguments: {error!s:.500}"
+            if not await defer(self._leases, message, problem, self._unknown_retries):
                 advice = f"Start a worker that runs it, then: dss queue redrive {self._queue.name}"
                 await self._dead_letter(message, f"{error!s:.500}. {advice}")
             return
@@ -377,6 +388,9 @@ class QueueRunner:
         except BaseException as error:  # PyO3's panics and gevent's Timeout are no Exception
             if asyncio._get_running_loop() is not attempt.loop:
                 raise  # the loop has closed, and this coroutine is being garbage-collected
+            if attempt.is_cancelled:
+                await self._end_cancelled(attempt, task)
+                return
             if self._grace_over:
                 attempt.abandon()
                 if attempt.has_threads:
@@ -384,14 +398,32 @@ class QueueRunner:
                     return
             self._end_attempt(message)
             if snooze := snooze_in(error):
+                self._count(attempt, "retried", str(snooze))
                 await self._confirmed(self._subscription.snooze(message, snooze))
                 return
-            await self._fail(message, task, error)
+            await self._fail(attempt, task, error)
             if task.is_async and _may_be_ctrl_c(error):
                 raise
         else:
             self._end_attempt(message)
-            await self._succeed(message, task, value)
+            await self._succeed(attempt, task, value)
+
+    async def _end_cancelled(self, attempt: Attempt, task: AnyTask) -> None:
+        """Store the failure of a task that a user has cancelled. Ack it once its code has ended."""
+        message = attempt.message
+        _log.warning("%s %s was cancelled", task.name, message.id)
+        attempt.abandon()
+        self._count(attempt, "cancelled")
+        with suppress(asyncio.CancelledError):  # A shutdown must not requeue it.
+            await self._store_failure(message, CANCELLED_REASON)
+            if attempt.has_threads and self._has_own_process:
+                assert isinstance(self._leases, SharedLeases)
+                await self._subscription.heartbeats.end()
+                await self._leases.await_kill(message)
+            while attempt.has_threads:  # noqa: ASYNC110 (threads have no event to await)
+                await asyncio.sleep(THREAD_POLL_S)
+        self._end_attempt(message)
+        await self._settle("ack", message)
 
     def _time_limit(self, task: AnyTask, message: Message) -> AbstractContextManager[None]:
         """Return a context in which the parent process enforces the timeout of a `def` task.
@@ -402,8 +434,8 @@ class QueueRunner:
             return nullcontext()
         if isinstance(self._leases, SharedLeases):
             if not task.is_async:
-                return self._leases.time_limit(message, task.retry_policy)
-            limit = self._leases.time_limit(message, task.retry_policy, CLEANUP_S)
+                return self._leases.time_limit(message, task.name, task.retry_policy)
+            limit = self._leases.time_limit(message, task.name, task.retry_policy, CLEANUP_S)
             self._running[message.receipt].time_limit = limit
         elif not task.is_async:
             _log.warning("%s runs without its timeout, which needs `processes`", task.name)
@@ -413,8 +445,9 @@ class QueueRunner:
         del self._running[message.receipt]
         self._capacity.count_attempt()
 
-    async def _succeed(self, message: Message, task: AnyTask, value: Any) -> None:
+    async def _succeed(self, attempt: Attempt, task: AnyTask, value: Any) -> None:
         """Store the result before the ack, so that a crash in between cannot lose it."""
+        message = attempt.message
         if (ttl_s := task.retry_policy.result_ttl) is not None:
             try:
                 await self._store(
@@ -422,9 +455,10 @@ class QueueRunner:
                 )
             except Exception as error:  # a retry would repeat the task's effects, and fail again
                 failure = Reject(f"the task ran, but its result was not stored: {reason_of(error)}")
-                await self._fail(message, task, failure.with_traceback(error.__traceback__))
+                await self._fail(attempt, task, failure.with_traceback(error.__traceback__))
                 return
         self._done += 1
+        self._count(attempt, "succeeded")
         await self._settle("ack", message)
 
     async def _store(self, store: Callable[[], Awaitable[None]]) -> None:
@@ -452,17 +486,20 @@ class QueueRunner:
 
         async def fail() -> None:
             self._end_attempt(attempt.message)
-            await self._fail(attempt.message, task, asyncio.CancelledError())
+            await self._fail(attempt, task, asyncio.CancelledError())
 
         self._start(attempt.message, fail())
 
-    async def _fail(self, message: Message, task: AnyTask, error: BaseException) -> None:
+    async def _fail(self, attempt: Attempt, task: AnyTask, error: BaseException) -> None:
         self._failed += 1
+        message = attempt.message
         tries, attempts = message.tries, 1 + task.retry_policy.retries
         reason = self._reason(task, error)
         if tries >= attempts or isinstance(error, Reject):
+            self._count(attempt, "failed", reason)
             await self._dead_letter(message, reason, error)
             return
+        self._count(attempt, "retried", reason)
         requested = isinstance(error, Retry)
         if isinstance(error, Retry):
             backoff_s = error.delay
@@ -493,6 +530,15 @@ class QueueRunner:
             "message %s is a dead letter of queue %r now: %s",
             message.id, self._queue.name, reason, exc_info=error,
         )  # fmt: skip
+        await self._store_failure(message, reason)
+        if error is None and self._subscription.is_exhausted(message):
+            report = {"exhausted": True}  # the last attempt has failed in another process
+        else:
+            is_exhausted = error is not None and not isinstance(error, Reject)
+            report = self._reporter.report(error, exhausted=is_exhausted)
+        await self._settle("reject", message, reason=reason, report=report)
+
+    async def _store_failure(self, message: Message, reason: str) -> None:
         task = self._task_of(message)
         if task is not None and (ttl_s := task.retry_policy.result_ttl) is not None:
             try:
@@ -501,12 +547,6 @@ class QueueRunner:
                 )
             except DssError as refusal:
                 _log.error("the failure of message %s was not stored: %s", message.id, refusal)
-        if error is None and self._subscription.is_exhausted(message):
-            report = {"exhausted": True}  # the last attempt has failed in another process
-        else:
-            is_exhausted = error is not None and not isinstance(error, Reject)
-            report = self._reporter.report(error, exhausted=is_exhausted)
-        await self._settle("reject", message, reason=reason, report=report)
 
     async def _settle(
         self, outcome: Literal["ack", "nack", "reject"], message: Message, **more: Any
@@ -531,6 +571,22 @@ class QueueRunner:
                     raise
 
     # --- progress ---------------------------------------------------------------------------
+
+    def _count(self, attempt: Attempt, outcome: Outcome, reason: str = "") -> None:
+        self._subscription.heartbeats.finish(
+            attempt.name, task_id_of(attempt.message), attempt.began_s, outcome, reason
+        )
+
+    def _sample(self) -> Sample:
+        jobs = {message.receipt: job for job, message in self._jobs.copy().items()}
+        running = [
+            describe(
+                one, jobs.get(receipt), self._has_own_process or self._tasks[one.name].is_async
+            )
+            for receipt, one in self._running.copy().items()
+        ]
+        used, is_stopping = len(self._capacity.jobs), self._capacity.slots.is_draining
+        return Sample(self._framework, self._concurrency, used, is_stopping, running)
 
     async def _log_progress(self) -> None:
         logged = self._progress()

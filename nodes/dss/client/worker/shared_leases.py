@@ -23,9 +23,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from dss.base.errors import DssError
+from dss.base.limits import HEARTBEAT_CHARS_MAX
 from dss.base.tasks import TaskSet
 from dss.client.checks import Duration
 from dss.client.client import Client
+from dss.client.clock import clock_s
+from dss.client.queues.heartbeat import Heartbeats
 from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
@@ -37,8 +40,8 @@ RECEIPT_BYTES: Final = 80
 """The size of a `Receipt` in shared memory. Its text is three decimal numbers of at most 20 digits,
 with two separators.
 """
-TIME_LIMIT_BYTES: Final = 256
-"""The size of a `TimeLimit` in shared memory: a receipt, a message id, four floats and a pid."""
+TIME_LIMIT_BYTES: Final = 1_536
+"""The size of a `TimeLimit` in shared memory: mostly the task's name, in Base64."""
 REQUEUE_S: Final = 3.0
 """How long the parent tries to requeue the tasks of stopped children before it exits."""
 
@@ -66,6 +69,9 @@ class TimeLimit(NamedTuple):
     """The delay before the retry, or None if this is the task's last attempt."""
     result_ttl_s: float | None
     pid: int = 0
+    name: bytes = b""
+    is_cancelled: bool = False
+    """True if a user has cancelled the task. Its failure is stored already."""
 
 
 class SharedTable:
@@ -143,9 +149,17 @@ class SharedLeases(Leases):
             for started in (False, True):
                 self._tables.receipts.discard(Receipt(self._index, message.receipt, started))
 
+    async def await_kill(self, message: Message) -> None:
+        """Have the parent kill this process, and then acknowledge the cancelled task's message."""
+        receipt = Receipt(self._index, message.receipt)
+        self._tables.time_limits.add(
+            TimeLimit(receipt, message.id, 0, 0, None, None, is_cancelled=True)
+        )
+        await asyncio.Event().wait()
+
     @contextmanager
     def time_limit(
-        self, message: Message, policy: RetryPolicy, cleanup_s: float = 0.0
+        self, message: Message, name: str, policy: RetryPolicy, cleanup_s: float = 0.0
     ) -> Iterator[None]:
         """Let the parent kill this process if the block outlasts the timeout by `cleanup_s`."""
         assert policy.timeout is not None
@@ -157,6 +171,7 @@ class SharedLeases(Leases):
             policy.backoff_s(message.tries) if message.tries <= policy.retries else None,
             policy.result_ttl,
             os.getpid(),
+            name[: HEARTBEAT_CHARS_MAX + 1].encode(errors="replace"),
         )
         self._tables.time_limits.add(limit)
         try:
@@ -182,7 +197,7 @@ class LeaseKeeper:
         receipts: Callable[[], Iterable[Receipt]],
     ) -> None:
         self._cache = client.cache
-        self._reporter = Reporter(client)
+        self._reporter = Reporter(client._locks.pool._name)
         self._queues = [client.queue(name) for name in queues]
         self._seconds = seconds
         self._receipts = receipts
@@ -230,7 +245,16 @@ class LeaseKeeper:
 
     async def _fail(self, limit: TimeLimit) -> None:
         queue, receipt = self._queues[limit.receipt.queue], limit.receipt.text
+        if limit.is_cancelled:
+            await queue.ack(receipt, check=False)
+            return
         reason = timeout_reason(limit.timeout_s)
+        heartbeats = Heartbeats(Leases(queue))  # The killed child cannot count its attempt.
+        heartbeats.finish(
+            limit.name.decode(), limit.message_id, clock_s() - limit.timeout_s,
+            "failed" if limit.backoff_s is None else "retried", reason,
+        )  # fmt: skip
+        self._settling.spawn(heartbeats.end())
         report = self._reporter.report(pid=limit.pid)
         if limit.backoff_s is not None:
             _log.warning(

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import os
+import re
 import traceback
 from itertools import groupby
 from typing import Final
 
-_OWN_MODULES: Final = ("dss.client.worker.", "dss.django_tasks.", "dss.otel.")
+_OWN_MODULES: Final = (
+    "dss.client.worker.",
+    "dss.django_tasks.",
+    "dss.otel.",
+    "dss.dramatiq.",
+    "dramatiq.",
+)
 _LIBRARIES: Final = ("site-packages", "dist-packages", os.path.dirname(traceback.__file__))
 _OMITTED: Final = "  [...]\n"
 
@@ -30,6 +37,15 @@ def format_traceback(error: BaseException, chars_max: int, *, with_text: bool) -
         return ""
     parts = [part[: chars_max + 1].encode(errors="backslashreplace").decode() for part in parts]
     return "".join(parts) if sum(map(len, parts)) <= chars_max else _shorten(parts, chars_max)
+
+
+def shorten_traceback(text: str, chars_max: int) -> str:
+    """Do as `format_traceback` without the error's text, for a traceback that is formatted."""
+    parts = re.split(r'(?m)^(?=  File "|\S)', text)
+    while parts and not parts[-1].startswith(" "):
+        del parts[-1]
+    fits = sum(map(len, parts)) <= chars_max
+    return ("".join(parts) if fits else _shorten(parts, chars_max)).rstrip()
 
 
 def _shorten(parts: list[str], chars_max: int) -> str:

@@ -110,7 +110,7 @@ class QueueService:
         self._statistics = Statistics(transport, partitions, self._layout)
         self.history = History(consensus, transport, partitions, lambda: view.queue_nodes)
         self.consumers = Consumers(transport, view, config.node_id)
-        self.workers = Workers(transport, view, self.consumers, config.node_id)
+        self.workers = Workers(transport, view, self.consumers)
         self.finished = Finished(transport, view)
         self._leaders = LeaderBalancer(consensus, transport, view, partitions, config.node_id)
         self._reconciler = Reconciler(view, partitions)

@@ -73,7 +73,7 @@ async def test_time_limit__has_a_backoff_unless_it_is_the_last_attempt(
     monkeypatch.setattr("random.uniform", min)
     tables, policy = ChildTables(1, 1), RetryPolicy.of("task", retries=2, pause=8, timeout=30)
     with SharedLeases(ScriptedQueue(), 6, tables, 1).time_limit(
-        message("a", tries=tries), policy, 5
+        message("a", tries=tries), 300 * "😀", policy, 5
     ):
         [limit] = tables.time_limits.read()
     assert (round(limit.deadline_s - time.monotonic()), limit.backoff_s) == (35, backoff_s)
@@ -115,3 +115,4 @@ async def test_child_is_killed__only_its_overdue_task_fails(
     assert queue.options["interrupt"] == {"interrupted": True}
     assert (queue.options[op].get("delay"), cache.add.call_count) == (backoff_s, writes)
     assert queue.options[op]["report"].get("exhausted", False) == (op == "reject")
+    assert queue.heartbeats[0]["counts"][0]["outcome"] == ("retried" if backoff_s else "failed")

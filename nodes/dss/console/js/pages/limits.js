@@ -1,8 +1,7 @@
-// A queue's limits and busiest keys.
+// A queue's limits.
 
-import { queues, usePoll } from "../api.js";
-import { badge, Card, Empty, Facts, Loaded, muted, Table } from "../components.js";
-import { duration, number, plural, withoutOverrides } from "../format.js";
+import { badge, Card, Facts } from "../components.js";
+import { duration, number, plural } from "../format.js";
 import { html } from "../preact.js";
 
 const LIMITS = {
@@ -11,17 +10,15 @@ const LIMITS = {
   key_max_in_flight: "Concurrency limit per key",
   key_rate: "Rate limit per key",
 };
-const CAUSES = { ...LIMITS, partition: "Moved in before the limits: remove them to deliver it" };
-const causeOf = ({ throttled_by: limit }) => CAUSES[limit] ?? limit;
-const KEYS = [
-  [
-    "Key",
-    ({ key }) => (key == null ? muted("No key") : html`<code>${withoutOverrides(key)}</code>`),
-  ],
-  ["Throttled by", (one) => causeOf(one) ?? muted("–"), "wide"],
-  ["Ready", ({ ready }) => number(ready), "number"],
-  ["In flight", ({ leased }) => number(leased), "number"],
-];
+const CAUSES = {
+  ...LIMITS,
+  timed_pause: "Timed pause of the queue",
+  key_paused: "Pause",
+  key_timed_pause: "Timed pause",
+  indexing: "The queue is becoming fair",
+  partition: "Moved in before the limits: remove them to deliver it",
+};
+export const causeOf = ({ throttled_by: limit }) => CAUSES[limit] ?? limit;
 
 const isLimited = (settings) => Object.keys(LIMITS).some((name) => settings[name]);
 export const limitBadges = (settings) => [
@@ -29,7 +26,7 @@ export const limitBadges = (settings) => [
   isLimited(settings) && badge("Limited"),
 ];
 
-function limitText(limit) {
+export function limitText(limit) {
   if (!limit?.count) return limit && `${number(limit)} in flight`;
   const burst = limit.burst ? `, in bursts of up to ${number(limit.burst)}` : "";
   return `${number(limit.count)} per ${duration(limit.per_ms).replace(/^1 (\w+)$/, "$1")}${burst}`;
@@ -40,12 +37,4 @@ export function Limits({ settings, stats }) {
   const note = `They hold back ${settings.key_rate ? "about " : ""}${plural(stats.throttled, "message")}`;
   const card = html`<${Card} title="Limits" note=${note}><${Facts} items=${facts} /><//>`;
   return isLimited(settings) && card;
-}
-
-export function BusiestKeys({ route }) {
-  const poll = usePoll(() => queues.get(`${route}/keys`), [route]);
-  const empty = html`<${Empty} title="No key has ready messages or any in flight" />`;
-  const table = ({ items }) => html`<${Table} columns=${KEYS} rows=${items} empty=${empty} />`;
-  const note = poll.data?.total > 0 && `${poll.data.items.length} of ${number(poll.data.total)}`;
-  return html`<${Card} title="Busiest keys" note=${note}><${Loaded} poll=${poll}>${table}<//><//>`;
 }

@@ -5,6 +5,7 @@ import { firstFilledPage, POLL_MS, queues, usePoll } from "../api.js";
 import { badge, Card, Choice, Empty, Facts, Loaded, Pager, Search, Table } from "../components.js";
 import { ago, bytes, duration, shorten } from "../format.js";
 import { html, useState } from "../preact.js";
+import { KeyCard } from "./keys.js";
 import { Cancel, taskFacts, taskLines } from "./tasks.js";
 import { interruptAction } from "./workers.js";
 
@@ -22,7 +23,10 @@ const WAITS = {
 };
 const RETRY_CAUSES = { nacked: "No reason given", expired: "Its lease expired" };
 
-const retryReason = (message) => message.retry_reason ?? RETRY_CAUSES[message.retry_cause] ?? (message.cause ? null : message.task?.error);
+const retryReason = (message) =>
+  message.retry_reason ??
+  RETRY_CAUSES[message.retry_cause] ??
+  (message.cause ? null : message.task?.error);
 
 async function searchPage(route, query) {
   const page = { items: [], next: query.cursor };
@@ -121,7 +125,8 @@ export function MessageTable({ items, before = [], after, empty }) {
 /** Says where a message runs, or why it does not. A node of an older release says neither. */
 function statusOf({ state, due_ms, waiting, running, leased_by, throttled_by }) {
   if (running) return `for ${duration(running.running_ms)} in ${running.process}`;
-  if (state !== "delayed") return waiting?.detail ?? throttled_by ?? (leased_by && `held by ${leased_by}`);
+  const holder = leased_by && `held by ${leased_by}`;
+  if (state !== "delayed") return waiting?.detail ?? throttled_by ?? holder;
   const isPlain = !waiting || ["delay", "retry"].includes(waiting.reason);
   return `in ${duration(due_ms)}${isPlain ? "" : `; ${waiting.detail}`}`;
 }
@@ -151,8 +156,8 @@ function actionsOf(message, queue) {
   </div>`;
 }
 
-export function Messages({ queue, parameters: { state, search, cursor } }) {
-  const poll = usePage(`${queue.route}/messages`, { state, search, cursor });
+export function Messages({ queue, parameters: { state, search, key, cursor } }) {
+  const poll = usePage(`${queue.route}/messages`, { state, search, key, cursor });
   const columns = [
     ["State", stateOf],
     ["Attempts", ({ tries }) => tries, "number wide"],
@@ -160,6 +165,7 @@ export function Messages({ queue, parameters: { state, search, cursor } }) {
     ["Action", (one) => actionsOf(one, queue), "number"],
   ];
   const filters = html`${searchField(search)}
+    <${Search} label="Key" parameter="key" value=${key} />
     <${Choice} label="State" parameter="state" value=${state}
       options=${[[null, "All"], ...Object.entries(STATES)]} />`;
   const page = (found) => {
@@ -168,7 +174,8 @@ export function Messages({ queue, parameters: { state, search, cursor } }) {
     return html`<${MessageTable} items=${found.items} after=${columns} empty=${empty} />
       ${pageFooter(found, cursor)}`;
   };
-  return html`<${Card} title="Messages" note="Oldest first. Viewing does not consume them." actions=${filters}>
+  return html`${key && html`<${KeyCard} queue=${queue} name=${key} />`}
+  <${Card} title="Messages" note="Oldest first. Viewing does not consume them." actions=${filters}>
     <${Loaded} poll=${poll}>${page}<//>
   <//>`;
 }

@@ -23,7 +23,8 @@ import { ago, bytes, compact, duration, list, number, plural, rate, sum } from "
 import { html } from "../preact.js";
 import { link } from "../router.js";
 import { DeadLetters } from "./dead_letters.js";
-import { BusiestKeys, Limits, limitBadges } from "./limits.js";
+import { Keys } from "./keys.js";
+import { Limits, limitBadges } from "./limits.js";
 import { Messages } from "./messages.js";
 import { withRates } from "./queues.js";
 import { Workers } from "./workers.js";
@@ -91,9 +92,11 @@ export function Queue({ name, parameters }) {
   const poll = usePoll(load, [name]);
   const settings = poll.data?.settings;
   const leaderless = poll.data?.stats.leaderless_partitions > 0;
+  const pauseMs = poll.data?.stats.pause_left_ms;
   const badges = [
     leaderless && badge("No quorum", "bad"),
     settings?.paused && badge("Paused", "warn"),
+    pauseMs > 0 && badge(`Paused for ${duration(pauseMs)}`, "warn"),
     settings?.ordered && badge("Ordered"),
     settings && limitBadges(settings),
   ];
@@ -136,13 +139,15 @@ function figures({ stats, consumers, settings: { dead_letter_queue: target }, de
   ];
 }
 
-function Actions({ name, route, settings: { paused }, stats }) {
+function Actions({ name, route, settings, stats }) {
+  const paused = settings.paused || stats.pause_left_ms > 0;
   async function send({ body }) {
     JSON.parse(body); // The text itself is sent, so that large numbers keep their digits.
     return `Sent message ${(await queues.post(`${route}/messages`, `{"body":${body}}`)).id}`;
   }
   async function toggle() {
-    await queues.patch(route, { paused: !paused });
+    if (stats.pause_left_ms > 0) await queues.post(`${route}/resume`);
+    if (settings.paused === paused) await queues.patch(route, { paused: !paused });
     return `${paused ? "Resumed" : "Paused"} ${name}`;
   }
   const purge = async () =>
@@ -212,15 +217,25 @@ function Summary({ queue: { name, route, settings, stats, consumers, history } }
     ["Dead-letter queue", target && nameLink("queues", target)],
     ["Expires when unused for", settings.expires_ms && duration(settings.expires_ms)],
   ];
+  async function makeFair() {
+    const changed = await queues.patch(route, { fair: true });
+    if (!changed.fair) throw new Error("This setting is managed elsewhere: change it there");
+    return `${name} is fair now`;
+  }
+  const fairDialog = {
+    title: `Make ${name} fair?`,
+    text: "Its keys then share the workers equally, also for the waiting messages, and each key can be paused or limited.",
+  };
+  const fair = html`<${Action} label="Make fair" scope=${["queue.manage", name]} confirm=${fairDialog} run=${makeFair} />`;
   return html`
     <div class="columns">
       ${chart("Depth", compact, { ready: "ready", "in flight": "leased", dead: "dead", delayed: "delayed" })}
       ${chart("Rates", rate, { sent: "sentRate", acked: "ackRate" })}
     </div>
     <${Limits} settings=${settings} stats=${stats} />
-    ${settings.fair && allows("queue.peek", name) && html`<${BusiestKeys} route=${route} />`}
+    ${settings.fair && allows("queue.peek", name) && html`<${Keys} name=${name} route=${route} />`}
     <${Card} title="Consumers" note=${missing.length > 0 && `Without those of ${list(missing)}`}>
       <${Table} columns=${CONSUMERS} rows=${rows} empty=${noConsumer} />
     <//>
-    <${Card} title="Settings"><${Facts} items=${facts} /><//>`;
+    <${Card} title="Settings" actions=${!settings.fair && fair}><${Facts} items=${facts} /><//>`;
 }

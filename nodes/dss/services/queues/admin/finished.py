@@ -124,10 +124,11 @@ class Finished:
         """Return the finished attempts of the queues, from the nodes that respond."""
         nodes = self._view.queue_nodes
         responses, _ = await LIST.call_each(self._transport, nodes, queues)
+        parts = [self._local(set(queues)), *responses.values()]
         totals: dict[tuple[str, str], TaskTotals] = {}
-        for one in (one for part in responses.values() for one in part.totals):
+        for one in (one for part in parts for one in part.totals):
             totals.setdefault((one.queue, one.name), TaskTotals(one.queue, one.name)).add(one)
-        recent = [one for part in responses.values() for one in part.recent]
+        recent = [one for part in parts for one in part.recent]
         return _bounded(totals.values(), recent, [one for one in nodes if one not in responses])
 
 

@@ -17,9 +17,10 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from dss.base.errors import Conflict, Indeterminate
+from dss.base.errors import Conflict, DssError, Indeterminate
 from dss.base.heartbeats import IDLE_INTERVAL_S, DeliveryId, Heartbeat, RunningAttempt
 from dss.base.limits import CONSUMERS_MAX, HEARTBEATS_BYTES_MAX
+from dss.base.tasks import TaskSet
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.receive.consumers import Client, Consumer, Consumers
 from dss.transport.ports import Transport
@@ -39,7 +40,6 @@ class WorkerRecord(msgspec.Struct, array_like=True):
     """What one node knows about one worker on one queue."""
 
     queue: str
-    node: str
     client: str
     name: str
     process: str
@@ -89,13 +89,10 @@ INTERRUPT: Final = Method[tuple[str, str, DeliveryId], bool | None]("queue.inter
 class Workers:
     """Stores this node's heartbeats, reads those of all nodes, and relays cancellations."""
 
-    def __init__(
-        self, transport: Transport, view: MetadataView, consumers: Consumers, node_id: str
-    ) -> None:
+    def __init__(self, transport: Transport, view: MetadataView, consumers: Consumers) -> None:
         self._transport = transport
         self._view = view
         self._consumers = consumers
-        self._me = node_id
         self._entries = OrderedDict[tuple[str, str], _Entry]()
         """The heartbeats by (queue, worker), oldest first."""
         self._bytes = 0
@@ -144,7 +141,7 @@ class Workers:
             queue: str, one: Consumer, state: str, seen_s: float, heartbeat: Heartbeat | None
         ) -> WorkerRecord:
             return WorkerRecord(
-                queue, self._me, self._consumers.id_of(one), one.client.name,
+                queue, self._consumers.id_of(one), one.client.name,
                 one.client.process or one.client.host, state, int(1_000 * (now_s - seen_s)),
                 heartbeat, one.latest,
             )  # fmt: skip
@@ -159,7 +156,7 @@ class Workers:
 
     async def collect(self, queues: list[str]) -> WorkerRecords:
         """Return one record for each worker and queue, newest first."""
-        nodes = [node for node in self._view.queue_nodes if node != self._me]
+        nodes = self._view.queue_nodes
         responses, _ = await LIST.call_each(self._transport, nodes, queues)
         records = [one for part in (self._local(set(queues)), *responses.values()) for one in part]
         reporting = {one.client for one in records if one.heartbeat}
@@ -181,8 +178,7 @@ class Workers:
                 raise Conflict(
                     "uninterruptible", f"the task was not cancelled: {attempt.uninterruptible}"
                 )
-            request = queue, worker.id, delivery
-            if confirmed := await INTERRUPT.call(self._transport, worker.node, request):
+            if confirmed := await self._relay((queue, worker.id, delivery)):
                 return
             if confirmed is None:
                 raise Indeterminate(
@@ -194,6 +190,25 @@ class Workers:
             f"nothing was cancelled: no worker reports delivery {delivery.deliveries} of message "
             f"{delivery.id} as running. The attempt may have ended: list the running tasks again",
         )
+
+    async def _relay(self, request: tuple[str, str, DeliveryId]) -> bool | None:
+        """Do as `_interrupt_local` on all nodes, because the next heartbeat may reach any."""
+
+        async def call(node: str) -> bool | None:
+            with suppress(DssError):
+                return await INTERRUPT.call(self._transport, node, request)
+            return None
+
+        calls = TaskSet()
+        for work in (self._interrupt_local(request), *map(call, self._view.queue_nodes)):
+            calls.spawn(work)
+        try:
+            for response in asyncio.as_completed(calls):
+                if (confirmed := await response) is not None:
+                    return bool(confirmed)
+            return None
+        finally:
+            calls.cancel()
 
     async def _interrupt_local(self, request: tuple[str, str, DeliveryId]) -> bool | None:
         """Return False if the attempt ended first, and None if the worker does not confirm."""

@@ -1,0 +1,78 @@
+"""A thread that sends the heartbeats of the workers whose event loop a handler has blocked."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from ssl import SSLContext
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+from weakref import WeakMethod
+
+import msgspec
+
+from dss.base.heartbeats import Heartbeat
+from dss.client.transport.operations import QUEUE
+
+if TYPE_CHECKING:
+    from dss.client.queues.queue import Queue
+
+INTERVAL_S: Final = 1.0
+REQUEST_S: Final = 2.0
+
+
+class _Watchdog:
+    def __init__(self) -> None:
+        self._mutex = threading.Lock()
+        self._checks: list[WeakMethod[Callable[[], bool]]] = []
+
+    def add(self, check: Callable[[], bool]) -> None:
+        with self._mutex, suppress(RuntimeError):  # The process cannot start another thread.
+            if not self._checks:
+                threading.Thread(target=self._run, name="dss-heartbeat", daemon=True).start()
+            self._checks.append(WeakMethod(check))
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(INTERVAL_S)
+            ended = {id(weak) for weak in list(self._checks) if not _continues(weak())}
+            with self._mutex:
+                self._checks = [weak for weak in self._checks if id(weak) not in ended]
+                if not self._checks:
+                    return
+
+
+def _continues(check: Callable[[], bool] | None) -> bool:
+    return check is not None and check()
+
+
+_watchdogs: Final[dict[int, _Watchdog]] = {}
+"""The watchdog by process id, because a forked child has none of its parent's threads."""
+
+
+def watch(check: Callable[[], bool]) -> None:
+    """Call the method `check` every second in another thread, until it returns False."""
+    _watchdogs.setdefault(os.getpid(), _Watchdog()).add(check)
+
+
+def post(queue: Queue, heartbeat: Heartbeat) -> None:
+    """Send a heartbeat to the first queue node that responds, without the client's event loop."""
+    if (nodes := queue._channel.stream._nodes) is None:
+        return
+    headers = {**nodes.http.headers, "Content-Type": "application/json"}
+    tls = getattr(nodes.http.connector, "_ssl", None)
+    context = tls if isinstance(tls, SSLContext) else None
+    path = QUEUE["heartbeat"].path_of({"queue": queue.name})
+    for url in map(urlsplit, nodes.known("queue")):
+        with suppress(OSError, HTTPException, ValueError):
+            connection = HTTPConnection(url.netloc, timeout=REQUEST_S)
+            if url.scheme == "https":
+                connection = HTTPSConnection(url.netloc, timeout=REQUEST_S, context=context)
+            with closing(connection):
+                connection.request("POST", url.path + path, msgspec.json.encode(heartbeat), headers)
+                if connection.getresponse().status < 500:
+                    return

@@ -1,0 +1,234 @@
+"""Reports a worker's state to the queue nodes, and executes the cancellations in their responses.
+
+The running tasks are sampled once a second, so a task pays only for one `finish` call. Reporting is
+best effort: no failure of it reaches the worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from contextvars import Context
+from heapq import nsmallest
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from dss.base.errors import DssError
+from dss.base.heartbeats import (
+    IDLE_INTERVAL_S,
+    AttemptCount,
+    DeliveryId,
+    FinishedAttempt,
+    Heartbeat,
+    Interruptions,
+    Outcome,
+    RunningAttempt,
+)
+from dss.base.limits import HEARTBEAT_CHARS_MAX, HEARTBEAT_ITEMS_MAX, RECENT_TASKS_MAX
+from dss.client.clock import clock_s
+from dss.client.errors import Closed
+from dss.client.queues import blocked_loops
+from dss.client.queues.leases import OLDER_NODE_S, Leases
+from dss.client.queues.messages import Message
+from dss.client.transport.older_nodes import OlderNode
+
+FIRST_S: Final = 0.2
+"""The delay of the first heartbeat, so that a brief consumer sends none."""
+INTERVAL_S: Final = 1.0
+REQUEST_S: Final = 3.0
+END_S: Final = 0.5
+"""How long the last heartbeat may delay a shutdown."""
+BLOCKED_S: Final = 2.0
+"""An event loop counts as blocked once a timer is this late."""
+FINISHED_MAX: Final = 50_000
+"""How many finished attempts wait for the next heartbeat. Older ones are not counted."""
+CANCELLED_REASON: Final = "it was cancelled"
+_BLOCKED: Final = "its worker's event loop is blocked. Wait for it, or kill the process"
+
+_log = logging.getLogger("dss.client")
+
+
+class Running(NamedTuple):
+    """An attempt in progress."""
+
+    message: Message
+    began_s: float
+    interrupt: Callable[[], bool] | str
+    """Cancels this attempt and returns True, unless it has ended. A text says why it cannot."""
+    name: str = ""
+    task_id: str = ""
+    cancelling: bool = False
+    pid: int = 0
+
+
+class Sample(NamedTuple):
+    """A worker's state at one moment. The fields are those of `Heartbeat`."""
+
+    framework: str
+    slots: int
+    used: int
+    stopping: bool
+    running: Iterable[Running]
+
+
+class Heartbeats:
+    """Sends the heartbeats of one worker for one queue, from `start` until `end`."""
+
+    _sample: Callable[[], Sample]
+
+    def __init__(self, leases: Leases, worker: str = "") -> None:
+        self._worker = worker or os.urandom(8).hex()
+        self._leases = leases
+        self._queue = leases.queue
+        self._loop = asyncio.get_running_loop()
+        self._finished = deque[tuple[str, str, Outcome, float, float, str]](maxlen=FINISHED_MAX)
+        self._timer: asyncio.TimerHandle | None = None
+        self._request: asyncio.Task[None] | None = None
+        self._ticked_s = clock_s()
+        self._sent: tuple[object, Heartbeat] | None = None
+        """The last heartbeat that a node has confirmed, and the connection that was in use."""
+        self._sent_s = self._refused_s = -math.inf
+
+    def start(self, sample: Callable[[], Sample]) -> None:
+        """Start reporting. Another thread calls `sample` while a handler blocks the loop."""
+        self.stop()
+        self._sample, self._sent = sample, None
+        # A timer leaves no pending task behind if the loop closes. Its context has no trace.
+        self._timer = self._loop.call_later(FIRST_S, self._tick, context=Context())
+        if self._queue._channel.direct is None:  # The blocking client's loop runs no handlers.
+            blocked_loops.watch(self._send_if_blocked)
+
+    def finish(
+        self, name: str, task_id: str, began_s: float, outcome: Outcome, reason: str = ""
+    ) -> None:
+        """Count an attempt that has ended. Thread-safe."""
+        self._finished.append((name, task_id, outcome, began_s, clock_s(), reason and _cut(reason)))
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    async def end(self) -> None:
+        """Report the last attempts, and remove the worker from the list."""
+        self.stop()
+        if self._request is not None and not self._request.done():
+            try:
+                await asyncio.wait([self._request], timeout=END_S)
+            finally:
+                self._request.cancel()
+        if (self._request or self._finished) and not self._is_refused():
+            self._request, last = None, Heartbeat(self._worker, "", 0, state="ended")
+            last.counts, last.recent = self._take_finished()
+            with suppress(DssError, TimeoutError):
+                await self._call(last, END_S)
+
+    def _is_refused(self) -> bool:
+        return clock_s() < self._refused_s + OLDER_NODE_S
+
+    def _tick(self) -> None:
+        self._ticked_s = clock_s()
+        self._timer = self._loop.call_later(INTERVAL_S, self._tick)
+        if self._is_refused():
+            self._finished.clear()
+        elif self._request is None or self._request.done():
+            heartbeat = self._heartbeat()
+            is_due = self._ticked_s >= self._sent_s + IDLE_INTERVAL_S
+            if is_due or self._sent != (self._link(), heartbeat):
+                self._request = self._loop.create_task(self._send(heartbeat), name="dss-heartbeat")
+
+    def _link(self) -> object:
+        stream = self._queue._channel.interceptor.stream_for("ack", {"queue": self._queue.name})
+        return stream and stream.link
+
+    async def _send(self, heartbeat: Heartbeat) -> None:
+        self._sent_s, link = clock_s(), self._link()
+        try:
+            while interrupted := self._interrupt(await self._call(heartbeat, REQUEST_S)):
+                heartbeat = self._heartbeat()
+                heartbeat.interrupted = interrupted
+            self._sent = link, heartbeat
+        except OlderNode:
+            self._refused_s = clock_s()
+        except (DssError, TimeoutError) as error:
+            self._sent = None
+            _log.debug("queue %r: a heartbeat has failed: %s", self._queue.name, error)
+            if isinstance(error, Closed):
+                self.stop()
+
+    async def _call(self, heartbeat: Heartbeat, timeout_s: float) -> list[DeliveryId]:
+        async with asyncio.timeout(timeout_s):
+            response = await self._queue._call("heartbeat", msgspec.to_builtins(heartbeat))
+        return msgspec.convert(response, Interruptions).interrupt
+
+    def _interrupt(self, requested: list[DeliveryId]) -> list[DeliveryId]:
+        """Interrupt those of the requested attempts that still run, and return them."""
+        return [
+            delivery
+            for one in (self._sample().running if requested else ())
+            if (delivery := DeliveryId(one.message.id, one.message.deliveries)) in requested
+            and (one.cancelling or (callable(one.interrupt) and one.interrupt()))
+        ]
+
+    def _send_if_blocked(self) -> bool:
+        """Report from another thread while the loop is blocked. Return False after the end."""
+        if self._timer is None or self._loop.is_closed():
+            return False
+        if clock_s() > self._ticked_s + INTERVAL_S + BLOCKED_S and not self._is_refused():
+            with suppress(KeyError, RuntimeError):  # The loop has resumed, and changes the state.
+                heartbeat = self._heartbeat(_BLOCKED)
+                heartbeat.state = "blocked"
+                blocked_loops.post(self._queue, heartbeat)
+        return True
+
+    def _heartbeat(self, uninterruptible: str = "") -> Heartbeat:
+        sample = self._sample()
+        running, now_s = list(sample.running), clock_s()
+        attempts = [
+            RunningAttempt(
+                one.message.id, one.message.deliveries, max(0, int(1_000 * (now_s - one.began_s))),
+                _cut(one.name), _cut(one.task_id), one.pid or os.getpid(),
+                uninterruptible if callable(one.interrupt) else one.interrupt, one.cancelling,
+            )
+            for one in nsmallest(HEARTBEAT_ITEMS_MAX, running, key=lambda one: one.began_s)
+        ]  # fmt: skip
+        started = {one.message.receipt for one in running}
+        waiting = self._leases.unsettled(self._leases.unstarted - started)
+        prefetched = [DeliveryId(one.id, one.deliveries) for one in waiting[:HEARTBEAT_ITEMS_MAX]]
+        return Heartbeat(
+            self._worker, sample.framework, sample.slots, sample.used,
+            "stopping" if sample.stopping else "running", attempts, prefetched, [],
+            *(([], []) if uninterruptible else self._take_finished()),
+        )  # fmt: skip
+
+    def _take_finished(self) -> tuple[list[AttemptCount], list[FinishedAttempt]]:
+        finished = [self._finished.popleft() for _ in range(len(self._finished))]
+        durations_s: dict[tuple[str, Outcome], list[float]] = {}
+        for name, _, outcome, began_s, ended_s, _ in finished:
+            durations_s.setdefault((name, outcome), []).append(ended_s - began_s)
+        counts = [
+            AttemptCount(_cut(name), outcome, len(each), 1_000 * sum(each), 1_000 * max(each))
+            for (name, outcome), each in list(durations_s.items())[:HEARTBEAT_ITEMS_MAX]
+        ]
+        last = [one for one in finished if one[2] == "succeeded"][-RECENT_TASKS_MAX:]
+        last += [one for one in finished if one[2] != "succeeded"][-RECENT_TASKS_MAX:]
+        recent = [
+            FinishedAttempt(
+                _cut(name), _cut(task_id), outcome, round(1_000 * (ended_s - began_s), 3),
+                int(1_000 * (clock_s() - ended_s)), reason,
+            )
+            for name, task_id, outcome, began_s, ended_s, reason in last
+        ]  # fmt: skip
+        return counts, recent
+
+
+def _cut(value: Any) -> str:
+    """Return a text that a node accepts, whatever a producer has put into a message."""
+    text = str(value)[: HEARTBEAT_CHARS_MAX + 1].encode(errors="backslashreplace").decode()
+    return text if len(text) <= HEARTBEAT_CHARS_MAX else f"{text[: HEARTBEAT_CHARS_MAX - 1]}…"

@@ -1,0 +1,40 @@
+"""Describes a worker's attempts in its heartbeats, and interrupts the one that a user cancels."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from dss.client.queues.heartbeat import Running
+from dss.client.queues.messages import Message
+from dss.client.worker.attempts import Attempt
+
+_IN_THREAD: Final = (
+    "it runs in a thread, which cannot be stopped. A worker with `processes` and a `concurrency` "
+    "of 1 can cancel such tasks"
+)
+
+
+def task_id_of(message: Message) -> str:
+    """Return the id that the task's sender got."""
+    if "django-task" in message.headers:
+        with suppress(msgspec.DecodeError, LookupError, TypeError, RecursionError):
+            return str(msgspec.json.decode(message.headers["django-task"])["id"])
+    return message.id
+
+
+def describe(attempt: Attempt, job: asyncio.Task[None] | None, can_stop: bool) -> Running:
+    message, task_id = attempt.message, task_id_of(attempt.message)
+    return Running(
+        message, attempt.began_s, partial(_interrupt, attempt, job) if can_stop else _IN_THREAD,
+        attempt.name, "" if task_id == message.id else task_id, attempt.is_cancelled,
+    )  # fmt: skip
+
+
+def _interrupt(attempt: Attempt, job: asyncio.Task[None] | None) -> bool:
+    attempt.is_cancelled = job is not None and job.cancel()
+    return attempt.is_cancelled
