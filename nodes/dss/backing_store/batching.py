@@ -184,8 +184,8 @@ class OperationQueue:
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "_batch_starts", "_last_loss_at", "_ledger", "_retries", "_urgent_slots", "_waiting",
-        "_wake", "losses_detected", "pair", "tenancy", "writes_refused",
+        "__dict__", "_batch_starts", "_last_loss_at", "_ledger", "_retries", "_urgent_slots",
+        "_waiting", "_wake", "losses_detected", "pair", "tenancy", "writes_refused",
     )  # fmt: skip
 
     def __init__(self, wake: Callable[[], None]) -> None:
