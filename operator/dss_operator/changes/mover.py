@@ -56,7 +56,9 @@ from dss_operator.state import Object, owner_uid
 SCHEDULE_S: Final = 60.0
 """How long the probe may be unschedulable. It always is until Kubernetes has created its PVC."""
 RETRY_S: Final = 600.0
-"""The backoff after an automatic move has failed."""
+"""The longest backoff after an automatic move has failed, before the usual wait starts."""
+SCAN_S: Final = 120.0
+"""The longest interval between two searches for a free machine, each of which lists all Nodes."""
 
 
 class _Refused(Exception):
@@ -70,6 +72,8 @@ class Mover:
         self._kube, self._nodes = kube, nodes
         self._free_since: dict[str, dict[str, float]] = {}
         """For each crowded component, when each machine was first found free."""
+        self._scans: dict[str, tuple[float, list[str]]] = {}
+        """For each component, the time and the result of the last search for usable machines."""
 
     async def reconcile(
         self, context: ReconcileContext, new_context: Callable[[], ReconcileContext]
@@ -87,7 +91,8 @@ class Mover:
             move = await _MoveStep(context, self._kube, self._nodes, move).take(new_context)
             if move.phase == "Failed" and not move.requested:
                 tried = self._free_since.get(move.component, {})
-                tried.update(dict.fromkeys(tried, context.now + RETRY_S))
+                backoff_s = min(RETRY_S, 10 * context.spec.healing.after_seconds)
+                tried.update(dict.fromkeys(tried, context.now + backoff_s))
         elif not await _delete_helper(context, self._kube):
             move = await self._start(context, move)
         if move != before:
@@ -141,7 +146,10 @@ class Mover:
         )
         if not after_s:
             raise _Refused("spec.healing.afterSeconds is 0, so use kubectl dss move")
-        machines = await usable_machines(self._kube, component.stateful_set)
+        scanned_at, machines = self._scans.get(component.name, (0.0, []))
+        if context.now >= scanned_at + min(SCAN_S, after_s / 2):
+            machines = await usable_machines(self._kube, component.stateful_set)
+            self._scans[component.name] = context.now, machines
         known = self._free_since.get(component.name, {})
         self._free_since[component.name] = free = {
             each: known.get(each, context.now)

@@ -8,7 +8,7 @@ import pytest
 from e2e_dss import Cluster, Ledger, Traffic, retry_until_ok
 from e2e_faults import full
 from e2e_kubectl import condition, log
-from e2e_operator import NODE_IMAGE
+from e2e_operator import NODE_IMAGE, SYSTEM
 from waiting import wait_until
 
 pytestmark = [pytest.mark.kube, full]
@@ -58,6 +58,24 @@ def test_move_command__moves_the_redis_primary_and_refuses_without_a_free_machin
     assert cached(cluster, "GET") == b"moved"
     refused = move("lock-1")
     assert (refused.returncode, "no machine is free" in refused.stderr) == (1, True)
+
+
+def test_drained_member_is_moved_beside_a_peer__a_restarted_operator_spreads_them_again(
+    cluster, kubectl, operator
+):
+    before = machines(cluster)
+    kubectl("cordon", before["queue-1"])
+    try:
+        kubectl("-n", NAMESPACE, "delete", "pod", "spread-queue-1")
+        wait_until("a new pod", lambda: "queue-1" in machines(cluster))
+        assert move("queue-1", "--to", before["queue-2"]).returncode == 0
+        assert machines(cluster)["queue-1"] == before["queue-2"]
+    finally:
+        kubectl("uncordon", before["queue-1"])
+    wait_until("the next move", lambda: "move" in machines(cluster))
+    kubectl("-n", SYSTEM, "delete", "pod", operator.pod())
+    cluster.wait("Spread")
+    cluster.wait_settled()
 
 
 def test_machine_is_lost_healed_and_replaced__a_second_loss_loses_nothing(cluster, kubectl, faults):

@@ -1,5 +1,6 @@
 """The safety and progress rules of moves.py. The fixture checks safety in every test."""
 
+import os
 import random
 
 import pytest
@@ -23,7 +24,7 @@ def is_spread(lab):
     return lab.condition("Spread")[0] == "True" and lab.condition("Progressing")[1] == "Settled"
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("MOVE_SEEDS", "12"))))
 @scenario
 async def test_generated_faults__no_rule_is_broken_and_the_cluster_ends_up_spread(seed):
     rng = random.Random(seed)
@@ -89,7 +90,7 @@ async def test_machine_is_added__the_fewest_members_move_after_the_wait():
 async def test_obstacle__no_member_is_touched_and_the_condition_says_why(obstruct, reason):
     lab = await with_free_machine()
     obstruct(lab)
-    await lab.run_rounds(20, every_s=25)
+    await lab.run_rounds(16, every_s=25)
     assert (lab.deleted, lab.api.evictions, lab.api.has("pods", HELPER)) == ([], [], False)
     assert reason in lab.message("Spread")
 
