@@ -348,13 +348,16 @@ class _MoveStep:
             return replace(move, message="waiting for its new pod")
         if self._pvc and self._pvc["metadata"]["uid"] == move.pvc_uid:
             return replace(move, message=await self._unblock_deletion(pod))
+        if machine != move.target and not move.target_failed:
+            usable = await usable_machines(self._kube, component.stateful_set)
+            if move.target not in usable:
+                return replace(move, target_failed=True)
         await _delete_helper(self._context, self._kube)
         if problem := await component.problem():
             return replace(move, message=f"it is rejoining on {machine}: {problem}")
         if machine != move.target and (machine == move.source or move.member in component.crowded):
-            is_usable = move.target in await usable_machines(self._kube, component.stateful_set)
             reason = f"the scheduler chose {machine}, not {move.target}"
-            return self._failed(reason, move.target if is_usable else "")
+            return self._failed(reason, "" if move.target_failed else move.target)
         message = f"moved {move.member} from {move.source} to {machine}"
         return replace(move, phase="Succeeded", message=message)
 

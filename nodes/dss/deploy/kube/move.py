@@ -48,6 +48,8 @@ class Move(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     source: str = ""
     target: str = ""
     """The machine on which the probe ran, or "" until it has."""
+    target_failed: bool = False
+    """True if the member went elsewhere while the target was down or cordoned."""
     message: str = ""
     failures: dict[str, list[str]] = {}
     """The target of each automatic move that failed since its component was last spread.

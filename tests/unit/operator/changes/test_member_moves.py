@@ -110,6 +110,17 @@ async def test_scheduler_picks_the_same_machine__only_a_new_machine_is_tried_and
 
 
 @scenario
+async def test_target_is_down_when_the_new_pod_is_scheduled__it_is_tried_again_later():
+    lab = await with_free_machine()
+    await lab.run_until(lambda: lab.deleted)
+    lab.down.add("m3")
+    await lab.run_rounds(2)
+    lab.down.clear()
+    await lab.run_until(lambda: is_spread(lab))
+    assert "the scheduler chose m1" in lab.event_messages("MoveFailed")[0]
+
+
+@scenario
 async def test_peer_fails_during_the_eviction__the_volume_is_kept():
     def fail_peer(call):
         if call.sub == "eviction":
