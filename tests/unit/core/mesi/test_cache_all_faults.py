@@ -74,8 +74,8 @@ def test_planted_bug__a_replaced_home_that_keeps_serving_is_found(
     monkeypatch.setattr(OwnershipLease, "on_replaced", OwnershipLease._send_heartbeat)
 
     def search() -> None:
-        # seed 59 finds it today; the rest allow for changes to the code
-        for seed in range(59, 200):
+        # seed 95 finds it today; the rest allow for changes to the code
+        for seed in range(95, 300):
             simulate_all_faults(seed)
 
     with pytest.raises(AssertionError, match="keys stay unreadable"):

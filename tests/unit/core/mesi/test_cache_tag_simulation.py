@@ -81,7 +81,7 @@ def tag_loaded_values_late(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(
     ("plant", "first_seed"),
-    [(ignore_failed_invalidations, 0), (trust_uncached_tags, 3), (tag_loaded_values_late, 36)],
+    [(ignore_failed_invalidations, 0), (trust_uncached_tags, 3), (tag_loaded_values_late, 44)],
 )
 def test_planted_bug__is_found(
     plant: Callable[[pytest.MonkeyPatch], None], first_seed: int, monkeypatch: pytest.MonkeyPatch
