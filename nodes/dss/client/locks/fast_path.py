@@ -162,11 +162,13 @@ class FastAcquire(_FastCommand):
             if not window.try_number(args, self._renumber if "wait_ms" in args else None):
                 self._roll_back()
                 return None
-            self.outcome = await (response := stream.submit("acquire", args))
+            response, request_id = stream.submit("acquire", args), stream.last_id
+            self.outcome = await response
         except DssError as error:
             self.outcome = error
         except asyncio.CancelledError as error:
-            self._locks.undo_fast(self, None if self.wait else stream.late_response(response))
+            late = None if self.wait else stream.late_response(request_id, response)
+            self._locks.undo_fast(self, late)
             scrub(error)
             raise
         finally:

@@ -38,8 +38,8 @@ node's clocks do not agree exactly.
 CANCEL_INTERVAL_S: Final = 1.0
 """The interval between attempts to cancel an abandoned wait."""
 CANCEL_BACKOFF_S: Final = 2.5
-"""The delay before each attempt under overload. Most requests then wait for the node and not for a
-lock, so they end by themselves, and cancelling them all would take the node's whole capacity.
+"""That interval under overload, where the first one starts with the wait. Most younger requests
+wait for the node and not for a lock, and cancelling them all would take its whole capacity.
 """
 
 
@@ -101,6 +101,7 @@ class LockWait:
         "_response",
         "_session",
         "_size",
+        "_started_s",
         "_until_s",
         "is_denied",
     )  # fmt: skip
@@ -121,7 +122,7 @@ class LockWait:
         self._op = op
         self._args = args
         self._names = names
-        self._until_s = until_s
+        self._started_s, self._until_s = clock_s(), until_s
         self._on_surplus_grant = on_surplus_grant
         self._movable = movable
         self._open: dict[asyncio.Task[Any], dict[str, Any]] = {}
@@ -366,7 +367,7 @@ class LockWait:
         each of them would keep it overloaded.
         """
         try:
-            async with self._channel.cancellations:
+            async with contextlib.nullcontext() if late.done() else self._channel.cancellations:
                 if not late.done() and not self._session.lost:
                     with contextlib.suppress(DssError):
                         await self._channel.call_once("cancel", cancel)
@@ -389,7 +390,7 @@ class LockWait:
             await self._learn_outcome(self._response, cancel)
         if self._interrupted_args is not None and not self._session.lost:
             self._start_request(self._interrupted_args, clock_s())
-        cancelled_s = clock_s()
+        cancelled_s = self._started_s
         while not self._session.lost and await self._drop_unsent():
             if not self._channel.throttle.is_active or clock_s() - cancelled_s >= CANCEL_BACKOFF_S:
                 with contextlib.suppress(DssError):

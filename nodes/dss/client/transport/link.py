@@ -143,14 +143,13 @@ class Link:
 
         self.end.loop.call_later(within_s, check, self.end.last_read_s)
 
-    def keep_response(self, cancelled: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
+    def keep_response(self, request_id: int) -> asyncio.Future[Any] | None:
         """Give a cancelled request a new future. The node still need not start the request."""
-        for request in self.sent.values():
-            if request[1] is cancelled:
-                future = _LateResponse(loop=self.end.loop)
-                self.sent[request[0]] = (request[0], future, *request[2:])
-                return future
-        return None
+        if (request := self.sent.get(request_id)) is None:
+            return None
+        future = _LateResponse(loop=self.end.loop)
+        self.sent[request_id] = (request_id, future, *request[2:])
+        return future
 
     def report_backlog(self, unsent: int) -> None:
         """Tell the node how many requests wait in the client, and which ones it need not start."""

@@ -77,8 +77,8 @@ class Stream:
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "__dict__", "__weakref__", "_cancelled", "_end", "_flush_scheduled", "_last_id", "_move_to",
-        "_own_http", "_replacing", "_sent", "_waiting", "closed", "link", "role",
+        "__dict__", "__weakref__", "_cancelled", "_end", "_flush_scheduled", "_move_to",
+        "_own_http", "_replacing", "_sent", "_waiting", "closed", "last_id", "link", "role",
     )  # fmt: skip
 
     def __init__(
@@ -114,7 +114,7 @@ class Stream:
         self._broken_s = -health.BUSY_S
         self._move_to: Sequence[str] = ()
         """The endpoints for the next connection, after a call of `move_when_idle`."""
-        self._last_id = 0
+        self.last_id = 0
         self._waiting: deque[InFlight] = deque()
         self._sent: dict[int, InFlight] = {}
         self._checked_id = 0
@@ -181,7 +181,7 @@ class Stream:
         future = self.submit(op, args)
         if on_late_response is None:
             return future
-        return self._await_cancellable(future, self._last_id, on_late_response)
+        return self._await_cancellable(future, self.last_id, on_late_response)
 
     async def _await_cancellable(
         self,
@@ -205,11 +205,13 @@ class Stream:
                 future.cancel()
             raise
 
-    def late_response(self, future: asyncio.Future[Response]) -> asyncio.Future[Response] | None:
+    def late_response(
+        self, request_id: int, future: asyncio.Future[Response]
+    ) -> asyncio.Future[Response] | None:
         """Return a future for the response to a cancelled call, or None if none will arrive."""
         if not future.cancelled():
             return future
-        return None if self.link is None else self.link.keep_response(future)
+        return None if self.link is None else self.link.keep_response(request_id)
 
     def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
         """Return this stream, which carries every request. See `Interceptor.stream_for`."""
@@ -235,7 +237,7 @@ class Stream:
         """
         if self.closed:
             raise Closed()
-        request_id = self._last_id = self._last_id + 1
+        request_id = self.last_id = self.last_id + 1
         item = encode_request(request_id, op, args)
         end = self._end
         # get_running_loop makes a system call
@@ -302,8 +304,8 @@ class Stream:
     # --- connections --------------------------------------------------------------------------
 
     def _next_id(self) -> int:
-        self._last_id += 1
-        return self._last_id
+        self.last_id += 1
+        return self.last_id
 
     def _cluster(self) -> Nodes:
         if self._nodes is None:
@@ -454,7 +456,7 @@ class Stream:
         waiting, unchecked = self._waiting, []
         while waiting and waiting[-1][0] > self._checked_id:
             unchecked.append(waiting.pop())
-        self._checked_id = self._last_id
+        self._checked_id = self.last_id
         urgent = [each for each in unchecked if each[3] in URGENT_OPS]
         earlier = []
         while urgent and waiting and waiting[0][3] in URGENT_OPS:

@@ -87,7 +87,7 @@ def test_redelivered_message__earlier_acks_are_sent_before_it_is_yielded(monkeyp
         stream = queue._channel.stream
         async with queue.consume() as messages:
             await anext(messages)
-            ack = stream._last_id + 1
+            ack = stream.last_id + 1
             await anext(messages)
             assert ack in stream._sent
 
