@@ -69,12 +69,12 @@ class _Guard:
         self._pool_waits = consumer.pool.is_green or isinstance(consumer.pool, ThreadPool)
         """True if tasks wait inside the pool. Other pools get a task once they have a free slot."""
 
-    def __call__(self, target: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    def __call__(self, target: Callable[..., Any], args: Any, kwargs: Any, **options: Any) -> Any:
         request: Any = getattr(options.get("accept_callback"), "__self__", None)
         if not isinstance(getattr(request, "message", None), Message):
-            return self._apply(target, *args, **options)
+            return self._apply(target, args, kwargs, **options)
         delivery = request.message.delivery
-        target = partial(outcomes.run_task, KEY_HEADER in request.request_dict, target)
+        target, args = outcomes.run_task, (KEY_HEADER in request.request_dict, target, *args)
         options["callback"] = partial(outcomes.report, request)
         options["error_callback"] = partial(outcomes.report_error, request)
         options["timeout_callback"] = partial(outcomes.report_timeout, request)
@@ -83,9 +83,9 @@ class _Guard:
         elif self._pool_waits:
             call = _GuardedCall(request, target)
             options.update(accept_callback=call.accept, callback=call.finish)
-            return self._apply(call.run, *args, **options)
+            return self._apply(call.run, args, kwargs, **options)
         elif _may_start(request):
-            return self._apply(target, *args, **options)
+            return self._apply(target, args, kwargs, **options)
         if (slots := self._consumer.controller.semaphore) is not None:
             # The release starts the next task, so a direct call would recurse for each skipped one.
             self._consumer.call_soon(slots.release)
