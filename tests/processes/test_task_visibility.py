@@ -145,9 +145,9 @@ def test_interrupted_step__ends_its_chain_and_spares_the_other_child(site):
 
 @pytest.mark.parametrize("kind", ["worker-processes"])
 def test_task_that_holds_the_gil__names_its_process_which_stays_listed(site):
+    site.send("stuck")
     site.worker()
     process = site.shows("workers")["process"]
-    site.send("stuck")
     site.shows("peek", leased_by=process)
     wait_until(
         "its stream has timed out",

@@ -12,6 +12,8 @@ from dss.base.limits import CLIENT_NAME_CHARS_MAX
 
 ID_HEADER: Final = "DSS-Client-Id"
 """A random id that all connections of one client share, so that they count as one consumer."""
+HEARTBEATS_MARK: Final = "h"
+"""Ends the id of a client whose workers send heartbeats. The ids of older SDKs are hexadecimal."""
 NAME_HEADER: Final = "DSS-Client-Name"
 """The client's name for display, as percent-encoded UTF-8."""
 PROCESS_HEADER: Final = "DSS-Client-Process"
@@ -38,7 +40,7 @@ def this_process() -> str:
 def identity_headers(name: str) -> dict[str, str]:
     """Return the headers for a new client, whose `name` may be empty."""
     headers = {
-        ID_HEADER: os.urandom(8).hex(),
+        ID_HEADER: os.urandom(8).hex() + HEARTBEATS_MARK,
         PROCESS_HEADER: quote(this_process(), safe=":", errors="replace"),
     }
     if name:

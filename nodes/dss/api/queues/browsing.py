@@ -197,6 +197,8 @@ class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
     set, and waits until they are removed. The pauses are `timed_pause`, `key_paused` and
     `key_timed_pause`, and `indexing` means that the queue is becoming fair. Otherwise absent.
     """
+    release_reason: str | None = None
+    """Why a consumer last requeued the message without an attempt, as for an unknown task."""
     waiting: Waiting | None = None
     """Why the message is not running. Absent for a leased message, unless it is only prefetched."""
     running: RunningTask | None = None
@@ -380,6 +382,7 @@ def _render_message(message: peek.PeekedItem, render_body: BodyRenderer) -> dict
         "task": message.task,
         "report": message.report,
         "throttled_by": message.throttled_by,
+        "release_reason": message.released,
     }
     if message.retried is not None:
         view["retry_cause"], view["retry_reason"] = (text or None for text in message.retried)

@@ -166,6 +166,7 @@ def _details(message: Item) -> Iterator[str]:
         "failed in": message.get("source"),
         "cause": _cause(message),
         "reason": message.get("reason"),
+        "last release": message.get("release_reason"),
         "last failure": _retry_reason(message),
         "worker": report.get("worker"),
         "host": report.get("host"),

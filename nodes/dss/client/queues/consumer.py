@@ -35,6 +35,8 @@ ACK_LINGER_S: Final = 0.001
 """How long the consumer keeps processing prefetched messages before it yields to the event loop, so
 that the collected acks are sent as one batch.
 """
+UNLISTED_S: Final = 0.2
+"""The delay of the first heartbeat, so that a brief loop sends none."""
 ONE_LOOP: Final = "one loop per consumer: call queue.consume() in each"
 _OWN_LOOP: Final = "it runs in the application's own consume() loop, which DSS cannot interrupt"
 
@@ -197,7 +199,7 @@ class _ConsumerState:
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._subscription = Subscription(self._leases)
-            self._subscription.heartbeats.start(self._sample)
+            self._subscription.heartbeats.start(self._sample, UNLISTED_S)
         task = asyncio.current_task(self._loop)
         if not (
             self._consuming_task is task

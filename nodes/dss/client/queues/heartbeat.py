@@ -38,8 +38,6 @@ from dss.client.queues.leases import OLDER_NODE_S, Leases
 from dss.client.queues.messages import Message
 from dss.client.transport.older_nodes import OlderNode
 
-FIRST_S: Final = 0.2
-"""The delay of the first heartbeat, so that a brief consumer sends none."""
 INTERVAL_S: Final = 1.0
 REQUEST_S: Final = 3.0
 END_S: Final = 0.5
@@ -95,12 +93,12 @@ class Heartbeats:
         """The last heartbeat that a node has confirmed, and the connection that was in use."""
         self._sent_s = self._refused_s = -math.inf
 
-    def start(self, sample: Callable[[], Sample]) -> None:
+    def start(self, sample: Callable[[], Sample], delay_s: float = 0.0) -> None:
         """Start reporting. Another thread calls `sample` while a handler blocks the loop."""
         self.stop()
         self._sample, self._sent = sample, None
         # A timer leaves no pending task behind if the loop closes. Its context has no trace.
-        self._timer = self._loop.call_later(FIRST_S, self._tick, context=Context())
+        self._timer = self._loop.call_later(delay_s, self._tick, context=Context())
         if self._queue._channel.direct is None:  # The blocking client's loop runs no handlers.
             blocked_loops.watch(self._send_if_blocked)
 

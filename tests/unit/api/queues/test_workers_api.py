@@ -29,7 +29,6 @@ COUNT = {"name": "export", "outcome": "succeeded", "count": 1, "total_ms": 10, "
 
 @pytest.fixture(autouse=True)
 def fast_heartbeats(monkeypatch):
-    monkeypatch.setattr(heartbeat, "FIRST_S", 0.01)
     monkeypatch.setattr(heartbeat, "INTERVAL_S", 0.02)
 
 
@@ -86,6 +85,7 @@ async def working(client, **options):
 def test_worker_that_is_busy_with_another_queue__is_never_reported_missing(monkeypatch, reports):
     monkeypatch.setattr(consumers, "IDLE_S", 0)
     if not reports:
+        monkeypatch.setattr("dss.base.client_identity.HEARTBEATS_MARK", "")
         monkeypatch.setattr(heartbeat.Heartbeats, "start", lambda *_: None)
 
     async def scenario(setting, client, queue):
@@ -95,10 +95,13 @@ def test_worker_that_is_busy_with_another_queue__is_never_reported_missing(monke
             await asyncio.sleep(0.5)
             await hang.send()
             await waits_for(setting, "no_free_slot" if reports else "queued")
-            assert (await setting.get("jobs/consumers"))[1]["total"] == reports
+            assert (await setting.get("jobs/consumers"))[1]["total"] == 1
             (one,) = await listed(setting, "workers")
             assert (one["queues"], one["used"]) == (["jobs", "other"], 1 if reports else None)
         if reports:
+            await client.queue("empty").create()
+            assert not [one async for one in client.queue("empty").consume(idle=0)]
+            assert not await listed(setting, "workers")
             await waits_for(setting, "no_worker")
 
     with_queue(scenario)
@@ -109,6 +112,9 @@ def test_tasks_that_the_worker_cannot_run__say_why():
         await queue.send_many([{"task": "absent"}, {"task": "hang", "args": [1, 2]}])
         async with working(client):
             await waits_for(setting, "unknown_task", "wrong_arguments")
+        await waits_for(setting, "no_worker", "no_worker")
+        unknown, _ = (await setting.get("jobs/messages"))[1]["items"]
+        assert unknown["release_reason"] == "unknown task 'absent'"
 
     with_queue(scenario)
 
@@ -214,7 +220,7 @@ def test_flood_of_workers_and_task_names__is_bounded(monkeypatch):
 
 
 @pytest.mark.parametrize("is_older", [False, True])
-def test_idle_worker_or_older_node__causes_one_heartbeat(monkeypatch, caplog, is_older):
+def test_idle_worker_or_older_node__causes_no_stream_of_heartbeats(monkeypatch, caplog, is_older):
     ops, call, calls = QueueStream.ops, heartbeat.Heartbeats._call, []
     monkeypatch.setattr(heartbeat.Heartbeats, "_call", lambda *args: calls.append(1) or call(*args))
     if is_older:
@@ -229,7 +235,7 @@ def test_idle_worker_or_older_node__causes_one_heartbeat(monkeypatch, caplog, is
             if is_older:
                 await hang.send()
             await asyncio.sleep(0.5)
-            assert len(calls) == 1
+            assert len(calls) <= 2
             assert not [one for one in caplog.records if one.levelname in ("WARNING", "ERROR")]
 
     with_queue(scenario)

@@ -104,7 +104,8 @@ OPERATIONS: Final = {
     ),
     "GET /v1/queues/{name}/consumers": OperationDoc(
         "A client is listed while it has a receive in progress or holds a lease, and for a minute "
-        "after its last request. It is removed when its stream closes, or five seconds after the "
+        "after its last request. A worker stays listed while it is busy with other queues. A "
+        "client is removed when its stream closes, or five seconds after the "
         "last request of a closed HTTP connection that holds no lease.",
         {
             200: Reply(

@@ -3,7 +3,7 @@
 import { Action } from "../actions.js";
 import { firstFilledPage, POLL_MS, queues, usePoll } from "../api.js";
 import { badge, Card, Choice, Empty, Facts, Loaded, Pager, Search, Table } from "../components.js";
-import { ago, bytes, duration, shorten } from "../format.js";
+import { ago, bytes, duration, shorten, withoutOverrides } from "../format.js";
 import { html, useState } from "../preact.js";
 import { KeyCard } from "./keys.js";
 import { Cancel, taskFacts, taskLines } from "./tasks.js";
@@ -70,7 +70,7 @@ function details(message) {
   const { body_size: size, body_base64, task, report = {} } = message;
   const facts = [
     ...(task ? taskFacts(task) : []),
-    ["Waits because", message.waiting && shorten(message.waiting.detail, 1024)],
+    ["Last release", withoutOverrides(message.release_reason)],
     ["Reason", message.reason],
     ["Last failure", retryReason(message)],
     ["Failed in worker", workerOf(report)],

@@ -462,6 +462,6 @@ def _item(
         source=moved.source if moved else None,
         report=failure.report,
         retried=retried,
-        released=None if cause or is_dead else failure.reason or None,
+        released=None if cause or is_dead or moved else failure.reason or None,
         throttled_by=machine.throttled_by(queue, record.key) if record.state == READY else None,
     )

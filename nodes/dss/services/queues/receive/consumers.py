@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from dss.base.client_identity import HEARTBEATS_MARK
 from dss.base.limits import CONSUMERS_MAX, LIST_ITEMS_MAX
 from dss.base.websocket import Pongs
 from dss.services.metadata.view import MetadataView
@@ -126,6 +127,13 @@ class Consumer:
         self.latest: list[tuple[int, int, int]] = []
         self.listed_until_s = 0.0
 
+    @property
+    def is_silent_worker(self) -> bool:
+        """True for a worker without heartbeats, which may be busy with other queues for hours."""
+        return self.is_worker and not (
+            self.listed_until_s or self.client.id.endswith(HEARTBEATS_MARK)
+        )
+
     def remember(self, leased: Sequence[Leased]) -> None:
         """Record which messages a worker has just received."""
         self.latest = [
@@ -164,7 +172,7 @@ class Consumer:
                 leases.count = 0
         if self.waiting or not (connected or self.client.protocol == "http"):
             return connected
-        if connected and now_s < self.listed_until_s:
+        if connected and (now_s < self.listed_until_s or self.is_silent_worker):
             return True
         return leases.count > 0 or now_s - self.active_s < (IDLE_S if connected else RECONNECT_S)
 
@@ -259,7 +267,7 @@ class Consumers:
         self._queues = {
             queue: {one.client.connection: one for one in active}
             for queue in self._queues
-            if (active := self._active(queue) + self.silent_workers(queue))
+            if (active := self._active(queue))
         }
         self._count = sum(map(len, self._queues.values()))
 
@@ -271,13 +279,7 @@ class Consumers:
         return [one for one in consumers.values() if one.is_active(now_s, visibility_ms)]
 
     def silent_workers(self, queue: str) -> list[Consumer]:
-        """Return the connected workers that send no heartbeats. They may be busy for hours."""
-        consumers = self._queues.get(queue, {}) if queue in self._view.queues else {}
-        return [
-            one
-            for one in consumers.values()
-            if one.is_worker and not one.listed_until_s and one.client.is_connected
-        ]
+        return [one for one in self._active(queue) if one.is_silent_worker]
 
     def id_of(self, consumer: Consumer) -> str:
         return consumer.client.id or f"{self._me}/{int(consumer.since_s * 1e9):x}"

@@ -159,11 +159,9 @@ class Workers:
         nodes = self._view.queue_nodes
         responses, _ = await LIST.call_each(self._transport, nodes, queues)
         records = [one for part in (self._local(set(queues)), *responses.values()) for one in part]
-        reporting = {one.client for one in records if one.heartbeat}
         newest: dict[tuple[str, str], WorkerRecord] = {}
         for one in sorted(records, key=lambda one: one.silent_ms):
-            if one.heartbeat or one.client not in reporting:
-                newest.setdefault((one.queue, one.id), one)
+            newest.setdefault((one.queue, one.id), one)
         return WorkerRecords(
             [one for one in newest.values() if one.state != "ended"],
             [node for node in nodes if node not in responses],
