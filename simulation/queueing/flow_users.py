@@ -17,6 +17,7 @@ from dss.core.queues.commands import (
     Message,
     MessageWithOptions,
     Pause,
+    Promote,
     QueueSettings,
     Rate,
     Receive,
@@ -104,7 +105,7 @@ def _changed(rng: random.Random, queue: str, settings: QueueSettings) -> QueueSe
 
 
 def key_administrator(load: QueueWorkload) -> User:
-    """Pause, resume and limit single keys, and end timed pauses."""
+    """Pause, resume and limit single keys, and end timed pauses and delays."""
     rng = load.rng
     while True:
         yield rng.expovariate(1.0) * 300.0
@@ -114,6 +115,8 @@ def key_administrator(load: QueueWorkload) -> User:
         yield ChangeKey(queue, key, KeySettings(rng.random() < 0.3, *limits), named)
         if rng.random() < 0.2:
             yield Resume(queue)
+        if queue in load.model.queues and (held := list(load.model.queues[queue].messages)):
+            yield Promote(queue, tuple(rng.choices(held, k=5)))
 
 
 def worker(load: QueueWorkload, queue: str) -> User:

@@ -50,6 +50,7 @@ from dss.core.queues.commands import (
     MessageWithOptions,
     Nack,
     Pause,
+    Promote,
     Purge,
     Receive,
     Redrive,
@@ -638,6 +639,17 @@ class PartitionModel:
                 self.counts["withdrawn"] += 1
         return Withdrawn(tuple(missing), tuple(leased))
 
+    def _promote(self, queue: QueueModel, command: Promote) -> BulkResult:
+        before = self.counts["promoted"]
+        for sequence in filter(queue.messages.__contains__, command.sequences):
+            message = queue.messages[sequence]
+            if not (message.leased or queue.is_blocked(sequence) or sequence in queue.ready()):
+                self.counts["promoted"] += 1
+                message.not_before_ms = message.visible_at_ms = 0
+                self._requeue(queue, sequence, "nacked")
+                queue.flow.rank(message.key)
+        return BulkResult(self.counts["promoted"] - before)
+
     def _purge(self, queue: QueueModel, command: Purge) -> BulkResult:
         found = self._sweep_order(at for at, one in queue.messages.items() if not one.leased)
         taken = found[: self._sweep_items_max]
@@ -709,6 +721,7 @@ _EXPECTED: Final[dict[type[msgspec.Struct], Callable[[PartitionModel, QueueModel
     Receive: PartitionModel._receive,
     Withdraw: PartitionModel._withdraw,
     **dict.fromkeys((Pause, Resume, ChangeKey), PartitionModel._control),
+    Promote: PartitionModel._promote,
     Purge: PartitionModel._purge,
     Redrive: PartitionModel._redrive,
     DropDead: PartitionModel._drop_dead,

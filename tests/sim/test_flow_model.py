@@ -28,7 +28,7 @@ EVENTS = {
     "refill_entries", "limited_targets", "unique_merged", "unique_after_lease", "unique_after_ttl",
     "backups_restored", "restore_retries", "replacements_refused", "revivals_refused",
     "full_refunds", "late_refunds", "scarce_tokens", "drained_leases", "indexing_continued",
-    "held_by_timed_pause", "held_by_key_paused", "held_by_key_timed_pause",
+    "held_by_timed_pause", "held_by_key_paused", "held_by_key_timed_pause", "promoted",
 }  # fmt: skip
 
 

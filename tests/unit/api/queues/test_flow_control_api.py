@@ -10,6 +10,7 @@ from waiting import until
 
 from dss.client import DssError, NewMessage, Rate, connect
 from dss.core.queues import sizes
+from dss.core.queues.machine import QueueMachine
 from dss.services.queues import metrics, polls
 
 
@@ -254,3 +255,23 @@ def test_snooze__delays_the_message_and_from_level_5_uses_no_attempt(level, trie
         assert [(one.state, one.tries) for one in await queue.peek()] == [("delayed", tries)]
 
     run_with_client(scenario, level=level)
+
+
+def test_log_at_level_5__gets_no_field_of_level_6(monkeypatch):
+    apply, log = QueueMachine.apply, bytearray()
+
+    def recording(machine, index, log_ms, commands):
+        log.extend(b"".join(machine.codec.encode_item(1, one) for one in commands))
+        return apply(machine, index, log_ms, commands)
+
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create()
+        await queue.send(1)
+        await queue.release(*await queue.receive(), unstarted=True)
+        await queue.snooze(*await queue.receive(), delay=1)
+
+    monkeypatch.setattr(QueueMachine, "apply", recording)
+    run_with_client(scenario, level=5)
+    assert b"configure" in log
+    assert not [name for name in (b"drops", b"unstarted", b"snoozed", b"reason") if name in log]
