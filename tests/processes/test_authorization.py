@@ -109,7 +109,7 @@ ROUTES = {
            "?prefix=NAME", "/{name}", "/{name}/stats", "/{name}/history", "/{name}/consumers"
        )},
     **{f"GET /v1/queues/{{name}}/{path}": ("queue.peek", None)
-       for path in ("messages", "keys", "dead", "dead/reasons")},
+       for path in ("messages", "keys", "key?key=a", "overrides", "dead", "dead/reasons")},
     "PUT /v1/queues/{name}": ("queue.manage", {}),
     "PATCH /v1/queues/{name}": ("queue.create", {}),
     "PATCH /v1/queues/{name}?settings": ("queue.manage", {"paused": False}),
@@ -118,6 +118,10 @@ ROUTES = {
     "POST /v1/queues/{name}/receive": ("queue.receive", {"wait_ms": 0}),
     **{f"POST /v1/queues/{{name}}/{op}": ("queue.receive", RECEIPT) for op in SETTLEMENTS},
     "POST /v1/queues/{name}/restore": (ADMIN, msgspec.msgpack.encode({"id": "x"})),
+    "POST /v1/queues/{name}/pause": ("queue.receive", {"duration_ms": 1}),
+    "POST /v1/queues/{name}/resume": ("queue.manage", None),
+    "PATCH /v1/queues/{name}/key": ("queue.manage", {"key": "a"}),
+    "POST /v1/queues/{name}/key/purge": ("queue.manage", {"key": "a"}),
     "POST /v1/queues/{name}/purge": ("queue.manage", None),
     "GET /v1/queues:workers?queue=NAME": ("queue.describe", None),
     **{f"GET /v1/queues:{one}?queue=NAME": ("queue.peek", None) for one in ("running", "finished")},
