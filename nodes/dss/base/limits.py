@@ -903,8 +903,8 @@ HEARTBEAT_ITEMS_MAX: Final = 250
 """How many running tasks, prefetched messages and task names a worker's heartbeat lists."""
 HEARTBEAT_CHARS_MAX: Final = 200
 """The length of a name, id or reason in a heartbeat, so that the largest one fits in a request."""
-HEARTBEATS_BYTES_MAX: Final = 2 * MIB
-"""The running and prefetched tasks that one node keeps, which is about 15,000. Beyond that, it
+HEARTBEATS_BYTES_MAX: Final = 4 * MIB
+"""The running and prefetched tasks that one node keeps, which is about 30,000. Beyond that, it
 lists workers without their tasks.
 """
 RECENT_TASKS_MAX: Final = 10

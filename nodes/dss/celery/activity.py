@@ -40,6 +40,7 @@ def sample(worker: Backlog, subscription: Subscription) -> Sample:
         Running(
             delivery.message, _began_s(one), _interrupter(pool, one), one.name, one.id,
             delivery.is_cancelled, one.worker_pid if isinstance(pool, prefork.TaskPool) else 0,
+            one.acknowledged,
         )
         for one in requests
         if (delivery := getattr(one.message, "delivery", None))

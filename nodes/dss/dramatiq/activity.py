@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from functools import wraps
+from functools import update_wrapper
 from typing import Any, Final
 
 from dramatiq.middleware import Interrupt, SkipMessage, raise_thread_exception
@@ -76,22 +76,27 @@ _attempts: Final[dict[int, _Attempt]] = {}
 
 def begin(message: Received, actor: Any) -> None:
     """Record that this thread is about to call the actor."""
-    if getattr(actor.fn, "_dss_wrapper", None) is not actor.fn:
-        actor.fn = _interruptible(actor.fn)
+    if type(actor.fn) is not _Interruptible:
+        actor.fn = _Interruptible(actor.fn)
     attempt = _Attempt(message)
     _attempts[attempt.thread] = attempt
 
 
-def _interruptible(function: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
+class _Interruptible:
+    """Stands in for an actor's function, and has the same attributes."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.__wrapped__ = function
+        update_wrapper(self, function, updated=())
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("__wrapped__"), name)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         attempt = _attempts.get(threading.get_ident())
         if attempt is None or attempt.is_in_actor:  # The application calls the actor directly.
-            return function(*args, **kwargs)
-        return attempt.call(function, args, kwargs)
-
-    vars(call)["_dss_wrapper"] = call
-    return call
+            return self.__wrapped__(*args, **kwargs)
+        return attempt.call(self.__wrapped__, args, kwargs)
 
 
 def finish(message: Received) -> None:

@@ -13,6 +13,8 @@ from dss.services.queues.admin.peek import PeekedItem
 from dss.services.queues.receive.workers import WorkerRecord, WorkerRecords
 from dss.services.queues.service import QueueService
 
+TIMEOUT_MS: Final = 400
+"""How long a peek waits for a node's workers, so that a frozen node delays it little."""
 _DETAILS: Final = {
     "delay": "it was sent with a delay",
     "retry": "it waits for its retry",
@@ -54,8 +56,10 @@ async def explain(
     own = [_own_reason(one, is_paused) for one in messages]
     if all(own):
         return [{"waiting": one} for one in own]
-    workers = await service.workers.collect([queue])
-    leases, shared = _leases(workers.items), await _shared_reason(service, queue, workers)
+    workers = await service.workers.collect([queue], TIMEOUT_MS)
+    leases = _leases(workers.items, {message_id(one.partition, one.sequence) for one in messages})
+    has_ready = any(one.state == "ready" for one in messages)
+    shared = await _shared_reason(service, queue, workers) if has_ready else None
     return [
         leases.get((message_id(one.partition, one.sequence), one.deliveries), {})
         if one.state == "leased"
@@ -86,7 +90,7 @@ async def _shared_reason(service: QueueService, queue: str, workers: WorkerRecor
     """Return why the messages that nothing holds back have not been received."""
     if any(worker_view(one).free != 0 for one in workers.items):
         return _because("queued")
-    consumers = await service.consumers.collect(queue, timeout_ms=500)
+    consumers = await service.consumers.collect(queue, TIMEOUT_MS)
     known = {one.client for one in workers.items}
     # An older node lists its consumers, but not the workers that are busy with other queues.
     has_older_node = not set(workers.missing_nodes) <= set(consumers.missing_nodes)
@@ -104,8 +108,8 @@ async def _shared_reason(service: QueueService, queue: str, workers: WorkerRecor
     return Waiting("no_free_slot", f"no worker has a free slot ({counts})")
 
 
-def _leases(workers: list[WorkerRecord]) -> dict[tuple[str, int], dict[str, Any]]:
-    """Return what is known about each delivery, by message id and delivery number."""
+def _leases(workers: list[WorkerRecord], ids: set[str]) -> dict[tuple[str, int], dict[str, Any]]:
+    """Return what is known about the deliveries of `ids`, by message id and delivery number."""
     found: dict[tuple[str, int], dict[str, Any]] = {}
     for worker in workers:
         holder = {"leased_by": worker.process}
@@ -113,7 +117,9 @@ def _leases(workers: list[WorkerRecord]) -> dict[tuple[str, int], dict[str, Any]
             found.setdefault((message_id(partition, sequence), deliveries), holder)
         waiting = Waiting("prefetched", f"worker {worker.process} holds it, and has not started it")
         for one in worker.heartbeat.prefetched if worker.heartbeat else ():
-            found[one.id, one.deliveries] = holder | {"waiting": waiting}
+            if one.id in ids:
+                found[one.id, one.deliveries] = holder | {"waiting": waiting}
         for one in worker.running:
-            found[one.id, one.deliveries] = holder | {"running": running_task(worker, one)}
+            if one.id in ids:
+                found[one.id, one.deliveries] = holder | {"running": running_task(worker, one)}
     return found

@@ -47,6 +47,7 @@ BLOCKED_S: Final = 2.0
 FINISHED_MAX: Final = 50_000
 """How many finished attempts wait for the next heartbeat. Older ones are not counted."""
 CANCELLED_REASON: Final = "it was cancelled"
+_LEASE_LOST: Final = "its lease may have expired, so its result may belong to a later attempt"
 _BLOCKED: Final = "its worker's event loop is blocked. Wait for it, or kill the process"
 
 _log = logging.getLogger("dss.client")
@@ -63,6 +64,7 @@ class Running(NamedTuple):
     task_id: str = ""
     cancelling: bool = False
     pid: int = 0
+    is_acknowledged: bool = False
 
 
 class Sample(NamedTuple):
@@ -89,6 +91,8 @@ class Heartbeats:
         self._timer: asyncio.TimerHandle | None = None
         self._request: asyncio.Task[None] | None = None
         self._ticked_s = clock_s()
+        self._interrupted: list[DeliveryId] = []
+        """The interruptions that no node has learned of yet."""
         self._sent: tuple[object, Heartbeat] | None = None
         """The last heartbeat that a node has confirmed, and the connection that was in use."""
         self._sent_s = self._refused_s = -math.inf
@@ -149,9 +153,9 @@ class Heartbeats:
         self._sent_s, link = clock_s(), self._link()
         try:
             while interrupted := self._interrupt(await self._call(heartbeat, REQUEST_S)):
+                self._interrupted = interrupted
                 heartbeat = self._heartbeat()
-                heartbeat.interrupted = interrupted
-            self._sent = link, heartbeat
+            self._sent, self._interrupted = (link, heartbeat), []
         except OlderNode:
             self._refused_s = clock_s()
         except (DssError, TimeoutError) as error:
@@ -161,6 +165,7 @@ class Heartbeats:
                 self.stop()
 
     async def _call(self, heartbeat: Heartbeat, timeout_s: float) -> list[DeliveryId]:
+        heartbeat.interrupted = self._interrupted
         async with asyncio.timeout(timeout_s):
             response = await self._queue._call("heartbeat", msgspec.to_builtins(heartbeat))
         return msgspec.convert(response, Interruptions).interrupt
@@ -171,8 +176,18 @@ class Heartbeats:
             delivery
             for one in (self._sample().running if requested else ())
             if (delivery := DeliveryId(one.message.id, one.message.deliveries)) in requested
-            and (one.cancelling or (callable(one.interrupt) and one.interrupt()))
+            and (
+                one.cancelling
+                or (not self._refusal(one) and callable(one.interrupt) and one.interrupt())
+            )
         ]
+
+    def _refusal(self, attempt: Running, of_worker: str = "") -> str:
+        """Return why an attempt cannot be interrupted now, or ""."""
+        if isinstance(attempt.interrupt, str):
+            return attempt.interrupt
+        is_leased = self._leases.is_certainly_leased(attempt.message, clock_s())
+        return of_worker or ("" if is_leased or attempt.is_acknowledged else _LEASE_LOST)
 
     def _send_if_blocked(self) -> bool:
         """Report from another thread while the loop is blocked. Return False after the end."""
@@ -192,7 +207,7 @@ class Heartbeats:
             RunningAttempt(
                 one.message.id, one.message.deliveries, max(0, int(1_000 * (now_s - one.began_s))),
                 _cut(one.name), _cut(one.task_id), one.pid or os.getpid(),
-                uninterruptible if callable(one.interrupt) else one.interrupt, one.cancelling,
+                self._refusal(one, uninterruptible), one.cancelling,
             )
             for one in nsmallest(HEARTBEAT_ITEMS_MAX, running, key=lambda one: one.began_s)
         ]  # fmt: skip

@@ -415,11 +415,11 @@ class QueueRunner:
         attempt.abandon()
         self._count(attempt, "cancelled")
         with suppress(asyncio.CancelledError):  # A shutdown must not requeue it.
-            await self._store_failure(message, CANCELLED_REASON)
             if attempt.has_threads and self._has_own_process:
                 assert isinstance(self._leases, SharedLeases)
                 await self._subscription.heartbeats.end()
-                await self._leases.await_kill(message)
+                await self._leases.await_kill(message, task.retry_policy.result_ttl)
+            await self._store_failure(message, CANCELLED_REASON)
             while attempt.has_threads:  # noqa: ASYNC110 (threads have no event to await)
                 await asyncio.sleep(THREAD_POLL_S)
         self._end_attempt(message)

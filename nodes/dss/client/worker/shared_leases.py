@@ -18,6 +18,7 @@ import os
 import time
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -28,8 +29,8 @@ from dss.base.tasks import TaskSet
 from dss.client.checks import Duration
 from dss.client.client import Client
 from dss.client.clock import clock_s
-from dss.client.queues.heartbeat import Heartbeats
-from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases
+from dss.client.queues.heartbeat import CANCELLED_REASON, Heartbeats
+from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
 from dss.client.worker.reports import Reporter
@@ -71,7 +72,7 @@ class TimeLimit(NamedTuple):
     pid: int = 0
     name: bytes = b""
     is_cancelled: bool = False
-    """True if a user has cancelled the task. Its failure is stored already."""
+    """True if a user has cancelled the task."""
 
 
 class SharedTable:
@@ -149,11 +150,11 @@ class SharedLeases(Leases):
             for started in (False, True):
                 self._tables.receipts.discard(Receipt(self._index, message.receipt, started))
 
-    async def await_kill(self, message: Message) -> None:
+    async def await_kill(self, message: Message, result_ttl_s: float | None) -> None:
         """Have the parent kill this process, and then acknowledge the cancelled task's message."""
         receipt = Receipt(self._index, message.receipt)
         self._tables.time_limits.add(
-            TimeLimit(receipt, message.id, 0, 0, None, None, is_cancelled=True)
+            TimeLimit(receipt, message.id, 0, 0, None, result_ttl_s, is_cancelled=True)
         )
         await asyncio.Event().wait()
 
@@ -246,7 +247,13 @@ class LeaseKeeper:
     async def _fail(self, limit: TimeLimit) -> None:
         queue, receipt = self._queues[limit.receipt.queue], limit.receipt.text
         if limit.is_cancelled:
+            # The ack comes first, because the lease would expire while the cache is unavailable.
             await queue.ack(receipt, check=False)
+            if limit.result_ttl_s is not None:
+                failure = limit.message_id, CANCELLED_REASON, limit.result_ttl_s
+                await retry_during_outage(
+                    queue, partial(store_error, self._cache, queue.name, *failure)
+                )
             return
         reason = timeout_reason(limit.timeout_s)
         heartbeats = Heartbeats(Leases(queue))  # The killed child cannot count its attempt.

@@ -107,7 +107,9 @@ def test_worker_that_is_busy_with_another_queue__is_never_reported_missing(monke
     with_queue(scenario)
 
 
-def test_tasks_that_the_worker_cannot_run__say_why():
+def test_tasks_that_the_worker_cannot_run__say_why(monkeypatch):
+    monkeypatch.setattr(consumers, "IDLE_S", 0)
+
     async def scenario(setting, client, queue):
         await queue.send_many([{"task": "absent"}, {"task": "hang", "args": [1, 2]}])
         async with working(client):
@@ -149,6 +151,18 @@ def test_interruption__hits_only_the_named_attempt():
             assert [one["id"] for one in await listed(setting, "running")] == [other]
             recent = await listed(setting, "finished", "recent")
             assert [one["outcome"] for one in recent] == ["cancelled", "retried"]
+
+    with_queue(scenario)
+
+
+def test_attempt_that_has_lost_its_lease__is_not_interrupted(monkeypatch):
+    async def scenario(setting, client, queue):
+        async with working(client) as hang:
+            delivery = {"id": await hang.send(), "deliveries": 1}
+            await until(partial(listed, setting, "running"))
+            monkeypatch.setattr(heartbeat.Leases, "is_certainly_leased", lambda *_: False)
+            await asyncio.sleep(0.1)
+            assert await interrupt(setting, delivery) == "uninterruptible"
 
     with_queue(scenario)
 

@@ -32,6 +32,8 @@ LATE_S: Final = 5.0
 """A worker is unresponsive once its heartbeat is this late."""
 UNRESPONSIVE_S: Final = 300.0
 """How long a worker is listed if its stream has timed out. A task may be holding the GIL."""
+OLDEST_KEPT: Final = 8
+"""How many of a worker's attempts are kept once half of HEARTBEATS_BYTES_MAX is in use."""
 INTERRUPT_S: Final = 5.0
 """How long a cancellation waits for the worker's confirmation."""
 
@@ -119,6 +121,9 @@ class Workers:
             heartbeat.running, heartbeat.prefetched,
         )  # fmt: skip
         size = len(msgspec.msgpack.encode((kept.running, kept.prefetched)))
+        if self._bytes + size > HEARTBEATS_BYTES_MAX // 2:  # Large workers must not hide others.
+            kept = replace(kept, running=kept.running[:OLDEST_KEPT], prefetched=[])
+            size = len(msgspec.msgpack.encode(kept.running))
         if self._bytes + size > HEARTBEATS_BYTES_MAX:
             kept, size = replace(kept, running=[], prefetched=[]), 0
         entries[key] = _Entry(kept, consumer, now_s, size)
@@ -154,10 +159,10 @@ class Workers:
             for one in self._consumers.silent_workers(queue):
                 yield record(queue, one, "unknown", one.active_s, None)
 
-    async def collect(self, queues: list[str]) -> WorkerRecords:
+    async def collect(self, queues: list[str], timeout_ms: int | None = None) -> WorkerRecords:
         """Return one record for each worker and queue, newest first."""
         nodes = self._view.queue_nodes
-        responses, _ = await LIST.call_each(self._transport, nodes, queues)
+        responses, _ = await LIST.call_each(self._transport, nodes, queues, timeout_ms)
         records = [one for part in (self._local(set(queues)), *responses.values()) for one in part]
         newest: dict[tuple[str, str], WorkerRecord] = {}
         for one in sorted(records, key=lambda one: one.silent_ms):
