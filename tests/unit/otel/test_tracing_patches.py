@@ -11,6 +11,7 @@ from dss.client import sync
 from dss.otel import patches, spans
 
 TRACED_ELSEWHERE = {
+    "Consumer.snooze": "Queue.snooze",
     "Client.session": "SessionPool.open_session",
     "Election.campaign": "LockHandle.acquire_as",
     "Election.resign": "LockHandle._release",
