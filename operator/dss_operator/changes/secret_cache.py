@@ -58,6 +58,8 @@ class SecretCache:
 
         `rotated` overrides values in the Secret of the generated tokens.
         """
+        # A rotation whose write has failed must not be recorded beside the old token.
+        self._rendered.get(f"{self._cluster}-tokens", {}).pop(ROTATION, None)
         known = {
             name: self._rendered.get(name, {}) | self.stored.get(name, {})
             for name in secret_names(self._cluster)

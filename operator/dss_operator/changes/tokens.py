@@ -20,7 +20,7 @@ from dss.base.errors import Invalid
 from dss.base.levels import MANY_TOKENS_LEVEL, VIEWER_LEVEL
 from dss.base.limits import AUTH_TOKENS_MAX, KIB, SETTING_FILE_BYTES_MAX
 from dss.config.nodes import TokenSpec
-from dss.config.scopes import Rule, rules_problem
+from dss.config.scopes import Rule, Scope, rules_problem
 from dss.config.tokens import VIEWER, parse_time, parse_tokens
 from dss.deploy.kube.secrets import TOKENS, sha256_of
 from dss.deploy.model import ROLES
@@ -48,20 +48,16 @@ class Capacity(NamedTuple):
     tokens: int
     size: int
 
-    def fitting(self, tokens: list[TokenSpec]) -> list[TokenSpec]:
-        """Return the tokens that fit, with priority for the first ones."""
-        kept, free = [], self.size
-        for token in tokens:
-            size = len(json.dumps(msgspec.to_builtins(token))) + len(", ")
-            if size <= free:
-                kept.append(token)
-                free -= size
-        return kept[: self.tokens]
+    def holds(self, count: int, size: int, share: float = 1.0) -> bool:
+        return count <= self.tokens * share and size <= self.size * share
 
 
 CAPACITY: Final = Capacity(AUTH_TOKENS_MAX - len(TOKENS), SETTING_FILE_BYTES_MAX - KIB)
 OLD_CAPACITY: Final = Capacity(100 - len(TOKENS), 63 * KIB)
 """The capacity below MANY_TOKENS_LEVEL. Such a node cannot start with a longer list."""
+NEW_USER_SHARE: Final = 0.9
+ROTATION_SHARE: Final = 0.95
+"""How far new DSSUsers, and then their rotations, may fill the list. The rest is the cluster's."""
 SECRET_TOKENS_MAX: Final = CAPACITY.tokens // 2
 """The most tokens in `spec.auth.tokenSecrets`, so that all of them can be rotated at once."""
 
@@ -132,6 +128,28 @@ def _retiring(
     return retiring
 
 
+def _size(*tokens: TokenSpec) -> int:
+    return len(json.dumps(msgspec.to_builtins(tokens)))
+
+
+def owner_of(token: TokenSpec) -> str:
+    """Return the part of a token's name that all tokens of its DSSUser share."""
+    return token.name.rsplit(".", 2)[0]
+
+
+def _candidates(
+    token: TokenSpec, old: TokenSpec | None, owners: set[str]
+) -> list[tuple[TokenSpec, float]]:
+    """Return the possible entries for a token, each with the share of the list that it may fill."""
+    if not token.name.startswith(USER_PREFIX):
+        return [(token, 1.0)]
+    if old is None:
+        return [(token, ROTATION_SHARE if owner_of(token) in owners else NEW_USER_SHARE)]
+    if old.allow and token.allow and Scope(token.allow).includes(Scope(old.allow)):
+        return [(token, NEW_USER_SHARE), (msgspec.structs.replace(token, allow=old.allow), 1.0)]
+    return [(token, 1.0)]
+
+
 async def _fit(
     context: ReconcileContext, requested: list[TokenSpec], listed: list[TokenSpec]
 ) -> tuple[list[TokenSpec], str]:
@@ -139,15 +157,27 @@ async def _fit(
 
     A new token, or one with a new scope, never displaces a token that is in use.
     """
-    if OLD_CAPACITY.fitting(requested) == requested:
+    if OLD_CAPACITY.holds(len(requested), _size(*requested), NEW_USER_SHARE):
         return requested, ""
     listed = [token for token in listed if token.name not in TOKENS]
     capacity, advice = OLD_CAPACITY, f", or run every node at feature level {MANY_TOKENS_LEVEL}"
-    if await _supports(context, MANY_TOKENS_LEVEL, in_use=OLD_CAPACITY.fitting(listed) != listed):
+    if await _supports(
+        context, MANY_TOKENS_LEVEL, in_use=not OLD_CAPACITY.holds(len(listed), _size(*listed))
+    ):
         capacity, advice = CAPACITY, ""
-    in_use = {(token.sha256, token.allow) for token in listed}
-    kept = {*capacity.fitting(sorted(requested, key=lambda t: (t.sha256, t.allow) not in in_use))}
-    return [token for token in requested if token in kept], (
+    by_hash, owners = {token.sha256: token for token in listed}, {*map(owner_of, listed)}
+
+    def rank(token: TokenSpec) -> int:
+        return token.allow != by_hash[token.sha256].allow if token.sha256 in by_hash else 2
+
+    kept: dict[TokenSpec, TokenSpec] = {}
+    size = 0
+    for token in sorted(requested, key=rank):
+        for entry, share in _candidates(token, by_hash.get(token.sha256), owners):
+            if capacity.holds(len(kept) + 1, total := size + _size(entry), share):
+                kept[token], size = entry, total
+                break
+    return [kept[token] for token in requested if token in kept], (
         f"the cluster's token list is limited to {capacity.tokens} tokens and "
         f"{capacity.size // KIB} KiB: use fewer tokens or prefixes{advice}"
     )

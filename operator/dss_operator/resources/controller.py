@@ -17,7 +17,7 @@ from dss_operator.changes.view import ClusterView
 from dss_operator.clients.kube import CLUSTERS, Api, ApiError, LeaseNotHeld
 from dss_operator.cluster import FOLLOW_UP_MAX_S, ClusterReconciler, Deps
 from dss_operator.resources.common import QUEUES, USERS, Item, log
-from dss_operator.resources.queues import Queues, set_finalizer
+from dss_operator.resources.queues import RETAIN_ADVICE, Queues, set_finalizer
 from dss_operator.resources.users import Users
 
 CRD_GONE_S: Final = 60.0
@@ -148,4 +148,5 @@ class ResourceController:
                 if is_gone:
                     item.state = State("NoCluster", f"there is no DSSCluster {name} in {namespace}")
                 elif is_new or (item.state.reason == "NoCluster" and key in self._clusters):
-                    item.state = State("Waiting", f"the DSSCluster {name} {cause}")
+                    advice = RETAIN_ADVICE if item.is_deleting and item.api == QUEUES else ""
+                    item.state = State("Waiting", f"the DSSCluster {name} {cause}{advice}")

@@ -32,6 +32,7 @@ from dss_operator.resources.common import QUEUES, Item, NotReady, admission_prob
 from dss_operator.state import Object
 
 FINALIZER: Final = "dss.io/delete-queue"
+RETAIN_ADVICE: Final = ". To keep the queue instead of waiting, set spec.reclaim to Retain"
 _REFUSALS: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY)
 _NO_TARGET: Final = "spec.settings.deadLetterQueue does not exist: create a DSSQueue for it"
 
@@ -55,7 +56,7 @@ class Queues:
         self._managed: set[str] | None = None
         """The queues that may have the setting `managed`, or None until they have been listed."""
         self._hosts: list[str] = []
-        """The queue nodes that have not failed in this reconcile."""
+        """The queue nodes that have not been unreachable in this reconcile."""
         self._failure = ""
 
     async def reconcile(
@@ -100,8 +101,7 @@ class Queues:
             try:
                 await self._call("DELETE", _path(name))
             except NotReady as problem:
-                advice = "To keep the queue instead, set spec.reclaim to Retain"
-                raise NotReady("Waiting", f"{problem.args[1]}. {advice}") from None
+                raise NotReady("Waiting", f"{problem.args[1]}{RETAIN_ADVICE}") from None
         await set_finalizer(self._kube, item, present=False)
 
     async def _apply(self, item: Item, name: str) -> None:
@@ -153,12 +153,12 @@ class Queues:
 
     async def _call(self, method: str, path: str, body: Object | None = None) -> Object:
         """Send a request to the first queue node that serves it. A missing queue gives {}."""
-        while self._hosts:
+        for host in list(self._hosts):
             if method != "GET" and self._kube.lease_remaining_s() <= 0:
                 raise LeaseNotHeld(f"{method} {path}")
             try:
                 view = self._view
-                return await view.nodes.change(method, self._hosts[0], path, view.token, body)
+                return await view.nodes.change(method, host, path, view.token, body)
             except NodeError as error:
                 if error.no_route and body is None:
                     return {}
@@ -169,7 +169,8 @@ class Queues:
                 if error.status == HTTPStatus.TOO_MANY_REQUESTS:
                     raise NotReady("Waiting", error.detail) from None
                 self._failure = error.detail or f"the last one {error}"
-                del self._hosts[0]
+                if not error.status:  # an HTTP error may concern only this queue
+                    self._hosts.remove(host)
         raise NotReady("Waiting", f"waiting for a queue node: {self._failure}")
 
 

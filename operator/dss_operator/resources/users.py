@@ -25,7 +25,7 @@ from dss.config.scopes import Rule, rules_problem
 from dss.deploy.kube.secrets import sha256_of
 from dss.deploy.resource_specs import DSSUserSpec
 from dss_operator.backup.report import State, timestamp
-from dss_operator.changes.tokens import USER_PREFIX
+from dss_operator.changes.tokens import USER_PREFIX, owner_of
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import ApiError
@@ -76,7 +76,7 @@ class Users:
         """Drop the tokens of deleted users. Narrow or drop those beyond a namespace's limits."""
         by_id, kept = {_id_of(item): item for item in items if not item.is_deleting}, []
         for token in view.tokens.declared:
-            if (item := by_id.get(token.name.rsplit(".", 2)[0])) is None:
+            if (item := by_id.get(owner_of(token))) is None:
                 if token.name.startswith(tuple(map(_label, unreadable))):
                     kept.append(token)
             elif not _rights_problem(view, item.namespace, token):
@@ -93,7 +93,7 @@ class Users:
         self._users = {item.uid: self._users.get(item.uid) or _User() for item in items}
         self._entries, self._loaded = {}, set()
         for token in view.tokens.declared:
-            self._entries.setdefault(token.name.rsplit(".", 2)[0], []).append(token)
+            self._entries.setdefault(owner_of(token), []).append(token)
         for item in items:
             if not item.is_deleting:
                 async with item.reporting():
@@ -102,15 +102,34 @@ class Users:
         view.tokens.declare([token for entries in self._entries.values() for token in entries])
 
     async def _reconcile_user(self, item: Item, *, is_held: bool) -> None:
-        view, user, spec = self._view, self._users[item.uid], item.parse(DSSUserSpec)
-        rights = _rights_of(view, item, spec)
+        spec = item.parse(DSSUserSpec)
+        try:
+            rights = _rights_of(self._view, item, spec)
+        except NotReady:
+            # The previous rights stay in effect, so their tokens must still rotate and expire.
+            for previous in self._entries.get(_id_of(item), [])[:1]:
+                with suppress(NotReady):
+                    rights = msgspec.structs.replace(previous, name=_id_of(item))
+                    await self._advance(item, spec, rights, is_held=is_held)
+            raise
+        await self._advance(item, spec, rights, is_held=is_held)
+
+    async def _advance(
+        self, item: Item, spec: DSSUserSpec, rights: TokenSpec, *, is_held: bool
+    ) -> None:
+        """Move a user's tokens to their next stages, and update its Secret and its pods."""
+        view, user = self._view, self._users[item.uid]
+        if (overlap_s := spec.rotation.overlap_seconds) is None:
+            overlap_s = view.auth.overlap_seconds
         secret = UserSecret(self._deps.kube, view, item)
         await secret.read()
-        retired = self._retired(rights, secret.token)
+        retired = self._retired(rights, secret.token) if overlap_s else {}
         is_due = not secret.token or (secret.is_rotation_due and len(retired) < RETIRED_MAX)
         user.next_token = (user.next_token or self._deps.new_secret()) if is_due else ""
-        self._declare(rights, secret.token, user.next_token, retired)
-        token, is_first = secret.token, not (secret.live or retired)
+        # Without an overlap, the token may have leaked, so its revocation waits for nothing.
+        token = "" if is_due and not overlap_s else secret.token
+        self._declare(rights, token, user.next_token, retired)
+        is_first = not (secret.live or retired)
         if is_first and is_held:
             raise NotReady("Waiting", "waiting for the new DSSQueues of this namespace")
         if is_due and await self._is_accepted(rights, user.next_token):
@@ -125,9 +144,6 @@ class Users:
             self._declare(rights, token, "", retired)
         item.status["secretName"] = secret.name
         pods = await self._update_pods(item, spec, secret.live, is_final=secret.live is before)
-        overlap_s = spec.rotation.overlap_seconds
-        if overlap_s is None:
-            overlap_s = view.auth.overlap_seconds
         if not (pods and overlap_s):
             retired = {h: at for h, at in retired.items() if self._deps.wall() < at + overlap_s}
         self._declare(rights, token, user.next_token, retired)

@@ -6,6 +6,7 @@ from operator_lab import NS
 from resources_lab import resources_lab
 
 from dss.core.queues.commands import Rate
+from dss_operator.clients.node_client import NodeError
 
 QUEUES = "dssqueues"
 LIMITED = {"rate": {"count": 600, "perMs": 60_000}}
@@ -134,3 +135,19 @@ async def test_queue_and_user_applied_together__the_secret_waits_for_the_queue()
     for lab.queues.is_down in (True, False):
         await lab.steps()
         assert lab.api.has("secrets", "shop") != lab.queues.is_down
+
+
+@scenario
+async def test_one_queue_is_unavailable__the_others_are_applied():
+    lab = await resources_lab()
+
+    async def change(method, host, path, *more):
+        if path.endswith("/broken"):
+            raise NodeError("answered 503", status=503)
+        return await lab.queues(method, host, path, *more)
+
+    lab.nodes.change, names = change, ("broken", "mail")
+    for name in names:
+        lab.declare(QUEUES, name)
+    await lab.steps(1)
+    assert [lab.ready(QUEUES, name).reason for name in names] == ["Waiting", "AsDeclared"]

@@ -204,7 +204,7 @@ async def test_lists_fail__the_cluster_is_managed_and_only_a_deleted_crd_revokes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("image", "ready", "valid"), [(CURRENT, 101, 201), (PAIRED, 96, 96)])
+@pytest.mark.parametrize(("image", "ready", "valid"), [(CURRENT, 101, 201), (PAIRED, 86, 91)])
 @scenario
 async def test_a_hundred_users__rotate_at_once_and_never_overflow_older_nodes(image, ready, valid):
     lab, names = await resources_lab(image=image), [f"app{at}" for at in range(100)]
@@ -214,7 +214,7 @@ async def test_a_hundred_users__rotate_at_once_and_never_overflow_older_nodes(im
         lab.declare(USERS, name, allow=scope(f"{name}/"))
     await lab.steps()
     reasons = [lab.ready(USERS, name).reason for name in ("veteran", *names)]
-    assert reasons == ["AsDeclared"] * ready + ["Refused"] * (101 - ready)
+    assert sorted(reasons) == ["AsDeclared"] * ready + ["Refused"] * (101 - ready)
     for name in names:
         lab.rotate(name)
     await lab.steps()
@@ -253,3 +253,46 @@ async def test_generated_token_rotated__the_secret_always_works_and_the_old_one_
         assert (len(seen), generated()[1], lab.nodes.accepts(old)) == (2, other, False)
         assert len(json.loads(lab.nodes.mounted)) == 4
     assert (lab.api.evictions, lab.event_messages("Repaired")) == ([], [])
+
+
+@scenario
+async def test_write_of_a_rotated_admin_token_fails__the_rotation_is_not_recorded():
+    lab = await resources_lab()
+    old = lab.api.get("secrets", "demo-tokens")["data"]["admin"]
+    lab.set_metadata("dssclusters", "demo", annotations={"dss.io/rotate-admin-token": "1"})
+    await lab.steps(1)
+    lab.nodes.work()
+    lab.api.fault_by = lambda call: 500 if repr(call) == "patch secrets/demo-tokens" else None
+    await lab.reconcile()
+    lab.api.fault_by, lab.nodes.silent = lambda call: None, {"cache-1"}
+    await lab.reconcile()
+    lab.nodes.silent = set()
+    await lab.steps()
+    assert lab.api.get("secrets", "demo-tokens")["data"]["admin"] != old
+
+
+@scenario
+async def test_leaked_token__is_revoked_before_its_successor_works_even_if_the_spec_is_refused():
+    lab = await with_user()
+    leaked = lab.token("shop")
+    lab.change(USERS, "shop", allow=[], rotation={"overlapSeconds": 0})
+    lab.rotate("shop")
+    await lab.steps(2)
+    assert not lab.nodes.accepts(leaked)
+    await lab.steps(5)
+    assert lab.nodes.accepts(lab.token("shop"))
+    assert lab.ready(USERS, "shop").reason == "Refused"
+
+
+@pytest.mark.slow
+@scenario
+async def test_wider_scopes_do_not_fit__their_tokens_keep_the_previous_ones():
+    lab, names = await resources_lab(image=PAIRED), [f"app{at}" for at in range(12)]
+    for name in names:
+        lab.declare(USERS, name, allow=scope("a/"))
+    await lab.steps()
+    for name in names:
+        lab.change(USERS, name, allow=scope("a/", *(f"{at:0200}" for at in range(31))))
+    await lab.steps()
+    assert {lab.ready(USERS, name).reason for name in names} == {"AsDeclared", "Refused"}
+    assert all(lab.nodes.accepts(lab.token(name)) for name in names)
