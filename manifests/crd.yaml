@@ -43,10 +43,11 @@ spec:
           fieldPath: .spec.redis.maxmemoryMiB
         - rule: (!('memory' in self.spec.redis.resources.limits) || quantity(string(self.spec.redis.resources.limits['memory'])).asApproximateFloat()
             >= double(self.spec.redis.maxmemoryMiB) * 2097152.0 || quantity(string(self.spec.redis.resources.limits['memory'])).asApproximateFloat()
-            * 2.0 >= quantity(self.spec.redis.storage.size).asApproximateFloat()) || !(!('memory' in
-            oldSelf.spec.redis.resources.limits) || quantity(string(oldSelf.spec.redis.resources.limits['memory'])).asApproximateFloat()
+            * 2.0 >= quantity(self.spec.redis.storage.size).asApproximateFloat()) || !self.spec.redis.enabled
+            || (!(!('memory' in oldSelf.spec.redis.resources.limits) || quantity(string(oldSelf.spec.redis.resources.limits['memory'])).asApproximateFloat()
             >= double(oldSelf.spec.redis.maxmemoryMiB) * 2097152.0 || quantity(string(oldSelf.spec.redis.resources.limits['memory'])).asApproximateFloat()
-            * 2.0 >= quantity(oldSelf.spec.redis.storage.size).asApproximateFloat()) || !self.spec.redis.enabled
+            * 2.0 >= quantity(oldSelf.spec.redis.storage.size).asApproximateFloat()) && quantity(string(self.spec.redis.resources.limits['memory'])).asApproximateFloat()
+            >= quantity(string(oldSelf.spec.redis.resources.limits['memory'])).asApproximateFloat())
           message: 'spec.redis.resources.limits: expected at least twice maxmemoryMiB of memory: Redis
             would be OOM-killed; raise the limit, or put the old value back'
           fieldPath: .spec.redis.resources.limits

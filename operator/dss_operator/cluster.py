@@ -29,7 +29,7 @@ from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem
 from dss.config.variables import TEST_MODES
 from dss.deploy.kube import ClusterRef
-from dss.deploy.kube.pods import without_memory_limit
+from dss.deploy.kube.pods import omitted_defaults
 from dss.deploy.kube.restore import predates_session_token, restore_containers
 from dss.deploy.kube.secrets import with_reclaim_policy
 from dss.deploy.kube.spec_warnings import spec_warnings
@@ -435,7 +435,7 @@ class ClusterReconciler:
             redis_stage=current_stage(resource, observed),
             restore_predates_token=predates_session_token(restoring),
             restore_in_use=bool(restoring),
-            without_memory_limit=without_memory_limit(resource.spec, live),
+            omitted_defaults=omitted_defaults(resource.spec, live),
             unavailable=max_unavailable(
                 self.name, with_current_members(resource.spec, observed), observed, wall
             ),

@@ -149,10 +149,12 @@ def _report_unconfirmed(context: ReconcileContext, pod: Object, machine: Machine
 
 def _scheduling_hint(pod: Object, machine: Machine) -> str:
     if machine.state == "up":
+        member = "-".join(pod["metadata"]["name"].split("-")[-2:])
+        command = _discard_command(pod) if "prometheus" in member else f"kubectl dss move {member}"
         return (
             f"Its volume is on {machine.name}, which is ready: free up capacity there, or revert "
             "the change that keeps the pod off it. If the other members have the data, you can "
-            f"move this one: {_discard_command(pod)}"
+            f"move this one: {command}"
         )
     return (
         "Its volume is kept: the operator has no evidence that it is lost. If it is, and the other "

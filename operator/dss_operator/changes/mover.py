@@ -5,7 +5,7 @@
 | probe   | run the probe pod on a free machine        | it is ready, which gives the target |
 | guide   | replace it with the guide pod              | the guide is ready                  |
 | release | evict the member, then delete a local PVC  | at once                             |
-| rejoin  | none: replacer.py admits the empty member  | the component is healthy            |
+| rejoin  | none: replacer.py admits the empty member  | the member has its data             |
 
 The step follows from the recorded `Move` and the live objects, so a new operator process resumes
 it. Until the PVC is deleted, a move that fails costs at most a restart of the member.
@@ -55,7 +55,9 @@ from dss_operator.state import Object, owner_uid
 
 SCHEDULE_S: Final = 60.0
 """How long the probe may be unschedulable. It always is until Kubernetes has created its PVC."""
-RETRY_S: Final = 600.0
+START_S: Final = 900.0
+"""How long a move waits for the new pod to run. Copying the data may take longer."""
+RETRY_S: Final = 86_400.0
 """The longest backoff after an automatic move has failed, before the usual wait starts."""
 SCAN_S: Final = 120.0
 """The longest interval between two searches for a free machine, each of which lists all Nodes."""
@@ -72,6 +74,8 @@ class Mover:
         self._kube, self._nodes = kube, nodes
         self._free_since: dict[str, dict[str, float]] = {}
         """For each crowded component, when each machine was first found free."""
+        self._backoff_s: dict[str, float] = {}
+        """For each crowded component, the last backoff. A newly free machine is exempt."""
         self._scans: dict[str, tuple[float, list[str]]] = {}
         """For each component, the time and the result of the last search for usable machines."""
 
@@ -91,7 +95,9 @@ class Mover:
             move = await _MoveStep(context, self._kube, self._nodes, move).take(new_context)
             if move.phase == "Failed" and not move.requested:
                 tried = self._free_since.get(move.component, {})
-                backoff_s = min(RETRY_S, 10 * context.spec.healing.after_seconds)
+                first_s = max(SCHEDULE_S, context.spec.healing.after_seconds)
+                backoff_s = min(RETRY_S, 2 * self._backoff_s.get(move.component, 0) or first_s)
+                self._backoff_s[move.component] = backoff_s
                 tried.update(dict.fromkeys(tried, context.now + backoff_s))
         elif not await _delete_helper(context, self._kube):
             move = await self._start(context, move)
@@ -128,6 +134,7 @@ class Mover:
         unspread = {each.name for each in components if not each.is_spread}
         last = replace(last, failures={k: v for k, v in last.failures.items() if k in unspread})
         self._free_since = {k: v for k, v in self._free_since.items() if k in unspread}
+        self._backoff_s = {k: v for k, v in self._backoff_s.items() if k in unspread}
         due = []
         for component in (each for each in components if each.crowded):
             try:
@@ -255,6 +262,12 @@ class _MoveStep:
         if probe is None:
             if not await self._is_primary() and (why := await reason_to_stay(context, move.member)):
                 raise _Refused(why)
+            is_named = self._pod and requested_machine(self._pod)
+            if volume.is_local and not volume.is_provisioned and not is_named:
+                raise _Refused(
+                    "its volume was provisioned by hand. Name a machine that has an Available "
+                    "PersistentVolume with kubectl dss move --to"
+                )
             probe = probe_pod(
                 context.ref,
                 self._component.stateful_set,
@@ -343,17 +356,24 @@ class _MoveStep:
         move, component, pod = self._move, self._component, self._pod
         if component.members and move.member not in component.members:
             raise _Refused("it is no longer a member")
+        is_running = pod_ready(pod) or await self._context.responds(move.member)
+        is_blocked = self._pvc is not None and self._pvc["metadata"]["uid"] == move.pvc_uid
+        if not (is_running or is_blocked) and self._context.now > move.started + START_S:
+            return self._failed("its new pod does not run: see the Degraded condition", "")
         machine = component.machines.get(move.member)
         if pod is None or not machine or pod["metadata"].get("deletionTimestamp"):
             return replace(move, message="waiting for its new pod")
-        if self._pvc and self._pvc["metadata"]["uid"] == move.pvc_uid:
+        if is_blocked:
             return replace(move, message=await self._unblock_deletion(pod))
         if machine != move.target and not move.target_failed:
             usable = await usable_machines(self._kube, component.stateful_set)
             if move.target not in usable:
                 return replace(move, target_failed=True)
         await _delete_helper(self._context, self._kube)
-        if problem := await component.problem():
+        # A peer that is down must not keep this move open, because it may need one itself.
+        peers = (each for each in component.members if each != move.member)
+        down = next((each for each in peers if not pod_ready(component.pods.get(each))), "")
+        if problem := await component.problem(without=down):
             return replace(move, message=f"it is rejoining on {machine}: {problem}")
         if machine != move.target and (machine == move.source or move.member in component.crowded):
             reason = f"the scheduler chose {machine}, not {move.target}"

@@ -89,10 +89,12 @@ def test_cluster_never_ready__storage_class_and_size_can_be_corrected(namespace:
     kubectl_ok("-n", namespace, "patch", "dss", "forming", "--type=merge", "-p", patch)
 
 
-def test_redis_limit_was_too_low_already__other_changes_are_accepted(namespace: str) -> None:
+def test_redis_limit_was_too_low_already__only_lowering_it_is_refused(namespace: str) -> None:
     for policy in ("noeviction", "allkeys-lru"):
         redis = {"resources": {"limits": {"memory": "128Mi"}}, "maxmemoryPolicy": policy}
         kubectl_ok("apply", "-f", "-", document=cluster(namespace, {"redis": redis}, "small"))
+    lower = cluster(namespace, {"redis": {"resources": {"limits": {"memory": "64Mi"}}}}, "small")
+    assert "twice maxmemoryMiB" in kubectl("apply", "-f", "-", document=lower).stderr
 
 
 def test_restore_is_unfinished__its_source_cannot_be_removed(namespace: str) -> None:

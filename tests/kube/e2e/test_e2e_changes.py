@@ -112,7 +112,7 @@ def test_previous_release__operator_and_nodes_are_upgraded_without_a_client_erro
     spec = {
         "image": require_env("E2E_PREVIOUS_NODE_IMAGE", purpose),
         "ingress": {"enabled": True, "host": "last.dss.test"},
-        "redis": {"resources": {"limits": {"memory": "300Mi"}}},
+        "redis": {"resources": {"requests": {"memory": "99Mi"}, "limits": {"memory": "300Mi"}}},
     }
     crd = subprocess.check_output(["git", "show", f"{PREVIOUS}:manifests/crd.yaml"], cwd=ROOT)
     with operator.downgraded(require_env("E2E_PREVIOUS_OPERATOR_IMAGE", purpose), "dss-e2e-last"):

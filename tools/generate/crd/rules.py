@@ -130,10 +130,14 @@ def _bucket(path: str) -> Schema:
     )
 
 
+def _redis_limit(root: str) -> str:
+    return f"quantity(string({root}.spec.redis.resources.limits['memory'])).asApproximateFloat()"
+
+
 def _redis_fits(root: str) -> str:
     """Return a CEL test that Redis's memory limit is twice its maxmemory, which the volume caps."""
     redis = f"{root}.spec.redis"
-    limit = f"quantity(string({redis}.resources.limits['memory'])).asApproximateFloat()"
+    limit = _redis_limit(root)
     return (
         f"(!('memory' in {redis}.resources.limits) || "
         f"{limit} >= double({redis}.maxmemoryMiB) * 2097152.0 || "
@@ -156,7 +160,8 @@ ROOT_RULES: Final = [
     },
     # Only a change is refused, so that the manifest of an existing cluster can still be applied.
     _rule(
-        f"{_redis_fits('self')} || !{_redis_fits('oldSelf')} || !self.spec.redis.enabled",
+        f"{_redis_fits('self')} || !self.spec.redis.enabled || "
+        f"(!{_redis_fits('oldSelf')} && {_redis_limit('self')} >= {_redis_limit('oldSelf')})",
         "spec.redis.resources.limits: expected at least twice maxmemoryMiB of memory: Redis would "
         "be OOM-killed; raise the limit, or put the old value back",
         "spec.redis.resources.limits",

@@ -50,7 +50,8 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
             without the S3 session token. Adding the variable would restart the nodes.
         redis_stage: how far the managed Redis has moved towards `spec.redis.replicas`.
         restore_in_use: True if a pod or pod template has the restore init container.
-        without_memory_limit: the components that an earlier operator created without one.
+        omitted_defaults: the default resources that an earlier operator left out, each like
+            ("queue", "limits", "memory").
     """
 
     name: str
@@ -69,7 +70,7 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
     redis_stage: RedisStage = "single"
     restore_predates_token: bool = False
     restore_in_use: bool = False
-    without_memory_limit: frozenset[str] = frozenset()
+    omitted_defaults: frozenset[tuple[str, str, str]] = frozenset()
 
     @property
     def redis_pods(self) -> int:

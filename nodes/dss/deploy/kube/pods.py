@@ -94,19 +94,22 @@ def resources(given: ResourcesSpec, requests: Amounts, limits: Amounts) -> Objec
     }
 
 
-def without_memory_limit(cluster: DSSCluster, objects: Iterable[Object]) -> frozenset[str]:
-    """Return the components whose live `objects` have no memory limit, and must not get one.
+def omitted_defaults(
+    cluster: DSSCluster, objects: Iterable[Object]
+) -> frozenset[tuple[str, str, str]]:
+    """Return the default resources that live `objects` lack, and must not get unasked.
 
-    Release 0.2.0 dropped the default if the spec named another limit. Such a node may hold more
-    data by now than the default would let it load.
+    Release 0.2.0 dropped a default if the spec named another request or limit. Adding it would
+    restart the pods, which might then not fit on their machines, or their data into the limit.
     """
-    limits = {name: part.resources.limits for name, part in cluster.components().items()}
-    affected = {name for name, given in limits.items() if given and "memory" not in given}
+    components = cluster.components()
     return frozenset(
-        container["name"]
+        (container["name"], part, name)
         for container in containers_of(objects, "containers")
-        if container["name"] in affected
-        and "memory" not in container.get("resources", {}).get("limits", {})
+        if container["name"] in components
+        for part, name in (("requests", "cpu"), ("requests", "memory"), ("limits", "memory"))
+        if (given := getattr(components[container["name"]].resources, part))
+        and name not in given | container.get("resources", {}).get(part, {})
     )
 
 
@@ -231,8 +234,9 @@ def _pod_spec(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Objec
         **workload.container,
         "resources": with_cpu_limit(cluster, workload.container["resources"]),
     }
-    if workload.component in ref.without_memory_limit:
-        del container["resources"]["limits"]["memory"]
+    for component, part, name in ref.omitted_defaults:
+        if component == workload.component:
+            del container["resources"][part][name]
     container["volumeMounts"] = [
         mount("data", workload.data_path, read_only=False),
         mount("tmp", "/tmp", read_only=False),  # noqa: S108 - a path in the container

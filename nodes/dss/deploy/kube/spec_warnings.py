@@ -10,8 +10,8 @@ from dss.deploy.model import DSSCluster
 def spec_warnings(cluster: DSSCluster, ref: ClusterRef) -> list[str]:
     """Return one message, with the remedy, for each such setting."""
     warnings = [
-        f"the {component} pods have no memory limit: add one to their resources.limits"
-        for component in sorted(ref.without_memory_limit)
+        f"the {component} pods lack the default of resources.{part}.{name}: set it in the spec"
+        for component, part, name in sorted(ref.omitted_defaults)
     ]
     redis = cluster.redis
     if redis.enabled and affordable_mib(redis) < maxmemory_mib(redis):

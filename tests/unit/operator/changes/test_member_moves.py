@@ -75,7 +75,6 @@ async def test_machine_is_added__the_fewest_members_move_after_the_wait():
         (lambda lab: lab.want(paused=True), ""),
         (lambda lab: lab.crashed.add("cache-2"), "cache-2 is not ready"),
         (lambda lab: lab.add_machine("m3", taint="unschedulable"), "no machine is free"),
-        (lambda lab: lab.full.add("m3"), "will be retried"),
         (lambda lab: lab.api.rights.remove(("list", "nodes")), "nodes"),
         (
             lambda lab: [
@@ -118,6 +117,31 @@ async def test_target_is_down_when_the_new_pod_is_scheduled__it_is_tried_again_l
     lab.down.clear()
     await lab.run_until(lambda: is_spread(lab))
     assert "the scheduler chose m1" in lab.event_messages("MoveFailed")[0]
+
+
+@scenario
+async def test_free_machine_is_full__probes_back_off_and_no_member_is_touched():
+    lab = await with_free_machine()
+    lab.full.add("m3")
+    await lab.run_rounds(100, every_s=100)
+    probes = sum((call.verb, call.plural) == ("create", "pods") for call in lab.api.calls)
+    assert (0 < probes <= 14, lab.api.evictions) == (True, [])
+
+
+@pytest.mark.parametrize(("down", "phase"), [("cache-1", "Failed"), ("cache-2", "Succeeded")])
+@scenario
+async def test_member_stays_down_after_the_release__the_move_still_ends(down, phase):
+    lab = await serving(3)
+    lab.on_write = lambda call: lab.crashed.add(down) if call.plural == CLAIMS else None
+    assert (await lab.request("cache-1")).phase == phase
+
+
+@scenario
+async def test_volume_was_provisioned_by_hand__a_request_must_name_the_machine():
+    lab = await serving(4)
+    lab.api.get(CLAIMS, "data-demo-lock-2")["metadata"]["annotations"].clear()
+    assert "provisioned by hand" in (await lab.request("lock-2")).message
+    assert (await lab.request("lock-2", "m4")).phase == "Succeeded"
 
 
 @scenario

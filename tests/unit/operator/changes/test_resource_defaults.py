@@ -27,15 +27,16 @@ async def test_one_request_and_one_limit__are_merged_into_the_defaults():
 
 
 @scenario
-async def test_earlier_release_set_no_memory_limit__none_is_imposed_until_the_spec_has_one(
+async def test_earlier_release_dropped_defaults__nothing_restarts_until_the_spec_changes(
     monkeypatch,
 ):
-    monkeypatch.setattr("dss_operator.cluster.without_memory_limit", lambda *_: {"queue"})
-    lab = await serving(queue=limits(cpu=2))
+    omitted = {("queue", "limits", "memory"), ("queue", "requests", "cpu")}
+    monkeypatch.setattr("dss_operator.cluster.omitted_defaults", lambda *_: omitted)
+    lab = await serving(queue={"resources": {"requests": {"memory": "1Gi"}, "limits": {"cpu": 2}}})
     monkeypatch.undo()
     await lab.run_rounds(4)
     assert lab.api.evictions == []
-    assert "queue pods have no memory limit" in lab.message("SpecWarning")
+    assert "queue pods lack the default of resources.limits.memory" in lab.message("SpecWarning")
     lab.want(queue=limits(cpu=2, memory="2Gi"))
     await lab.converge()
     assert pod(lab, "queue-1")["containers"][0]["resources"]["limits"]["memory"] == "2Gi"
