@@ -9,7 +9,7 @@ from fake_api import Object
 from operator_lab import NS, Lab
 
 from dss_operator.backup.controller import BackupController
-from dss_operator.backup.report import State, state_of, timestamp
+from dss_operator.status.ready import State, state_of, timestamp
 
 
 class BackupLab:

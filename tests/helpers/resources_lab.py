@@ -11,10 +11,10 @@ from dss.api.queues.schemas import parse_settings, render_detail
 from dss.base.levels import MANAGED_LEVEL
 from dss.core.metadata.commands import ChangeQueue, DeleteQueue, Partition, Replica
 from dss.core.metadata.machine import MetaMachine
-from dss_operator.backup.report import state_of, timestamp
 from dss_operator.clients.node_client import NodeError
 from dss_operator.plan.plan import decoded_secret
 from dss_operator.resources.controller import ResourceController
+from dss_operator.status.ready import state_of, timestamp
 
 
 class QueueApi:

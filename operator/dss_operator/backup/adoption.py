@@ -22,9 +22,10 @@ from dss.deploy.kube.backup import (
     backup_owner,
     location,
 )
-from dss_operator.backup.report import SUCCESS, State
+from dss_operator.backup.report import SUCCESS
 from dss_operator.plan.plan import DIGEST_CHARS
 from dss_operator.state import Object, owner_uid
+from dss_operator.status.ready import State
 
 LAST_SUCCESS: Final = "dss.io/last-success"
 """The DSSBackup annotation with a copy of `status.lastSuccessfulBackup`."""

@@ -22,7 +22,6 @@ from dss.deploy.kube.backup import BACKUP_LABEL, Backup, backup_cron_job, backup
 from dss.deploy.kube.override_checks import template_problems
 from dss.deploy.model import DSSCluster
 from dss_operator.backup import adoption, report
-from dss_operator.backup.report import State
 from dss_operator.backup.runs import STOP_DEADLINE_S, Run, run_of
 from dss_operator.clients.events import Event, event_body
 from dss_operator.clients.kube import CLUSTERS, EVENTS, PODS, Api, ApiError, LeaseNotHeld
@@ -34,6 +33,7 @@ from dss_operator.plan.compare import differences
 from dss_operator.plan.plan import DECLARED, DIGEST_CHARS
 from dss_operator.state import CLUSTER_LABEL, Object, Resource, ever_ready, owner_uid
 from dss_operator.status import uses_https
+from dss_operator.status.ready import State, state_of, unix, with_state
 
 log = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ class BackupController:
         saved = (meta.get("annotations") or {}).get(adoption.LAST_SUCCESS, "")
         status = adoption.with_saved_result(status, backup, saved)
         if backup.uid in self._settled and report.is_finished(backup, obj.get("status") or {}):
-            await self._write(obj, status, report.state_of(status))
+            await self._write(obj, status, state_of(status))
             await self._save_result(backup, status, saved)
             return False
         self._settled.discard(backup.uid)
@@ -209,7 +209,7 @@ class BackupController:
             if run.state == "waiting" and run.made_from != backup.made_from:
                 await self._kube.delete(JOBS, backup.namespace, run.job, uid=run.uid)
                 continue
-            age_s = self._deps.wall() - report.unix(job["metadata"]["creationTimestamp"])
+            age_s = self._deps.wall() - unix(job["metadata"]["creationTimestamp"])
             if run.state == "waiting" and not run.problem and age_s > STARTUP_GRACE_S:
                 about = next((pod for pod in pods if owner_uid(pod) == run.uid), job)
                 run.problem = await self._warning(about["metadata"])
@@ -293,7 +293,7 @@ class BackupController:
         metrics = self._deps.metrics
         labels = (backup.namespace, backup.spec.cluster, backup.name)
         if success := status.get(report.SUCCESS):
-            metrics.backup_success.labels(*labels).set(report.unix(success["at"]))
+            metrics.backup_success.labels(*labels).set(unix(success["at"]))
             metrics.backup_incomplete.labels(*labels).set("cacheError" in success)
         if due is None:
             metrics.backup_due.remove_by_labels({"namespace": labels[0], "backup": backup.name})
@@ -306,13 +306,13 @@ class BackupController:
         `state` is the reason and message of the Ready condition. If they changed, emit an Event.
         """
         meta, previous = obj["metadata"], obj.get("status") or {}
-        status = report.with_state(status, state, meta["generation"], self._deps.wall())
+        status = with_state(status, state, meta["generation"], self._deps.wall(), report.GOOD)
         if status == previous:
             return
         kind = {"apiVersion": BACKUPS.api_version, "kind": KIND}
         identity = {key: meta[key] for key in ("name", "namespace", "uid")}
         await self._kube.apply_status(kind | {"metadata": identity, "status": status}, BACKUPS)
-        if state != report.state_of(previous):
+        if state != state_of(previous):
             await self._emit(kind | identity, state, warning=state.reason in report.ALARMING)
         note = report.previous_clusters_note(status)
         if note and note != report.previous_clusters_note(previous):

@@ -6,12 +6,12 @@ Finished Jobs are eventually deleted, so the status records the last success and
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from typing import Final
 
 from dss.deploy.kube.backup import Backup
 from dss_operator.backup.runs import Run
 from dss_operator.state import Object
+from dss_operator.status.ready import State, state_of, unix
 
 SUCCESS: Final = "lastSuccessfulBackup"
 FAILURE: Final = "lastFailure"
@@ -24,18 +24,6 @@ _WARNINGS: Final = (
     ("retentionError", "RetentionFailed", "older backups were not deleted"),
 )
 """The status field, Event reason and summary of each problem that a successful backup can have."""
-
-
-class State(NamedTuple):
-    """The reason and message of a DSSBackup's Ready condition."""
-
-    reason: str
-    message: str
-
-
-def state_of(status: Object) -> State:
-    ready = _ready(status)
-    return State(ready.get("reason", ""), ready.get("message", ""))
 
 
 def is_finished(backup: Backup, status: Object) -> bool:
@@ -146,32 +134,3 @@ def choose_state(backup: Backup, status: Object, runs: Sequence[Run], *, overdue
     if overdue:
         return State("Overdue", f"no backup for more than {spec.max_age_hours} h")
     return succeeded if success else State("Scheduled", "the first backup has not run yet")
-
-
-def with_state(
-    status: Object, state: State, generation: int, now: float, good: Sequence[str] = GOOD
-) -> Object:
-    previous, holds = _ready(status), str(state.reason in good)
-    since = timestamp(now)
-    ready = {
-        "type": "Ready",
-        "status": holds,
-        **state._asdict(),
-        "lastTransitionTime": previous["lastTransitionTime"]
-        if previous.get("status") == holds
-        else since,
-        "observedGeneration": generation,
-    }
-    return status | {"observedGeneration": generation, "conditions": [ready]}
-
-
-def timestamp(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def unix(text: str) -> float:
-    return datetime.fromisoformat(text).timestamp()
-
-
-def _ready(status: Object) -> Object:
-    return next((each for each in status.get("conditions") or [] if each["type"] == "Ready"), {})

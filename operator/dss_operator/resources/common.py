@@ -14,12 +14,12 @@ from dss.config.tokens import RANKS
 from dss.deploy.crd import with_defaults
 from dss.deploy.resource_specs import QUEUE_KIND, USER_KIND, ResourceSpec
 from dss.deploy.spec import AllowedNamespace
-from dss_operator.backup.report import State, state_of, with_state
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.events import Event, event_body
 from dss_operator.clients.kube import CLUSTERS, EVENTS, Api, ApiError, LeaseNotHeld
 from dss_operator.cluster import Deps
 from dss_operator.state import Object
+from dss_operator.status.ready import State, state_of, with_state
 
 log = logging.getLogger("dss_operator.resources")
 

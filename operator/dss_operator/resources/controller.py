@@ -12,13 +12,13 @@ from http import HTTPStatus
 from typing import Final
 
 from dss.base.tasks import TaskSet
-from dss_operator.backup.report import State
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.kube import CLUSTERS, Api, ApiError, LeaseNotHeld
 from dss_operator.cluster import FOLLOW_UP_MAX_S, ClusterReconciler, Deps
 from dss_operator.resources.common import QUEUES, USERS, Item, log
 from dss_operator.resources.queues import RETAIN_ADVICE, Queues, set_finalizer
 from dss_operator.resources.users import Users
+from dss_operator.status.ready import State
 
 CRD_GONE_S: Final = 60.0
 """A CRD counts as deleted after so long. A starting API server also responds with 404."""

@@ -23,13 +23,13 @@ from dss.base.names import has_dot_segment
 from dss.config.tokens import CLIENT
 from dss.deploy.queue_defaults import QUEUE_DEFAULTS, RATE_DEFAULTS
 from dss.deploy.resource_specs import KEPT_IF_OMITTED, QUEUE_KIND, DSSQueueSpec, camel_case
-from dss_operator.backup.report import State
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import Kube, LeaseNotHeld
 from dss_operator.clients.node_client import NodeError
 from dss_operator.resources.common import QUEUES, Item, NotReady, admission_problem
 from dss_operator.state import Object
+from dss_operator.status.ready import State
 
 FINALIZER: Final = "dss.io/delete-queue"
 RETAIN_ADVICE: Final = ". To keep the queue instead of waiting, set spec.reclaim to Retain"

@@ -10,13 +10,13 @@ from dss.deploy.kube.names import service_host
 from dss.deploy.kube.secrets import secret_names, sha256_of
 from dss.deploy.kube.tls import tls_secret_names
 from dss.deploy.model import HTTP_PORT, ROLES
-from dss_operator.backup.report import timestamp
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.kube import SECRETS, Kube
 from dss_operator.plan.plan import DIGEST_CHARS, decoded_secret, encoded_secret
 from dss_operator.resources.common import Item, NotReady
 from dss_operator.resources.workloads import CHANGED_AT
 from dss_operator.state import FIELD_MANAGER, Object, owner_uid
+from dss_operator.status.ready import timestamp
 
 ROTATE: Final = "dss.io/rotate-token"
 """The DSSUser's annotation that requests a new token. The Secret has the fulfilled request."""

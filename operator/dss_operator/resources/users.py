@@ -24,7 +24,6 @@ from dss.config.nodes import TokenSpec
 from dss.config.scopes import Rule, rules_problem
 from dss.deploy.kube.secrets import sha256_of
 from dss.deploy.resource_specs import DSSUserSpec
-from dss_operator.backup.report import State, timestamp
 from dss_operator.changes.tokens import USER_PREFIX, owner_of
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.events import Event
@@ -35,6 +34,7 @@ from dss_operator.resources import workloads
 from dss_operator.resources.common import READY_REASONS, Item, NotReady, admission_problem, limit_of
 from dss_operator.resources.user_secret import UserSecret
 from dss_operator.state import Object
+from dss_operator.status.ready import State, timestamp
 
 RETIRED_MAX: Final = 3
 """How many replaced tokens of one user can be valid at once. A further rotation waits."""

@@ -1,0 +1,50 @@
+"""The status of a resource whose only condition is Ready: a backup, a queue or a user. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from dss_operator.state import Object
+
+
+class State(NamedTuple):
+    """The reason and message of the Ready condition."""
+
+    reason: str
+    message: str
+
+
+def state_of(status: Object) -> State:
+    ready = _ready(status)
+    return State(ready.get("reason", ""), ready.get("message", ""))
+
+
+def with_state(
+    status: Object, state: State, generation: int, now: float, good: Sequence[str]
+) -> Object:
+    previous, holds = _ready(status), str(state.reason in good)
+    since = timestamp(now)
+    ready = {
+        "type": "Ready",
+        "status": holds,
+        **state._asdict(),
+        "lastTransitionTime": previous["lastTransitionTime"]
+        if previous.get("status") == holds
+        else since,
+        "observedGeneration": generation,
+    }
+    return status | {"observedGeneration": generation, "conditions": [ready]}
+
+
+def timestamp(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def unix(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
+
+
+def _ready(status: Object) -> Object:
+    return next((each for each in status.get("conditions") or [] if each["type"] == "Ready"), {})
