@@ -199,8 +199,7 @@ class Settlements(DeadLetters):
             if self.level >= KEY_CONTROL_LEVEL:
                 if command.snoozed:
                     record.interruptions = 0
-                if command.reason:
-                    self._set_failure(queue, record, 0, command.reason, None)
+                self._set_release_reason(queue, record, command.reason)
             if command.interrupted:
                 if record.interruptions == INTERRUPTIONS_MAX:
                     self._requeue(queue, record, command.delay_ms, NACKED, INTERRUPTED_REASON)
@@ -330,6 +329,14 @@ class Settlements(DeadLetters):
         if record.state == LEASED and self.level >= RETRY_REASONS_LEVEL:
             self._set_failure(queue, record, cause, reason, report)
         self._redeliver(queue, record, delay_ms)
+
+    def _set_release_reason(self, queue: Queue, record: Record, reason: str) -> None:
+        """Replace or clear the reason why a message waits. Keep its last failure's report."""
+        if len(queue.messages.failures) >= RETRY_FAILURES_MAX // 2:
+            reason = ""  # The other half is reserved for failures.
+        failure = record.failure
+        if reason or (failure.reason and not failure.cause):
+            self._set_failure(queue, record, 0, reason, failure.report)
 
     def _set_failure(
         self, queue: Queue, record: Record, cause: int, reason: str, report: FailureReport | None

@@ -93,3 +93,25 @@ def test_dead_letter__keeps_its_report_until_a_redrive(holder: str) -> None:
     assert [one.report for one in failures(bench, holder)] == [REPORT]
     bench.do(Redrive(holder))
     assert [(one.reason, one.report) for one in failures(bench)] == [("", None)]
+
+
+def test_release_reason__keeps_the_report_and_ends_with_the_next_release() -> None:
+    bench = Bench(6)
+    bench.send(b"1")
+    bench.do(Fail("jobs", deliveries_of(*bench.receive()), 0, "no route", REPORT))
+    bench.do(Release("jobs", deliveries_of(*bench.receive())))
+    assert failures(bench) == [Failure(NACKED, "no route", report=REPORT)]
+    for reason in ("unknown task", ""):
+        bench.do(Release("jobs", deliveries_of(*bench.receive()), reason=reason))
+        assert failures(bench) == [Failure(0, reason, report=REPORT)]
+
+
+def test_distinct_release_reasons__leave_capacity_for_failures(monkeypatch) -> None:
+    monkeypatch.setattr("dss.core.queues.settlements.RETRY_FAILURES_MAX", 4)
+    bench = Bench(6)
+    bench.send(*[b"1"] * 9)
+    first, *others = bench.receive(9)
+    for number, one in enumerate(others):
+        bench.do(Release("jobs", deliveries_of(one), reason=f"order {number}"))
+    bench.do(Fail("jobs", deliveries_of(first), 0, "no route", REPORT))
+    assert failures(bench)[0] == Failure(NACKED, "no route", report=REPORT)
