@@ -21,8 +21,9 @@ ACCESS_DENIED: Final = "access_denied"
 CACHE_KEYS_DELETED: Final = "cache_keys_deleted"
 CACHE_TAGS_INVALIDATED: Final = "cache_tags_invalidated"
 MESSAGES_WITHDRAWN: Final = "messages_withdrawn"
+QUEUE_PAUSED: Final = "queue_paused"
 RATE_LIMITED: Final = frozenset(
-    (ACCESS_DENIED, CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED, MESSAGES_WITHDRAWN)
+    (ACCESS_DENIED, CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED, MESSAGES_WITHDRAWN, QUEUE_PAUSED)
 )
 """The events that an application or a stranger can cause thousands of times per second."""
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.common.audit import MESSAGES_WITHDRAWN
+from dss.api.common.audit import MESSAGES_WITHDRAWN, QUEUE_PAUSED
 from dss.api.common.callers import Caller
 from dss.api.queues import browsing, controls
 from dss.api.queues.browsing import BodyRenderer, Count, Id, Ids
@@ -139,7 +139,7 @@ class Operation(msgspec.Struct, frozen=True):
     schema: Any
     handler: Callable[[QueueService, str, Any, BodyRenderer], Awaitable[Result]]
     audit_event: str = ""
-    """The operation's event in the audit log, if it deletes anything."""
+    """The operation's event in the audit log, if it deletes messages or controls deliveries."""
 
     def run(
         self, service: QueueService, queue: str, args: Any, render: BodyRenderer, caller: Caller
@@ -147,7 +147,11 @@ class Operation(msgspec.Struct, frozen=True):
         work = self.handler(service, queue, args, render)
         if not self.audit_event or not caller.is_audited(self.audit_event):
             return work
-        fields = {name: value or None for name, value in msgspec.to_builtins(args).items()}
+        fields = {
+            name: value
+            for name, value in msgspec.to_builtins(args).items()
+            if value or name == "paused"
+        }
         return caller.audit_outcome(self.audit_event, work, queue=queue, **fields)
 
 
@@ -159,10 +163,10 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "queue.keys": Operation(browsing.KeysRequest, browsing.list_keys),
     "queue.overrides": Operation(NoArgs, controls.overrides),
     "key.stats": Operation(controls.KeyRequest, controls.key_stats),
-    "key.change": Operation(controls.ChangeKeyRequest, controls.change_key),
-    "key.purge": Operation(controls.KeyRequest, controls.purge_key, "queue_purged"),
-    "pause": Operation(controls.PauseRequest, controls.pause),
-    "resume": Operation(NoArgs, controls.resume),
+    "key.change": Operation(controls.ChangeKeyRequest, controls.change_key, "key_changed"),
+    "key.purge": Operation(controls.KeyRequest, controls.purge_key, "key_purged"),
+    "pause": Operation(controls.PauseRequest, controls.pause, QUEUE_PAUSED),
+    "resume": Operation(NoArgs, controls.resume, "queue_resumed"),
     "withdraw": Operation(WithdrawRequest, _withdraw, MESSAGES_WITHDRAWN),
     "interrupt": Operation(DeliveryId, _interrupt, "task_interrupted"),
     "promote": Operation(PromoteMessagesRequest, _promote),

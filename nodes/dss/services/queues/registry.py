@@ -61,9 +61,9 @@ class Registry:
         levels: Levels,
         node_id: str,
         check_new_queue: Callable[[], None],
-        check_fair_memory: Callable[[QueueEntry], Awaitable[None]],
+        check_fairness: Callable[[QueueEntry, bool], Awaitable[None]],
     ) -> None:
-        self._check_fair_memory = check_fair_memory
+        self._check_fairness = check_fairness
         self._check_new_queue = check_new_queue
         self._transport = transport
         self._levels = levels
@@ -158,8 +158,7 @@ class Registry:
                 f"changing `fair` of queue {entry.name!r} needs feature level {KEY_CONTROL_LEVEL}: "
                 "upgrade all nodes (dss members list), or create another queue",
             )
-        if command.settings.fair:
-            await self._check_fair_memory(entry)
+        await self._check_fairness(entry, command.settings.fair)
         if isinstance(command, ChangeQueue):
             command = msgspec.structs.replace(command, may_change_fair=True)
         return await self._view.propose(command)

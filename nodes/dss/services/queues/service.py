@@ -91,7 +91,7 @@ class QueueService:
             levels,
             config.node_id,
             self.capacity.check_new_queue,
-            self._check_fair_memory,
+            self._check_fairness,
         )
         self._maintenance = Maintenance(
             transport, partitions, view, self._registry, lambda: view.queue_nodes
@@ -218,6 +218,19 @@ class QueueService:
         entry, created = await self._registry.change(name, settings, named)
         self._maintenance.used(entry)
         return entry, created
+
+    async def _check_fairness(self, entry: QueueEntry, fair: bool) -> None:
+        """Refuse a change of `fair` that would exhaust the memory, or delete a key's settings."""
+        if fair:
+            await self._check_fair_memory(entry)
+            return
+        for one in await self.keys.overrides(entry):
+            if one.paused or one.max_in_flight or one.rate:
+                raise Conflict(
+                    "fair_fixed",
+                    f"queue {entry.name!r} must stay fair while keys such as {one.key!r} are "
+                    "paused or have their own limits. Resume them and remove those limits first",
+                )
 
     async def _check_fair_memory(self, entry: QueueEntry) -> None:
         fullest = min(self.capacity.reports(), key=lambda report: report.memory.free)

@@ -275,3 +275,34 @@ def test_log_at_level_5__gets_no_field_of_level_6(monkeypatch):
     run_with_client(scenario, level=5)
     assert b"configure" in log
     assert not [name for name in (b"drops", b"unstarted", b"snoozed", b"reason") if name in log]
+
+
+def test_key_has_an_override__the_queue_stays_fair():
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create(fair=True)
+        await queue.pause(key="a")
+        await queue.pause(600, key="snoozed")
+        assert "409 fair_fixed" in await refusal(queue.create(fair=False))
+        await queue.resume(key="a")
+        await queue.create(fair=False)
+
+    run_with_client(scenario)
+
+
+def test_pauses_and_key_operations__are_audited(caplog):
+    async def scenario(setting, client):
+        queue = client.queue("jobs")
+        await queue.create(fair=True)
+        await queue.pause(600)
+        await queue.resume()
+        await queue.resume(key="a")
+        await queue._call("key.change", {"key": "a", "rate": {"count": 7, "per_ms": 1_000}})
+        await queue.purge(key="a")
+
+    caplog.set_level("INFO", "dss.audit")
+    run_with_client(scenario)
+    lines = [one for one in caplog.records if one.name == "dss.audit"]
+    events = ["queue_paused", "queue_resumed", "key_changed", "key_changed", "key_purged"]
+    assert [one.msg for one in lines] == events
+    assert lines[2].dss_fields["paused"] is False
