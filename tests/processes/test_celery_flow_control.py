@@ -116,3 +116,26 @@ def test_workflow_has_a_key__every_step_without_its_own_inherits_it(lab):
     expected = {"own=mine", "child=None", *(f"{name}=k" for name in heirs.split())}
     wait_until("all steps have run", lambda: len(set(lab.runs())) >= len(expected), TIMEOUT_S)
     assert set(lab.runs()) == expected
+
+
+@pytest.mark.slow
+def test_chord_body__inherits_only_a_key_that_the_whole_header_shares(lab):
+    lab.worker()
+    for name, keys in {"same": "kk", "mixed": "jk", "partial": [None, "k"]}.items():
+        header = [lab.task("add", 1, 2, key=key) for key in keys]
+        chord(header, lab.task("keyed", name, immutable=True), app=lab.app).delay().get(TIMEOUT_S)
+    assert {"same=k", "mixed=None", "partial=None"} <= set(lab.runs())
+
+
+@pytest.mark.slow
+def test_task_waits_for_celerys_rate_limit__a_warm_shutdown_releases_it(lab):
+    lab.limit(celery={"max_in_flight": 2})
+    lab.settings["task_default_rate_limit"] = "1/h"
+    worker = lab.worker("-c", "2")
+    lab.task("gated", "first").delay()
+    lab.wait_for_run("first")
+    waiting = lab.task("gated", "second").delay()
+    wait_until("it is received", lambda: waiting.id in lab.output(worker), TIMEOUT_S)
+    worker.terminate()
+    wait_until("it is released", lambda: lab.queue().peek(state="ready"), TIMEOUT_S)
+    (lab.folder / "gate").touch()

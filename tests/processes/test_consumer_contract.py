@@ -332,9 +332,14 @@ def test_task_snoozes__it_keeps_its_only_attempt_and_can_pause_others(site, scop
 
 
 @pytest.mark.parametrize("kind", ["dramatiq", "celery-prefork"])
-def test_chain_has_a_key__its_later_steps_inherit_it(site):
+@pytest.mark.parametrize("ordered", [False, True])
+def test_chain_has_a_key__its_later_steps_inherit_it_unless_ordered(site, ordered):
+    if ordered:
+        site.queue.create()
+        site.queue.delete()
+        site.queue.create(ordered=True)
     site.configure(attempts=1)
     site.call("send_chain", "a", "gated", key="k")
     site.worker()
     site.wait_for_run("gated")
-    assert site.queue.peek(1, newest=True)[0].key == "k"
+    assert site.queue.peek(1, newest=True)[0].key == (None if ordered else "k")

@@ -111,7 +111,7 @@ def test_failures_and_snoozes__are_explained_and_a_stopping_worker_is_listed(sit
     else:
         assert "missing" in site.shows("peek", "--dead")["reason"]
     site.send("pause-key", "gated")
-    site.shows("peek", waiting={"reason": "snoozed", "detail": "snoozed for 3600 s"})
+    site.shows("peek", waiting={"reason": "snoozed", "detail": "snoozed"})
     site.wait_for_run("gated")
     worker.terminate()
     site.shows("workers", state="stopping", used=1)

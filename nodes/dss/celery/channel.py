@@ -116,9 +116,10 @@ class Message(kombu.Message):  # type: ignore[misc] # kombu has no types
     def snooze(self, snooze: Snooze, is_acknowledged: bool) -> bool:
         """Pause as requested, and requeue the message. Return False if it must be sent again."""
         # The task keeps its slot in the pool until the pause is in effect.
-        self.channel._run(self.delivery.subscription.pause, self.delivery.message, snooze)
+        if self.channel._run(self.delivery.subscription.try_pause, self.delivery.message, snooze):
+            snooze = Snooze(snooze.delay)
         if not is_acknowledged:
-            self.channel._settle(self.delivery_tag, Snooze(snooze.delay))
+            self.channel._settle(self.delivery_tag, snooze)
         return not is_acknowledged
 
 

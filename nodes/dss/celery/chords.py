@@ -27,6 +27,7 @@ from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 
+from dss.celery.keys import inheritable_key, set_default_key
 from dss.celery.outages import bound
 from dss.celery.outbox import dedup_scope
 from dss.celery.settings import OUTAGE
@@ -98,6 +99,8 @@ class Chord:
         backend, retrying = self._backend, self._backend.retrying
         part = [request.group_index, request.id, state, backend.encode_result(result, state)]
         value = backend.encode(part)
+        if key := inheritable_key(request):  # Older workers cannot read a slot with more fields.
+            retrying(self._cache.set, self._key(f"key/{request.id}"), key, ttl=self._ttl)
         slot = retrying(self._cache.incr, self._counter, ttl=self._ttl)
         backend.write(self._key(slot), value, self._ttl)
 
@@ -110,7 +113,10 @@ class Chord:
         parts = self._read(slots)
         # A task adds to the chord before it finishes, so this count must be read after the slots.
         if len(parts) >= found[self._size] + self._added_count():
-            self._finish_once(maybe_signature(request.chord, app=backend.app), parts, slots)
+            names = list({self._key(f"key/{one.task_id}") for one in parts}) if key else []
+            if key and retrying(self._cache.get_many, names) == dict.fromkeys(names, key):
+                set_default_key(request.chord, key)
+            self._finish_once(maybe_signature(request.chord, app=backend.app), parts, slots + names)
 
     def _added_count(self) -> int:
         return int(self._backend.retrying(self._cache.get, self._added, 0))

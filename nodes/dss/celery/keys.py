@@ -1,12 +1,13 @@
 """Passes a task's key on to the later steps of its workflow.
 
 Celery applies the options of `apply_async` only to a chain's first step. Before a task with a key
-runs, its successors therefore get that key as a default. The tasks that its own code sends do not,
-and neither does the body of a chord that it belongs to, whose members may have different keys.
+runs, its successors therefore get that key as a default. The tasks that its own code sends do not.
+A chord's body gets a key that its whole header shares (chords.py).
 """
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any
 
@@ -14,6 +15,14 @@ from celery import signals
 from celery.app.task import Task
 
 from dss.celery.envelope import KEY_HEADER
+
+is_enabled: ContextVar[bool] = ContextVar("dss_passes_key", default=False)
+"""True while a task runs that passes its key on. See `Subscription.passes_keys`."""
+
+
+def inheritable_key(request: Any) -> str | None:
+    """Return the key that the running task passes on, if any."""
+    return getattr(request, KEY_HEADER, None) if is_enabled.get() else None
 
 
 @cache
@@ -24,8 +33,8 @@ def install() -> None:
 
     @wraps(replace)
     def replace_with_key(task: Any, sig: Any) -> Any:
-        if key := task.request.get(KEY_HEADER):
-            _set_default_key(sig, key)
+        if key := inheritable_key(task.request):
+            set_default_key(sig, key)
         return replace(task, sig)
 
     Task.replace = replace_with_key
@@ -33,19 +42,19 @@ def install() -> None:
 
 def _on_prerun(task: Any, **_: Any) -> None:
     request = task.request
-    if key := request.get(KEY_HEADER):
-        _set_default_key([request.chain, request.callbacks, request.errbacks], key)
+    if key := inheritable_key(request):
+        set_default_key([request.chain, request.callbacks, request.errbacks], key)
 
 
-def _set_default_key(canvas: Any, key: str) -> None:
+def set_default_key(canvas: Any, key: str) -> None:
     """Give a key to each task in a signature, or in a list of signatures."""
     if not isinstance(canvas, dict):
         for signature in canvas or ():
-            _set_default_key(signature, key)
+            set_default_key(signature, key)
         return
     options = canvas.setdefault("options", {})
     if canvas.get("subtask_type") in ("chain", "group", "chord"):
-        _set_default_key(map(canvas["kwargs"].get, ("tasks", "header", "body")), key)
+        set_default_key(map(canvas["kwargs"].get, ("tasks", "header", "body")), key)
     else:
         options.setdefault(KEY_HEADER, key)
-    _set_default_key(map(options.get, ("link", "link_error")), key)
+    set_default_key(map(options.get, ("link", "link_error")), key)

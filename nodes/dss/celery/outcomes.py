@@ -13,16 +13,19 @@ from dss.celery import activity, cancellations, keys
 from dss.celery.backlog import Backlog
 from dss.celery.outages import Abandoned, Waiter, bound, waiter
 from dss.celery.worker import ACKNOWLEDGED_GRACE_S
-from dss.client.queues.snooze import Snooze
+from dss.client.queues.snooze import Snooze, snooze_in
 
 
-def run_task(has_key: bool, target: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+def run_task(passes_key: bool, target: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
     """Run a task, possibly in a child process. Return Celery's outcome, or the task's snooze."""
-    if has_key:
+    if passes_key:
         keys.install()
     try:
-        return target(*args, **options)
-    except Snooze as snooze:
+        with bound(keys.is_enabled, passes_key):
+            return target(*args, **options)
+    except BaseException as error:
+        if (snooze := snooze_in(error)) is None:
+            raise
         return Snooze(snooze.delay, pause=snooze.pause)  # A subclass may not survive pickling.
 
 

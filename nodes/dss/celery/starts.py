@@ -51,7 +51,7 @@ def _on_task_received(sender: Any, request: Any, **_: Any) -> None:
         subscription = request.message.delivery.subscription
         if subscription.limits and sender.task_buckets.get(request.task.name):
             # It waits for Celery's `rate_limit`. Releasing it for lack of a slot would starve it.
-            subscription.leases.unstarted.discard(request.message.delivery.message.receipt)
+            subscription.mark_throttled(request.message.delivery.message)
         if subscription.limits and not request.task.acks_late:
             warn_defeated(
                 subscription.queue.name,
@@ -74,7 +74,8 @@ class _Guard:
         if not isinstance(getattr(request, "message", None), Message):
             return self._apply(target, args, kwargs, **options)
         delivery = request.message.delivery
-        target, args = outcomes.run_task, (KEY_HEADER in request.request_dict, target, *args)
+        passes_key = delivery.subscription.passes_keys and KEY_HEADER in request.request_dict
+        target, args = outcomes.run_task, (passes_key, target, *args)
         options["callback"] = partial(outcomes.report, request)
         options["error_callback"] = partial(outcomes.report_error, request)
         options["timeout_callback"] = partial(outcomes.report_timeout, request)

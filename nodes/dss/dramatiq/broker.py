@@ -338,6 +338,14 @@ class DssBroker(Broker):
             finishing.rejection = reason
             finishing.fail()
 
+    def _inherited_key(self, message: Message[Any]) -> str | None:
+        finishing: Received | None = getattr(self._thread, "finishing", None)
+        if finishing is None:
+            return None
+        source = self._subscriptions.get(finishing.queue_name)
+        is_retry = message.message_id == finishing.message_id
+        return finishing.received.key if is_retry or (source and source.passes_keys) else None
+
     def _send(
         self, message: Message[Any], delay_s: float, full_s: float, unique_id: str | None = None
     ) -> None:
@@ -350,8 +358,7 @@ class DssBroker(Broker):
         dedup_id = os.urandom(16).hex()  # makes it safe to retry after a lost response
         in_worker = isinstance(threading.current_thread(), WorkerThread)
         deadline_s = clock_s() + full_s
-        finishing: Received | None = getattr(self._thread, "finishing", None)
-        key = id_text(message.options.get("key")) or (finishing.received.key if finishing else None)
+        key = id_text(message.options.get("key")) or self._inherited_key(message)
         unique = None if unique_id is None else UniqueSend(message.actor_name, unique_id)
 
         async def send(queue: Queue, key: str | None = key) -> str:

@@ -111,6 +111,8 @@ class Leases:
         self.queue = queue
         self.unstarted: set[str] = set()
         """The receipts of the messages that have not started. Settling one refunds its token."""
+        self.throttled: set[str] = set()
+        """The receipts of the messages that pass through a framework's own rate limit."""
         self._fresh_until_s = math.inf
         """Until this time, all leases would survive a stall of two thirds of their length."""
         self._reports_starts = provisional
@@ -285,6 +287,7 @@ class Leases:
             if self._held.pop(receipt, None) is not None:
                 del self._until_s[receipt]
                 self.unstarted.discard(receipt)
+                self.throttled.discard(receipt)
                 self._settling.pop(receipt, None)
                 if receipt in self._postponed:
                     self._postponed.pop(receipt).cancel()

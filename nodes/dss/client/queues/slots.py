@@ -5,7 +5,8 @@ without prefetching therefore receives only for free slots:
 
 1. It waits for its turn and for a free slot. The worker's other queues stop prefetching meanwhile,
    or their backlogs would keep every slot busy.
-2. In its turn, it takes the messages that are ready, and no other queue starts a receive.
+2. In its turn, it takes the messages that are ready, and no other queue starts a receive. A
+   request that takes over SLOT_WAIT_S ends the turn, and continues like a long poll.
 3. If there are none, it gives up its turn and sends a long poll, which is cancelled once the worker
    is full. A message that has lost the race for the last slot is released after SLOT_WAIT_S.
 
@@ -17,8 +18,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from dss.base.errors import DssError, Indeterminate
@@ -84,20 +85,23 @@ class Slots:
         Returns None instead if no slot became free in time. The queue then keeps its position.
         """
         leases, needs_slot = member.leases, self._needs_slot(member)
+        messages: list[Message] = []
         if needs_slot or any(map(self._needs_slot, self.waiting)):
             free = await self._turn(member, min(check_wait(wait), member.keepalive_s()))
             if not free:
                 return None if check_wait(wait) else []
             if len(self.members) > 1:
-                with suppress(Indeterminate, *RETRYABLE):  # The long poll waits for the nodes.
-                    if messages := await leases.receive(min(count, free), 0.0):
-                        return messages
+                # During an outage, the long poll waits for the nodes.
+                with self.bounded_turn(member), suppress(Indeterminate, *RETRYABLE):
+                    messages = await leases.receive(min(count, free), 0.0)
+                if messages and (member in self.waiting or not needs_slot):
+                    return messages
                 free = 1
             count = min(count, free) if needs_slot else count
         self.end_turn(member)
         if not needs_slot:
             return await leases.receive(count, wait)
-        messages, kept = await self._poll(member, count, wait), 0
+        messages, kept = messages or await self._poll(member, count, wait), 0
         self.unplaced += len(messages)
         try:
             if messages:
@@ -128,6 +132,15 @@ class Slots:
             timer.cancel()
         return 0
 
+    @contextmanager
+    def bounded_turn(self, member: Subscription) -> Iterator[None]:
+        """End the queue's turn if the block is slow, so that its outage stalls no other queue."""
+        timer = member.loop.call_later(SLOT_WAIT_S, self.end_turn, member)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
     def end_turn(self, member: Subscription) -> None:
         """Let the next queue receive, once the caller has counted its messages as tasks."""
         self.waiting.pop(member, None)
@@ -137,7 +150,7 @@ class Slots:
     def watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Keep the watchdog running until the received messages have started."""
         if self._prefetches and not self._is_watching:
-            unstarted = {one: one.leases.unstarted.copy() for one in self.members}
+            unstarted = {one: one.leases.unstarted - one.leases.throttled for one in self.members}
             if any(unstarted.values()):
                 self._is_watching = True
                 loop.call_later(SLOT_WAIT_S, self._release_stuck, loop, unstarted)
@@ -150,7 +163,8 @@ class Slots:
                 if not member.limits:
                     await member.refresh_settings(0.0)
             if member.limits:
-                member.release_unstarted(lambda one: one.receipt in earlier[member])
+                stuck = earlier[member] - member.leases.throttled
+                member.release_unstarted(lambda one: one.receipt in stuck)
 
         for member in self.members & earlier.keys() if self.free() < 0 else ():
             # The settings wait for earlier requests, or reads would pile up during an outage.

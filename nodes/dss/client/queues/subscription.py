@@ -26,13 +26,14 @@ import math
 from _thread import RLock  # unlike that of `threading`, gevent does not replace it
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Final, Literal
 
-from dss.base.errors import DssError, Invalid
+from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import PAUSE_MS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
+from dss.client.errors import RETRYABLE
 from dss.client.queues.heartbeat import Heartbeats
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
@@ -62,7 +63,7 @@ _log = logging.getLogger("dss.client")
 class Subscription:
     """A consumer's use of one queue.
 
-    Only `wake`, `try_start`, `undo_start` and `is_exhausted` are thread-safe.
+    Only `wake`, `try_start`, `undo_start`, `mark_throttled` and `is_exhausted` are thread-safe.
 
     Args:
         slots: shared by all subscriptions whose messages run concurrently in one worker. None
@@ -87,6 +88,10 @@ class Subscription:
         self.requests: set[Request] = set()
         self.limits: dict[str, Any] = {}
         """The queue's flow control settings. It is empty for a plain queue."""
+        self.passes_keys = False
+        """True if a task's successors inherit its key. They do not where a shared key would make
+        them run in sequence, or put them into one of several partitions.
+        """
         self._reads_limits = reads_limits or attempts_of is None
         self._is_active = True
         """False if no message has arrived since the settings were read."""
@@ -163,9 +168,12 @@ class Subscription:
 
     async def _read_settings(self, wait: Duration | None) -> None:
         call = self.queue.settings
-        settings = await (retry_during_outage(self.queue, call) if wait is None else call())
+        with self.slots.bounded_turn(self) if self.slots else nullcontext():
+            settings = await (retry_during_outage(self.queue, call) if wait is None else call())
         self._max_deliveries, self._settings_s = settings["max_deliveries"], clock_s()
         self.limits, self._is_active = limits_of(settings), False
+        has_one_partition = "fair" in self.limits or settings.get("partitions") == 1
+        self.passes_keys = has_one_partition and not settings.get("ordered")
         self._may_expire = bool(settings.get("expires_ms"))
         self._expects_suspect |= self._isolation is None and self._max_deliveries == 1
 
@@ -299,6 +307,12 @@ class Subscription:
         if message in self.leases:
             self.leases.unstarted.add(message.receipt)
 
+    def mark_throttled(self, message: Message) -> None:
+        """Keep a waiting message from being released for lack of a slot."""
+        with self._start_mutex:
+            if message in self.leases:
+                self.leases.throttled.add(message.receipt)
+
     def _overdue(self, now_s: float) -> list[Leases]:
         return [one.leases for one in self._members.copy() if one.leases.is_extension_due(now_s)]
 
@@ -363,15 +377,27 @@ class Subscription:
     def snooze(self, message: Message, snooze: Snooze) -> Request:
         """Pause as requested, and only then free the message's slot for the next one."""
 
-        async def settle() -> None:
-            await self.pause(message, snooze)
-            options = {"delay": snooze.delay, "reason": str(snooze)}
-            await self.leases.settle(self.queue.snooze, message, **options)
+        async def settle(message: Message) -> None:
+            await self._pause(message, snooze)
+            # The reason is constant, because a queue stores few distinct ones.
+            await self.queue.snooze(message, delay=snooze.delay, reason="snoozed")
 
         _log.info("message %s of queue %r is %s", message.id, self.queue.name, snooze)
-        return self.spawn(settle())
+        self.leases.unstarted.discard(message.receipt)  # A middleware can snooze before the start.
+        if message not in self.leases:
+            return self.spawn(self.try_pause(message, snooze))
+        return self.spawn(self.leases.settle(settle, message))
 
-    async def pause(self, message: Message, snooze: Snooze) -> None:
+    async def try_pause(self, message: Message, snooze: Snooze) -> bool:
+        """Pause as requested. Return False if an outage has prevented that."""
+        try:
+            await self._pause(message, snooze)
+        except DssError as error:
+            _log.warning("a pause in queue %r has failed: %s", self.queue.name, error)
+            return False
+        return True
+
+    async def _pause(self, message: Message, snooze: Snooze) -> None:
         """Pause the message's key or queue, and release the prefetched messages that it covers."""
         if snooze.pause is None or not snooze.delay:
             return
@@ -381,6 +407,8 @@ class Subscription:
                 raise Invalid('the task has no key. Send it with one, or use pause="queue"')
             await self.queue.pause(min(snooze.delay, PAUSE_MS_MAX / 1_000), key=key)
         except DssError as error:
+            if isinstance(error, (Indeterminate, *RETRYABLE)):
+                raise
             _log.warning(
                 "message %s of queue %r is snoozed, but its %s is not paused: %s",
                 message.id, self.queue.name, snooze.pause, error,
@@ -408,7 +436,7 @@ class Subscription:
         """Requeue messages without using up an attempt."""
         return self.spawn(self.leases.release(*messages))
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> Request:
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> Request:
         """Run a request in the background, until `end` at the latest."""
         request = self.loop.create_task(work)
         self.requests.add(request)

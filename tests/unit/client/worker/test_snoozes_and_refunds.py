@@ -12,7 +12,12 @@ import pytest
 from queue_stats import counts
 from worker_scenarios import running, with_worker
 
-from dss.client import Invalid, Rate, Snooze
+from dss.base.errors import Unavailable
+from dss.celery.outcomes import run_task
+from dss.client import Invalid, Queue, Rate, Snooze
+from dss.client.queues.leases import Leases
+from dss.client.queues.slots import Slots
+from dss.client.queues.subscription import Subscription
 
 
 @pytest.mark.parametrize(
@@ -104,3 +109,74 @@ def test_nodes_have_no_refunds__a_full_worker_leaves_the_token_alone():
             await counts(calls, acked=1)
 
     with_worker(scenario, level=5, concurrency=1)
+
+
+def test_celery_task_group_snoozes__the_pool_gets_the_longest_snooze():
+    def task():
+        raise BaseExceptionGroup("requests", [Snooze(1), Snooze(9)])
+
+    assert run_task(False, task).delay == 9
+
+
+@pytest.mark.parametrize("obstacle", ["unstarted", "outage", "shutdown"])
+def test_snooze_meets_an_obstacle__its_delay_and_pause_still_apply(obstacle, monkeypatch):
+    pause, requested = Queue.pause, asyncio.Event()
+
+    async def disturbed(*args, **options):
+        if not requested.is_set():
+            requested.set()
+            if obstacle == "outage":
+                raise Unavailable("no leader")
+            if obstacle == "shutdown":
+                await asyncio.Future()
+        await pause(*args, **options)
+
+    async def scenario(_, queue):
+        await queue.create()
+        await queue.send_many(range(2))
+        subscription = Subscription(Leases(queue))
+        [message] = await subscription.receive(1, None)
+        assert obstacle == "unstarted" or await subscription.start(message)
+        subscription.snooze(message, Snooze(3_600, pause="queue"))
+        await requested.wait()
+        await subscription.end(0 if obstacle == "shutdown" else 30)
+        assert [one.state for one in await queue.peek()] == ["delayed", "ready"]
+        assert await queue.receive() == []
+
+    monkeypatch.setattr(Queue, "pause", disturbed)
+    monkeypatch.setattr("dss.client.queues.leases.OUTAGE_S", 0)
+    with_worker(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("request_name", ["_receive", "settings"])
+def test_limited_queue_hangs_in_its_turn__the_other_queue_receives(request_name, monkeypatch):
+    request, hangs, recovered = getattr(Queue, request_name), asyncio.Event(), asyncio.Event()
+
+    async def hanging(queue, *args):
+        if queue.name == "calls":
+            hangs.set()
+            await recovered.wait()
+        return await request(queue, *args)
+
+    async def scenario(worker, queue):
+        calls, tasks = worker.connected().queue("calls"), ["busy"]
+        for one, limit in ((queue, None), (calls, 1)):
+            await one.create(max_in_flight=limit)
+            await one.send(0)
+        slots = Slots(lambda: 1 - len(tasks), prefetches=True)
+        plain, limited = (Subscription(Leases(one), slots) for one in (queue, calls))
+        assert await limited.receive(1, 0.01) == []  # It keeps its position.
+        tasks.clear()
+        limited._is_active = True
+        monkeypatch.setattr(Queue, request_name, hanging)
+        late = asyncio.create_task(limited.receive(1, 0.01))
+        await hangs.wait()
+        tasks += await plain.receive(1, 5)
+        recovered.set()
+        assert (len(tasks), await late) == (1, [])
+        await counts(calls, ready=1)
+        await asyncio.gather(plain.end(), limited.end())
+
+    monkeypatch.setattr("dss.client.queues.subscription.SETTINGS_S", 0)
+    with_worker(scenario)
