@@ -311,6 +311,19 @@ def test_limit_is_set_while_a_worker_is_busy__it_keeps_no_later_task(site):
     assert site.runs() == {"gated": 1, "a": 1, "later": 1}
 
 
+@pytest.mark.parametrize("kind", ["dramatiq", "celery-prefork"])
+def test_queue_becomes_fair_long_after_a_prefetch__the_busy_worker_releases_the_task(site):
+    site.configure(attempts=20)
+    site.worker()
+    site.send("gated")
+    site.wait_for_run("gated")
+    site.send("a")
+    site.wait_for(leased=2)
+    time.sleep(3)  # The worker reads the unchanged settings, and receives nothing afterwards.
+    site.queue.create(fair=True)
+    site.wait_for(leased=1, ready=1)
+
+
 @pytest.mark.parametrize("scope", ["key", "queue"])
 @pytest.mark.parametrize("kind", [*KINDS, "async", "celery-prefork-early"])
 def test_task_snoozes__it_keeps_its_only_attempt_and_can_pause_others(site, scope):

@@ -71,6 +71,14 @@ def site(kind, nodes, results_url, tmp_path, capsys, monkeypatch):
     made.close()
 
 
+@pytest.mark.parametrize(("kind", "option"), [("dramatiq", "delay"), ("celery-solo", "countdown")])
+def test_run_now__the_framework_does_not_wait_for_the_delay_itself(site, option):
+    site.send("late", **{option: 3_600_000})
+    site.worker()
+    site.dss("run-now", site.queue.peek()[0].id)
+    site.wait_for_run("late")
+
+
 @pytest.mark.parametrize("kind", INTERRUPTIBLE)
 def test_interrupted_task__gets_a_final_result_and_the_next_one_is_unharmed(site, kind):
     site.send("gated", "next")

@@ -24,6 +24,11 @@ property of this name holds an inherited key (keys.py).
 """
 _SEND_ID: Final = "dss_send_id"
 """The property that holds the generated deduplication id of a message without a `dedup_id`."""
+_DELAYED: Final = "dss_delayed"
+"""The property that marks a task whose queue delays it for the whole time until its ETA."""
+_DELAY_S_MAX: Final = DELAY_MS_MAX / 1_000 - 3_600
+"""The hour allows for a node whose clock is behind."""
+_CLOCK_SKEW_S: Final = 5.0
 _NEVER_MERGED: Final = (
     "callbacks", "chord", "errbacks", "group", "replaced_task_nesting", "retries", "taskset",
 )  # fmt: skip
@@ -92,7 +97,7 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
     properties = {
         name: value
         for name, value in envelope.properties.items()
-        if name not in ("dedup_id", _SEND_ID) and _has_json_form(value)
+        if name not in ("dedup_id", _SEND_ID, _DELAYED) and _has_json_form(value)
     }
     key = id_text(properties.get("key")) or id_text(properties.get("MessageGroupId"))
     if key is None:
@@ -102,15 +107,18 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
     unique, unique_id = None, unique_id_text(properties.get("unique_id"))
     if may_merge and unique_id is not None and (task := _independent_task(envelope)):
         unique = UniqueSend(task, unique_id, may_be_resent=may_be_resent)
-    head = json.dumps(envelope._replace(properties=properties)[:-1])
     priority = min(max(int(properties.get("priority") or 0), 0), MESSAGE_PRIORITY_MAX)
     at = ttl = headers = None
     if "task" in envelope.headers:
         # An expired task is still delivered, so that a worker marks it as revoked.
-        at = _delivery_time(envelope.headers.get("eta"))
+        if (eta := _future_time(envelope.headers.get("eta"))) is not None:
+            at = min(eta, time.time() + _DELAY_S_MAX)
+            if at == eta:
+                properties[_DELAYED] = True
         headers = {"task": str(envelope.headers["task"])[:HEADER_CHARS_MAX]}
     elif properties.get("expiration") is not None:
         ttl = message_ttl(int(properties["expiration"]) / 1_000)
+    head = json.dumps(envelope._replace(properties=properties)[:-1])
     body = b"%b\n%b" % (head.encode(), envelope.body)
     return Outgoing(
         body, at, ttl, priority, dedup_id, headers, envelope.task_id, {}, key, unique, is_shared
@@ -151,7 +159,7 @@ def message_ttl(seconds: float) -> float:
     return min(max(seconds, 0.001), DELAY_MS_MAX / 1_000)
 
 
-def _delivery_time(eta: object) -> float | None:
+def _future_time(eta: object) -> float | None:
     """Return a task's ETA in Unix seconds, or None if the task should be delivered now.
 
     The worker checks the ETA again. It reports an invalid one, and waits for the part of a delay
@@ -164,9 +172,15 @@ def _delivery_time(eta: object) -> float | None:
     except ValueError:
         return None
     at = (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
-    now = time.time()
-    # The hour allows for a node whose clock is behind.
-    return min(at, now + DELAY_MS_MAX / 1_000 - 3_600) if at > now else None
+    return at if at > time.time() else None
+
+
+def drop_waived_eta(envelope: Envelope) -> None:
+    """Remove the ETA of a task that was promoted ("run now"), or Celery would wait for it."""
+    if envelope.properties.pop(_DELAYED, False):
+        eta = _future_time(envelope.headers.get("eta"))
+        if eta is not None and eta > time.time() + _CLOCK_SKEW_S:
+            envelope.headers["eta"] = None
 
 
 def decode(data: bytes) -> Envelope:

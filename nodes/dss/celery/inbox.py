@@ -34,7 +34,7 @@ from dss.base.client_identity import default_name
 from dss.base.errors import DssError
 from dss.celery import activity
 from dss.celery.backlog import Backlog
-from dss.celery.envelope import Envelope, decode
+from dss.celery.envelope import Envelope, decode, drop_waived_eta
 from dss.celery.large_messages import LOST_REASON, RETRY_S, LargeMessages
 from dss.celery.outbox import Queues
 from dss.celery.revocations import Revocations
@@ -366,7 +366,10 @@ class Inbox:
         try:
             data = await self._large.load(message) if is_reference(message.data) else message.data
             if data is not None:
-                return Delivery(consumer, subscription, message, decode(data))
+                envelope = decode(data)
+                if consumer.runs_tasks:
+                    drop_waived_eta(envelope)
+                return Delivery(consumer, subscription, message, envelope)
             if not await subscription.leases.is_leased(message):
                 return None  # Another consumer has acknowledged the message, and deleted its body.
         except DssError as error:

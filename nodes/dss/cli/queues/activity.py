@@ -88,7 +88,8 @@ def interrupt(args: argparse.Namespace) -> int:
     ]
     if not tasks:
         raise CliError(
-            f"no worker reports a running task with the id {args.id}. To cancel a waiting task: "
+            f"no worker reports a running task with the id {args.id}. If it is leased, wait "
+            "until it starts or its lease expires. To cancel a waiting task: "
             f"{command(args, 'queue', 'cancel', args.queue, args.id)}",
             EXIT_FAILED,
             "not_running",

@@ -32,7 +32,7 @@ NOTIFY_BACKOFF_S: Final = 0.5
 OVERDUE_S: Final = 60.0
 """A schedule is overdue once its next run is this late."""
 _MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
-_RUNNING: Final = "a worker has received it. Wait for the task to end, or cancel it with"
+_RUNNING: Final = "a worker has received it. Once it is running, you can cancel it with"
 _WORKFLOW_ENDS: Final = "the rest of the task's chain or chord does not run"
 _DRAMATIQ: Final = "Dramatiq is not notified, so a caller that waits for the result times out"
 

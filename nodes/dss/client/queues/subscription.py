@@ -147,7 +147,8 @@ class Subscription:
 
     async def refresh_settings(self, wait: Duration | None) -> None:
         """Read the queue's settings if they are stale, unless the consumer is idle."""
-        if self._reads_limits and self._is_active and clock_s() >= self._settings_s + SETTINGS_S:
+        is_active = self._is_active or self.leases.unstarted
+        if self._reads_limits and is_active and clock_s() >= self._settings_s + SETTINGS_S:
             await self._read_settings(wait)
 
     def keepalive_s(self) -> float:
