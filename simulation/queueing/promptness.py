@@ -49,7 +49,7 @@ class Promptness:
                 if queue.settings.has_flow_control and not queue.settings.paused:
                     self._check_throttled(machine, queue)
         ready, woken, token_ms = self._expected[index]
-        found = set(machine.ready_queues())
+        found = set(filter(machine.ready, machine.queues()))
         assert found == ready, f"the ready queues are {sorted(found)}, not {sorted(ready)}"
         missed = woken.difference(machine.take_ready())
         assert not missed, f"the consumers of {sorted(missed)} are not woken"

@@ -3,21 +3,39 @@
 from __future__ import annotations
 
 from typing import Annotated, Final, Literal
+from zlib import crc32
 
 import msgspec
 from msgspec import Meta
 
-from dss.base.limits import HEARTBEAT_CHARS_MAX, HEARTBEAT_ITEMS_MAX, RECENT_TASKS_MAX
+from dss.base.limits import (
+    HEARTBEAT_CHARS_MAX,
+    HEARTBEAT_ITEMS_MAX,
+    KNOWN_TASKS_MAX,
+    RECENT_TASKS_MAX,
+)
 
 IDLE_INTERVAL_S: Final = 10.0
 """The longest time between two heartbeats."""
+UNKNOWN_TASK: Final = "unknown task "
 
 Outcome = Literal["succeeded", "retried", "failed", "cancelled"]
 _Id = Annotated[str, Meta(max_length=64)]
 _Text = Annotated[str, Meta(max_length=HEARTBEAT_CHARS_MAX)]
 _Number = Annotated[int, Meta(ge=0, le=2**40)]
 _Millis = Annotated[float, Meta(ge=0, le=2**50)]
+_Hash = Annotated[int, Meta(ge=0, lt=2**32)]
 _BOUNDED: Final = Meta(max_length=HEARTBEAT_ITEMS_MAX)
+
+
+def unknown_task_reason(name: str) -> str:
+    """Return the reason with which a worker releases a task that it does not know."""
+    return f"{UNKNOWN_TASK}{name!r:.100}"
+
+
+def task_hash(reason: str) -> int:
+    """Return the number that identifies the task in an `unknown_task_reason`."""
+    return crc32(reason.encode())
 
 
 class DeliveryId(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -101,6 +119,10 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """The finished attempts, by task and outcome."""
     recent: Annotated[list[FinishedAttempt], Meta(max_length=2 * RECENT_TASKS_MAX)] = []
     """The last finished attempts, oldest first."""
+    known: Annotated[list[_Hash], Meta(max_length=KNOWN_TASKS_MAX)] = []
+    """The CRC-32 of `unknown task 'NAME'` for each task that the worker can run. The client's
+    receives get the messages that were released with these reasons before their delay ends.
+    """
 
 
 class Interruptions(msgspec.Struct):

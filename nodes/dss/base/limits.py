@@ -901,6 +901,8 @@ DEAD_REASONS_MAX: Final = 200
 """How many groups of dead letters a summary lists. Each can have a reason of 1,024 characters."""
 HEARTBEAT_ITEMS_MAX: Final = 250
 """How many running tasks, prefetched messages and task names a worker's heartbeat lists."""
+KNOWN_TASKS_MAX: Final = 2_000
+"""How many of a worker's tasks its heartbeat identifies. A node keeps four bytes for each."""
 HEARTBEAT_CHARS_MAX: Final = 200
 """The length of a name, id or reason in a heartbeat, so that the largest one fits in a request."""
 HEARTBEATS_BYTES_MAX: Final = 4 * MIB

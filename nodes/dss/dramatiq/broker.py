@@ -413,7 +413,9 @@ class DssBroker(Broker):
     def _sample(self, subscription: Subscription) -> Sample:
         used = sum(map(len, self._running.copy().values()))
         running = activity.running(subscription.heartbeats)
-        return Sample("dramatiq", self._threads, used, self._slots.is_draining, running)
+        return Sample(
+            "dramatiq", self._threads, used, self._slots.is_draining, running, self.actors
+        )
 
     def _free_threads(self) -> int:
         """Count the idle threads. A consumer without a worker has only its prefetch limit."""

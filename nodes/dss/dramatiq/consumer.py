@@ -17,6 +17,7 @@ from dramatiq.middleware import SkipMessage
 from dramatiq.results import Results
 
 from dss.base.errors import DssError
+from dss.base.heartbeats import unknown_task_reason
 from dss.base.limits import DELAY_MS_MAX
 from dss.client.queues import messages as dss_messages
 from dss.client.queues.consumer import reason_of
@@ -209,7 +210,7 @@ class DssConsumer(Consumer):
         """
         if message.actor_name in self._broker.actors:
             return False
-        reason = f"unknown task {message.actor_name!r:.100}"
+        reason = unknown_task_reason(message.actor_name)
         if self._run(
             lambda _: defer(self._leases, message.received, reason, self._unknown_retries)
         ):

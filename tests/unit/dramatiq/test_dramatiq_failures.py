@@ -11,6 +11,7 @@ import pytest
 from dramatiq_scenarios import RunningWorker, assert_stats, dead_letters, with_broker
 from waiting import wait_until
 
+from dss.base.backoff import Backoff
 from dss.base.errors import Overloaded
 from dss.client import Queue
 from dss.client.queues import poison
@@ -195,7 +196,10 @@ def test_redelivery_after_crashes__each_message_runs_alone_over_all_queues() -> 
     with_broker(scenario)
 
 
-def test_unknown_retries__the_message_waits_for_a_worker_that_has_the_actor() -> None:
+@pytest.mark.slow
+def test_unknown_retries__the_message_waits_for_a_worker_that_has_the_actor(monkeypatch) -> None:
+    monkeypatch.setattr("dss.client.queues.deferrals.BACKOFF", Backoff(3_600, 3_600))
+
     def scenario(broker: DssBroker) -> None:
         ran: list[int] = []
         broker.declare_queue("default")

@@ -3,16 +3,20 @@
 Nacking such a message could use up its delivery attempts before it reaches a worker that knows its
 task. Instead, this worker releases the message with a backoff delay, which does not count as an
 attempt. Below feature level 5, a release has no delay, so the worker first holds the message.
+From level 6 on, the nodes end the delay for a worker whose heartbeat names the task.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from dss.base.backoff import Backoff
 from dss.base.errors import Invalid
 from dss.base.limits import QUEUE_DELIVERIES_MAX
+from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import _sendable
@@ -25,7 +29,10 @@ BACKOFF: Final = Backoff(0.25, 30.0, factor=1.2, jitter=True)
 """The delay before a message for an unknown task is requeued. It grows slowly, because in a rolling
 deploy old workers may receive the message many times before a new worker does.
 """
+TRACKED_MAX: Final = 50_000
+"""For how many messages of a queue a worker remembers when it first deferred them."""
 
+_first_deferred_s = WeakKeyDictionary[Leases, OrderedDict[str, float]]()
 _log = logging.getLogger("dss.worker")
 
 
@@ -43,7 +50,15 @@ async def defer(leases: Leases, message: Message, reason: str, retries: int) -> 
     """
     # A redrive resets `tries` but not `deliveries`. The modulo restarts the count in that case.
     offers = (message.deliveries - message.tries - (message.lost_leases or 0)) % (retries + 1)
-    if offers == retries:
+    first_s, now_s = _first_deferred_s.setdefault(leases, OrderedDict()), clock_s()
+    stale_s = now_s - 4 * retries * BACKOFF.max_s
+    if len(first_s) == TRACKED_MAX and next(iter(first_s.values())) < stale_s:
+        first_s.popitem(last=False)
+    if len(first_s) < TRACKED_MAX:
+        first_s.setdefault(message.id, now_s)
+    # The count includes snoozes and other releases, so the retries' time must have passed too.
+    if offers == retries and now_s - first_s.get(message.id, now_s) >= _shortest_s(retries):
+        first_s.pop(message.id, None)
         return False
     _log.log(
         logging.DEBUG if offers else logging.WARNING,
@@ -52,6 +67,11 @@ async def defer(leases: Leases, message: Message, reason: str, retries: int) -> 
     )  # fmt: skip
     await postpone(leases, message, BACKOFF.delay_s(offers), reason)
     return True
+
+
+def _shortest_s(retries: int) -> float:
+    """Return the least time that the delays of `retries` requeues take, given their jitter."""
+    return sum(map(BACKOFF._replace(jitter=False).delay_s, range(retries))) / 2
 
 
 async def postpone(leases: Leases, message: Message, delay_s: float, reason: str) -> None:

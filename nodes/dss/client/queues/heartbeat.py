@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import Context
+from functools import lru_cache
 from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
@@ -29,8 +30,15 @@ from dss.base.heartbeats import (
     Interruptions,
     Outcome,
     RunningAttempt,
+    task_hash,
+    unknown_task_reason,
 )
-from dss.base.limits import HEARTBEAT_CHARS_MAX, HEARTBEAT_ITEMS_MAX, RECENT_TASKS_MAX
+from dss.base.limits import (
+    HEARTBEAT_CHARS_MAX,
+    HEARTBEAT_ITEMS_MAX,
+    KNOWN_TASKS_MAX,
+    RECENT_TASKS_MAX,
+)
 from dss.client.clock import clock_s
 from dss.client.errors import Closed
 from dss.client.queues import blocked_loops
@@ -75,6 +83,7 @@ class Sample(NamedTuple):
     used: int
     stopping: bool
     running: Iterable[Running]
+    known: Iterable[str] = ()
 
 
 class Heartbeats:
@@ -218,6 +227,7 @@ class Heartbeats:
             self._worker, sample.framework, sample.slots, sample.used,
             "stopping" if sample.stopping else "running", attempts, prefetched, [],
             *(([], []) if uninterruptible else self._take_finished()),
+            _hashes(tuple(sample.known)),
         )  # fmt: skip
 
     def _take_finished(self) -> tuple[list[AttemptCount], list[FinishedAttempt]]:
@@ -239,6 +249,11 @@ class Heartbeats:
             for name, task_id, outcome, began_s, ended_s, reason in last
         ]  # fmt: skip
         return counts, recent
+
+
+@lru_cache(maxsize=16)
+def _hashes(names: tuple[str, ...]) -> list[int]:
+    return [task_hash(unknown_task_reason(name)) for name in names[:KNOWN_TASKS_MAX]]
 
 
 def _cut(value: Any) -> str:

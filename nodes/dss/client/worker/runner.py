@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
-from dss.base.heartbeats import Outcome
+from dss.base.heartbeats import Outcome, unknown_task_reason
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
@@ -354,7 +354,7 @@ class QueueRunner:
             args, kwargs = task.arguments(call.args, call.kwargs)
         except Invalid as error:
             self._subscription.undo_start(message)
-            problem = f"unknown task {call.name!r:.100}"
+            problem = unknown_task_reason(call.name)
             if call.name in self._tasks:
                 problem = f"wrong arguments: {error!s:.500}"
             if not await defer(self._leases, message, problem, self._unknown_retries):
@@ -586,7 +586,7 @@ class QueueRunner:
             for receipt, one in self._running.copy().items()
         ]
         used, is_stopping = len(self._capacity.jobs), self._capacity.slots.is_draining
-        return Sample(self._framework, self._concurrency, used, is_stopping, running)
+        return Sample(self._framework, self._concurrency, used, is_stopping, running, self._tasks)
 
     async def _log_progress(self) -> None:
         logged = self._progress()

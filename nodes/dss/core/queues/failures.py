@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from dss.base.heartbeats import UNKNOWN_TASK, task_hash
 from dss.base.slots import point
 from dss.core.queues.records import CAUSES, DEAD_HEADERS, NO_FAILURE, Failure, Origin
 from dss.core.queues.reports import FailureReport
@@ -81,6 +82,7 @@ class Failures:
         moved_from: for each of those queues, a lower bound of its messages' sequence numbers.
         groups: the groups of the dead letters or the moved messages, by id. They are kept up to
             date here, because grouping millions of distinct reasons on request would take seconds.
+        unknown_tasks: the `task_hash` of each value that is a release of an unknown task, by id.
     """
 
     def __init__(self, *, dead: bool) -> None:
@@ -91,6 +93,7 @@ class Failures:
         self.origins: Counter[Origin] = Counter()
         self.moved_from: dict[Origin, int] = {}
         self.groups: dict[int, FailureGroup] = {}
+        self.unknown_tasks: dict[int, int] = {}
         self.memory = 0
 
     def __len__(self) -> int:
@@ -120,6 +123,8 @@ class Failures:
             failure = self._share_report(failure)
             entry = self._entries[failure_id] = _Entry(failure, self._group(failure, sequence))
             self.memory += failure_memory(failure)
+            if not failure.cause and failure.reason.startswith(UNKNOWN_TASK):
+                self.unknown_tasks[failure_id] = task_hash(failure.reason)
         entry.count += count
         if (group := entry.group) is not None:
             group.count += count
@@ -166,6 +171,7 @@ class Failures:
         entry.count -= 1
         if not entry.count:
             del self._entries[failure_id]
+            self.unknown_tasks.pop(failure_id, None)
             self.memory -= failure_memory(entry.failure)
             if entry.failure.report is not None:
                 self._release_report(entry.failure.report)
@@ -181,4 +187,4 @@ class Failures:
 
     def shrink(self) -> None:
         self._entries, self.groups = shrunk(self._entries), shrunk(self.groups)
-        self._reports = shrunk(self._reports)
+        self._reports, self.unknown_tasks = shrunk(self._reports), shrunk(self.unknown_tasks)

@@ -481,10 +481,6 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         found = self._queues.get(queue)
         return (found.incarnation, found.version) if found else None
 
-    def ready_queues(self) -> list[str]:
-        """Return the names of the queues that have messages ready to be received."""
-        return list(filter(self.ready, self._queues))
-
     def take_ready(self) -> list[str]:
         """Return the names of the queues that may have more to deliver since the last call."""
         if not self._became_ready:

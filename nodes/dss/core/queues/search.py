@@ -13,7 +13,7 @@ from dss.core.queues.blocks import CODES, FAILURE, KEY, READY_CODE, Block
 from dss.core.queues.failures import Failures
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.queue import Queue
-from dss.core.queues.records import NO_FAILURE, READY, STATES, Record
+from dss.core.queues.records import DELAYED, NO_FAILURE, READY, STATES, Record
 
 STEP_EFFORT: Final = 1_000
 """The work of one step, in units of one comparison of a failure or of a block's states. That is
@@ -42,6 +42,8 @@ class Filter(msgspec.Struct, frozen=True, omit_defaults=True):
     """Selects the messages that were moved here from that queue, instead of the dead letters."""
     key: int | None = None
     """The `key_hash` of the messages. A node of an older release ignores it."""
+    unknown_tasks: frozenset[int] | None = None
+    """Selects the delayed messages that were released as one of these tasks. It is used alone."""
 
     @property
     def reads_failures(self) -> bool:
@@ -114,6 +116,12 @@ def _find_one(
 
 def _matching(failures: Failures, block: Block, wanted: Filter) -> tuple[Sequence[int], int]:
     """Return the positions of the block's wanted rows, and the effort that it took to find them."""
+    if (tasks := wanted.unknown_tasks) is not None:
+        if DELAYED not in block.states or not block.has(FAILURE):
+            return (), 1
+        hashes = enumerate(map(failures.unknown_tasks.get, block.transient_column(FAILURE)))
+        delayed = [at for at, task in hashes if task in tasks and block.states[at] == DELAYED]
+        return delayed, UNPACK_EFFORT
     if wanted.key is not None:
         if not block.has(KEY):
             return (), 1

@@ -353,8 +353,9 @@ class Settlements(DeadLetters):
             queue.refunds.pop(record.sequence)
         if delay_ms:
             self._delay(record, delay_ms)
-            if queue.flow is not None:
-                self._became_ready[queue.name] = None  # A delayed message holds no slot.
+            # A delayed message holds no slot, and some worker may know a deferred task.
+            if queue.flow is not None or queue.messages.failures.unknown_tasks:
+                self._became_ready[queue.name] = None
         else:
             self._make_ready(queue, record)
         queue.messages.update(record)

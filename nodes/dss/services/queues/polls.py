@@ -14,7 +14,7 @@ receiver.py.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -65,11 +65,13 @@ class Poll:
         disconnected: returns True if the client has gone. The poll then ends without messages.
     """
 
-    __slots__ = ("disconnected", "hinted", "woken")
+    __slots__ = ("disconnected", "hinted", "known", "woken")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, disconnected: Callable[[], bool]) -> None:
         self.disconnected = disconnected
         self.woken: asyncio.Future[None] = loop.create_future()
+        self.known: Callable[[], Iterable[int]] = tuple
+        """Returns the hashes of the tasks that the client can run."""
         self.hinted: str | None = None
         """The node that woke this poll by reporting available messages. The poll tries it first."""
 
@@ -208,6 +210,12 @@ class Polls:
                 break
             woken += poll.wake(hinted) and not poll.disconnected()
         return woken
+
+    def wake_for_tasks(self, queue: str, tasks: set[int]) -> None:
+        """Wake the first long poll of `queue` that knows each of `tasks`."""
+        for poll in self._polls.get(queue, ()):
+            if tasks and (known := tasks.intersection(poll.known())) and poll.wake():
+                tasks = tasks - known
 
     # --- hints and interests ------------------------------------------------------------
 

@@ -324,7 +324,9 @@ class QueueService:
         consumer.waiting += 1
         consumer.is_worker |= provisional
         try:
-            leased = await self._receiver.receive(request, wait_ms, self._view, disconnected)
+            leased = await self._receiver.receive(
+                request, wait_ms, self._view, disconnected, lambda: consumer.leases.known
+            )
         finally:
             consumer.end_receive(len(leased), visibility_ms)
         if leased:
@@ -349,6 +351,7 @@ class QueueService:
 
     def _became_ready(self, queue: str, partition: int) -> None:
         self._scheduler.became_ready(queue, partition)
+        self._receiver.unknown_tasks.watch(queue, partition)
 
     def _release_orphaned(self, queue: str, partition: int, messages: list[Delivered]) -> None:
         self.release_undelivered(queue, [Leased(partition, one) for one in messages])

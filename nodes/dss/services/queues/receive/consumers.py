@@ -93,12 +93,14 @@ class Leases:
     Attributes:
         renewed_s: when the client last received a message or extended a lease.
         visibility_ms: the length of that lease, or None for the queue's default.
+        known: see `Heartbeat.known`.
     """
 
-    __slots__ = ("__weakref__", "count", "renewed_s", "visibility_ms")
+    __slots__ = ("__weakref__", "count", "known", "renewed_s", "visibility_ms")
 
     def __init__(self) -> None:
         self.count = 0
+        self.known: Sequence[int] = ()
         self.renewed_s = 0.0
         self.visibility_ms: int | None = None
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import repeat
 from random import getrandbits
@@ -40,6 +41,7 @@ from dss.services.queues.receive.downlinks import (
     next_window,
 )
 from dss.services.queues.receive.receipt_secrets import receipt_secrets
+from dss.services.queues.receive.unknown_tasks import UnknownTasks
 from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.scheduler import Scheduler
 from dss.services.queues.types import Leased, expand_batches, unknown_queue
@@ -101,6 +103,8 @@ class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
     """See `Receive.provisional`. Older releases ignore it."""
     timeout_ms: int = 5_000
     """How long the calling node waits. The default is the timeout of older releases."""
+    offered: tuple[int, frozenset[int]] | None = None
+    """A partition, and the deferred tasks to lease from it (unknown_tasks.py)."""
 
 
 class RegistryView(Protocol):
@@ -134,6 +138,7 @@ class Receiver:
         self._scheduler = scheduler
         self._balancer = ReceiveBalancer(partitions)
         self._secrets = receipt_secrets()
+        self.unknown_tasks = UnknownTasks(transport, partitions, polls, node_id)
         self._rotation = 0
         self._peer_windows: dict[str, int] = {}
         self._slow_until_s: dict[str, float] = {}
@@ -147,9 +152,11 @@ class Receiver:
     def start(self) -> None:
         # The handler uses callbacks instead of a task, which would delay its response.
         self._transport.on_call(RECEIVE.name, self._on_receive)
+        self.unknown_tasks.start()
 
     def stop(self) -> None:
         self._tasks.cancel()
+        self.unknown_tasks.stop()
 
     async def receive(
         self,
@@ -157,16 +164,21 @@ class Receiver:
         wait_ms: int,
         registry: RegistryView,
         disconnected: Callable[[], bool],
+        known: Callable[[], Iterable[int]],
     ) -> list[Leased]:
         """Lease messages from this or other nodes, waiting up to `wait_ms` for the first one.
 
         A long poll checks `registry` to detect that its queue was deleted. See also
         `QueueService.receive`.
         """
-        leased = await self._receive_preferred(request) or await self._receive_local(request)
+        leased = (
+            await self._receive_offered(request, known())
+            or await self._receive_preferred(request)
+            or await self._receive_local(request)
+        )
         if not leased:
             if wait_ms:
-                leased = await self._poll(request, wait_ms, registry, disconnected)
+                leased = await self._poll(request, wait_ms, registry, disconnected, known)
             else:
                 leased = await self._receive_remote(request, None)
         if leased and disconnected():
@@ -180,16 +192,20 @@ class Receiver:
         wait_ms: int,
         registry: RegistryView,
         disconnected: Callable[[], bool],
+        known: Callable[[], Iterable[int]],
     ) -> list[Leased]:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + wait_ms / 1_000
         poll = self._polls.begin(request.queue, disconnected)
+        poll.known = known
         try:
             while not disconnected():
                 poll.arm()
                 hinted, poll.hinted = poll.hinted, None
-                leased = await self._receive_local(request) or await self._receive_remote(
-                    request, hinted
+                leased = (
+                    await self._receive_offered(request, known())
+                    or await self._receive_local(request)
+                    or await self._receive_remote(request, hinted)
                 )
                 if leased or not await _wait_for_wake(poll, deadline_s - loop.time()):
                     return leased
@@ -210,7 +226,11 @@ class Receiver:
         pending receive requests will take. This avoids log entries that lease nothing.
         """
         wanted, queue = request.max, request.queue
-        available = self._scheduler.available(queue)
+        if request.offered is None:
+            available = self._scheduler.available(queue)
+        else:
+            wanted = self.unknown_tasks.promote(queue, *request.offered, wanted)
+            available = {request.offered[0]: wanted} if wanted else {}
         order = list(available)
         if len(order) > 1:
             order.sort(key=lambda partition: self._balancer.rank(partition, queue), reverse=True)
@@ -350,6 +370,23 @@ class Receiver:
             )
         return []
 
+    async def _receive_offered(self, request: ReceiveRequest, known: Iterable[int]) -> list[Leased]:
+        """Lease tasks that the client knows, and that other workers have deferred."""
+        if request.queue not in self.unknown_tasks.offers:
+            return []
+        for node, partition, tasks in self.unknown_tasks.matches(request.queue, known):
+            offered, leased = replace(request, offered=(partition, tasks)), None
+            if node == self._me:
+                leased = await self._receive_local(offered)
+            else:
+                with suppress(TimeoutError):
+                    async with stall_timeout(self._transport, node, PREFERRED_PEER_TIMEOUT_S):
+                        leased = await self._receive_from(node, offered)
+            if leased:
+                self._polls.wake_for_tasks(request.queue, set(tasks))  # There may be more.
+                return leased
+        return []
+
     async def _receive_preferred(self, request: ReceiveRequest) -> list[Leased]:
         """Lease from another node first, if it has higher-priority, older or many more messages.
 
@@ -390,7 +427,7 @@ class Receiver:
         self._renew_if_late(request, leased, duration_s)
         if GROWTH * len(response) >= window:  # A much smaller response does not measure the link.
             self._peer_windows[node] = next_window(window, len(response), duration_s)
-        if not leased and request.above is None:
+        if not leased and request.above is None and request.offered is None:
             self._mark_empty(request.queue, node, requested_s)
         return leased
 

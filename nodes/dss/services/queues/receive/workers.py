@@ -8,6 +8,7 @@ its newest record, and nodes keep the record of an ended worker to override olde
 from __future__ import annotations
 
 import asyncio
+from array import array
 from collections import OrderedDict
 from collections.abc import Collection, Iterator
 from contextlib import suppress
@@ -109,6 +110,8 @@ class Workers:
         now_s, key, entries = monotonic(), (queue, heartbeat.worker), self._entries
         consumer = self._consumers.of(queue, client)
         consumer.listed_until_s = now_s + (0 if heartbeat.state == "ended" else EXPIRY_S)
+        if heartbeat.known or heartbeat.state == "ended":
+            consumer.leases.known = array("I", heartbeat.known)
         if key in entries:
             self._bytes -= entries.pop(key).size
         while entries and (

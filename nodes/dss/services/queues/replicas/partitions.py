@@ -477,7 +477,7 @@ class Partitions:
         if partition not in self.led:
             self.led = sorted([*self.led, partition])
         self.on_lead()
-        for queue in self.machines[partition].ready_queues():
+        for queue in self.machines[partition].queues():
             self._on_ready(queue, partition)
 
     def _update_occupied(self, partition: int, machine: QueueMachine) -> None:
