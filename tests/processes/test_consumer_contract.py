@@ -1,6 +1,7 @@
 """The rules for every consumer: `consume()`, `Worker`, Django tasks, Dramatiq and Celery."""
 
 import itertools
+import json
 import os
 import random
 import signal
@@ -356,3 +357,20 @@ def test_chain_has_a_key__its_later_steps_inherit_it_unless_ordered(site, ordere
     site.worker()
     site.wait_for_run("gated")
     assert site.queue.peek(1, newest=True)[0].key == (None if ordered else "k")
+
+    assert site.queue.peek(1, newest=True)[0].key == "k"
+
+
+@pytest.mark.parametrize("kind", ["worker", "django", "dramatiq"])
+def test_task_deferred_as_unknown__a_worker_that_knows_it_skips_the_delay(site):
+    site.configure(attempts=1)
+    site.send("a")
+    [message] = site.queue.receive(wait=None)
+    body = json.loads(message.data)
+    reason = f"unknown task {body.get('task') or body['actor_name']!r}"
+    site.client.run(
+        lambda aio: aio.queue(site.queue.name)._release(message, delay_ms=3_600_000, reason=reason)
+    )
+    site.wait_for(delayed=1)
+    site.worker()
+    site.wait_for_run("a")
