@@ -358,8 +358,6 @@ def test_chain_has_a_key__its_later_steps_inherit_it_unless_ordered(site, ordere
     site.wait_for_run("gated")
     assert site.queue.peek(1, newest=True)[0].key == (None if ordered else "k")
 
-    assert site.queue.peek(1, newest=True)[0].key == "k"
-
 
 @pytest.mark.parametrize("kind", ["worker", "django", "dramatiq"])
 def test_task_deferred_as_unknown__a_worker_that_knows_it_skips_the_delay(site):
