@@ -46,12 +46,12 @@ def test_bad_queue_settings__fail_the_send(lab, settings, reason):
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_refused_queue_settings__end_the_worker(lab, pool):
-    lab.queue().create()
+    lab.queue().create(partitions=2)
     lab.limit(celery={"fair": True})
     lab.settings["broker_channel_error_retry"] = True
     worker = lab.start("worker", "-c", "1", "-P", pool)
     assert worker.wait(TIMEOUT_S) != 0
-    assert "is not fair" in lab.output(worker)
+    assert "partition" in lab.output(worker)
 
 
 @pytest.mark.slow

@@ -78,7 +78,7 @@ def test_fair_queue__merges_sends_and_reports_its_throttled_keys(queue, transpor
     assert queue.busiest_keys(1) == [
         {"key": "a", "ready": 1, "leased": 1, "throttled_by": "key_rate"}
     ]
-    with pytest.raises(Conflict, match="cannot be changed"):
+    with pytest.raises(Invalid, match="need a fair queue"):
         queue.create(fair=False)
 
 
@@ -137,7 +137,7 @@ def test_limit_changed_at_run_time__survives_sends_until_a_worker_starts(client,
         ("", 5, "maps queue names"),
         ("", {"rate": "10/s"}, "is a Rate"),
         ("", {"rate": {"count": 1, "per": 60}}, "refused.*per"),
-        ("", {"fair": True}, "refused.*not fair"),
+        ("", {"ordered": True}, "refused.*ordered"),
         ("", {"key_rate": Rate(1)}, "refused.*fair"),
         ("s", {"max_in_flight": 1}, "correct the name"),
     ],
@@ -148,7 +148,8 @@ def test_bad_queue_settings__end_the_worker(client, queue, suffix, settings, rea
     declared = {queue.name + suffix: settings}
     with pytest.raises(Invalid, match=reason):
         run_until_empty(Worker(client, queue=queue.name, queue_settings=declared))
-    assert queue.stats()["ready"] == 1
+    # Unlike the statistics, a receive is exact even while the partition's leader changes.
+    assert [message.deliveries for message in queue.receive(wait=10)] == [1]
 
 
 def test_unique_task__shares_its_result_and_its_retry_is_not_merged(client, queue):
@@ -348,11 +349,11 @@ dramatiq.actor(lambda: None, queue_name=os.environ["NAME"])
 
 @pytest.mark.slow
 def test_refused_queue_settings__end_the_dramatiq_command(cluster, queue, tmp_path):
-    queue.create()
+    queue.create(partitions=2)
     (tmp_path / "actors.py").write_text(ACTORS)
     done = python(cluster, tmp_path, "-m", "dramatiq", "actors", "-p", "1", NAME=queue.name)
     assert done.returncode != 0
-    assert "is not fair" in done.stdout
+    assert "partition" in done.stdout
 
 
 @pytest.mark.slow

@@ -176,6 +176,8 @@ INVALID: list[tuple[dict[str, Any], str]] = [
     ({"restoreFrom": {"s3": {"caSecretName": "S"}}}, "restoreFrom.s3.caSecretName: expected lower"),
     ({"restoreFrom": {"s3": {"endpoint": "s3.test"}}}, "restoreFrom.s3.endpoint: expected a URL"),
     ({"pod": {"cpuLimit": "1.5"}}, "spec.pod.cpuLimit: expected cores or millicores"),
+    ({"auth": {"namespaces": [{"name": "A", "role": "client", "prefixes": ["a/"]}]}},
+     "auth.namespaces.name: expected lower-case"),
     ({"auth": {"tokenSecrets": [{"name": "A"}]}}, "auth.tokenSecrets.name: expected lower-case"),
     *(
         (nested(part, {"storageClassName": "Fast"}, "storage"),
