@@ -191,8 +191,9 @@ def test_hung_disk__the_node_gives_way_then_recovers_or_exits(start, usual_ms):
     for _ in range(2 * usual_ms):
         nodes.write(bad)
 
-    nodes.host(bad).set(disk_hung=True)
     with socket.create_connection(("127.0.0.1", nodes.port(bad)), timeout=20) as idle:
+        nodes.get(bad, "/healthz")  # The node has now accepted the earlier connection too.
+        nodes.host(bad).set(disk_hung=True)
         assert nodes.write(bad) in (0, 503, 504)
         nodes.until(lambda: nodes.get(bad, "/readyz").status == 503, "the node is not ready")
         if nodes.get(bad, "/healthz").status != 200:
