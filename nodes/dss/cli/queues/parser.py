@@ -175,7 +175,7 @@ def _add_flow_arguments(parsers: Parsers) -> None:
     )  # fmt: skip
     parsers["create"].add_argument(
         "--no-fair", action="store_false", dest="fair", default=None,
-        help="undo --fair, and forget the pauses and limits of single keys",
+        help="undo --fair, unless a key is paused or has its own limits",
     )  # fmt: skip
     for name in ("peek", "stats", "pause", "resume", "purge", "limit"):
         parsers[name].add_argument(

@@ -118,6 +118,8 @@ def test_key_option__selects_one_tenant_in_each_command(queue_command):
         assert "paused for" in dss("show jobs")
         dss("resume jobs")
         assert "first" in dss("receive jobs")
+        assert "must stay fair" in dss("create jobs --no-fair", 1)
+        dss("limit jobs --key acme --rate=")
         dss("create jobs --no-fair")
         assert "no key" in dss("overrides jobs")
 
