@@ -112,8 +112,8 @@ def test_workflow_has_a_key__every_step_without_its_own_inherits_it(lab):
     (first | pair | step("body") | step("replaced") | step("last")).apply_async(key="k")
     chord([step("header")] * 2, step("sum") | step("tail"), app=lab.app).apply_async(key="k")
     lab.task("fail", "x").apply_async(key="k", link_error=step("errback"))
-    heirs = "first link member body replaced part last header sum tail errback"
-    expected = {"own=mine", "child=None", *(f"{name}=k" for name in heirs.split())}
+    steps = "first link member body replaced part last header sum tail errback"
+    expected = {"own=mine", "child=None", *(f"{name}=k" for name in steps.split())}
     wait_until("all steps have run", lambda: len(set(lab.runs())) >= len(expected), TIMEOUT_S)
     assert set(lab.runs()) == expected
 

@@ -100,6 +100,7 @@ class Finished:
             if len(self._totals) > TASK_TOTALS_MAX:
                 self._totals.popitem(last=False)
         for attempt in heartbeat.recent:
+            # mypy cannot count the fields that `astuple` returns.
             task = FinishedTask(*astuple(attempt), queue, process)  # type: ignore[call-arg]
             ended_s = monotonic() - task.ago_ms / 1_000
             self._recent[queue, task.outcome == "succeeded"].append((ended_s, task))
