@@ -8,7 +8,7 @@ spec:
     spec:
       containers:
         - name: worker
-          image: dss-node:0.2.0 # it includes the SDK
+          image: dss-node:0.3.0 # it includes the SDK
           command: [dss, worker, "mailer:worker"]
           envFrom: [{secretRef: {name: mailer}}]
           workingDir: /app

@@ -60,7 +60,7 @@ def test_documented_command__serves_the_host_and_other_containers(image: str, na
     page = examples(ROOT / "docs/operations/single-process.md")
     [text] = [each.text for each in page if "docker run" in each.text]
     port = free_port()
-    own = {"dss": name, "app": name, "dss-data:/data": f"{name}:/data", "dss-node:0.2.0": image}
+    own = {"dss": name, "app": name, "dss-data:/data": f"{name}:/data", "dss-node:0.3.0": image}
     own["127.0.0.1:8001:8001"] = f"127.0.0.1:{port}:8001"
     words = shlex.split(text[text.index("docker run") :].replace("\\\n", ""))
     docker(*(own.get(word, word) for word in words[1:]))
