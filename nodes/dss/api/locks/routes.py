@@ -169,7 +169,11 @@ class _Handlers:
     # --- acquiring and releasing --------------------------------------------------------
 
     async def acquire(self, request: web.Request) -> Any:
-        return await self._wait(request, await read_command(request, Acquire))
+        command = await read_command(request, Acquire)
+        response = await self._wait(request, command)
+        if not command.owner:
+            self._service.warn_if_reentered(command)
+        return response
 
     async def acquire_many(self, request: web.Request) -> Any:
         command = await read_command(request, AcquireMany)
@@ -177,7 +181,10 @@ class _Handlers:
         return await self._wait(request, command)
 
     async def release(self, request: web.Request) -> web.Response:
-        return await self._write(request, await read_command(request, Release))
+        command = await read_command(request, Release)
+        if not command.owner:  # A follower may have responded to the acquire before applying it.
+            self._service.warn_if_reentered(command)
+        return await self._write(request, command)
 
     async def upgrade(self, request: web.Request) -> Any:
         return await self._wait(request, await read_command(request, Upgrade))
