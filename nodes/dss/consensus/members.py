@@ -135,7 +135,12 @@ class RaftMembers:
                 "/v1/queue-nodes or dss members to change its partitions"
             )
         if role == "cache":
-            raise Invalid(f"{node_id} is a cache node: it belongs to no Raft group; just start it")
+            raise Invalid(
+                f"{node_id} is a cache node, so it belongs to no Raft group. To add or remove it, "
+                "give every node the new CACHE_PEERS list, which CACHE_PEERS_FILE applies without "
+                "a restart (docs/operations/maintenance.md#cache-nodes). After a lost disk, just "
+                "start it"
+            )
 
     def _role_of(self, node_id: str) -> str:
         """Return the node's role: "lock", "queue" or "cache".

@@ -140,7 +140,7 @@ def test_refusals__name_the_rule(tmp_path):
         for change in (service.add, service.remove):
             with pytest.raises(Invalid, match="queue-1 is a queue node"):
                 await change("queue-1")
-            with pytest.raises(Invalid, match="c-1 is a cache node"):
+            with pytest.raises(Invalid, match=r"c-1 is a cache node.*CACHE_PEERS"):
                 await change("c-1")
         leader = leader_of(cluster)
         dead, alive = (node for node in cluster if node is not leader)
