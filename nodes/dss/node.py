@@ -63,6 +63,7 @@ from dss.core.locks.machine import LockMachine
 from dss.core.metadata.machine import MetaMachine
 from dss.core.raft.follower import EntriesLost
 from dss.core.raft.settings import RaftSettings
+from dss.engine.levels import rollback_warning
 from dss.observe import logs, resources
 from dss.observe.metrics import ProcessMonitor, Registry
 from dss.observe.traffic import Traffic
@@ -479,6 +480,8 @@ class Node:
             recover_interrupted_restore(seed, wal, recovered, snapshots)
         if wal.torn_bytes:
             log.info("truncated a torn write of %d bytes at the end of the log", wal.torn_bytes)
+        if warning := rollback_warning(recovered, config.feature_level_max):
+            log.warning(warning)
         settings = RaftSettings(
             heartbeat_ms=config.heartbeat_ms,
             election_min_ms=config.election_min_ms,

@@ -37,6 +37,21 @@ def check_recovered(recovered: Mapping[int, GroupState], supported: int) -> None
                 raise unknown_kind(gid, entry)
 
 
+def rollback_warning(recovered: Mapping[int, GroupState], supported: int) -> str:
+    """Return a warning if this node's start may raise the feature level of its data, or else ""."""
+    states = recovered.values()
+    levels = [state.configuration.feature_level for state in states]
+    levels += [level_in(each) for state in states for each in state.entries if each.kind == LEVEL]
+    level = max(levels, default=supported)
+    if level >= supported:
+        return ""
+    return (
+        f"this node's data is at feature level {level}, and rises to {supported} once all members "
+        "support that. You can then no longer roll back. To keep a rollback possible, set "
+        f"FEATURE_LEVEL_MAX={level} on every node before you upgrade the last member"
+    )
+
+
 def check_level(gid: int, level: int, supported: int) -> None:
     """Raise ConfigProblem if this node does not support the Raft group's state machine version."""
     if level <= supported:

@@ -194,6 +194,13 @@ def test_recovered_data_of_a_newer_release__is_refused_with_an_explanation(
         check_recovered(recovered, supported)
 
 
+def test_rollback_warning__only_for_data_below_the_supported_level():
+    raised = state(2, [entry(msg.LEVEL, encode_level(3))])
+    assert "FEATURE_LEVEL_MAX=3 " in levels.rollback_warning(raised, 4)
+    assert not levels.rollback_warning(raised, 3)
+    assert not levels.rollback_warning({}, 4)
+
+
 def test_node_capped_below_its_own_log__does_not_start():
     async def scenario():
         async with members(n1=2, n2=2, n3=2) as world:
