@@ -133,6 +133,7 @@ class QueueRouter:
         if route is None:
             route = self._direct[url] = SendBatcher(self._open_stream(url))
             route.stream.on_push = self._on_hint
+            route.stream.count_throttled = self._default.stream.count_throttled
             route.stream.on_broken = partial(self._drop_routes, route)
         if route.stream.endpoint not in (None, url):  # It has left the node during a fault.
             route.stream.move_when_idle([url])

@@ -15,8 +15,10 @@ from waiting import run, until
 
 from dss.client import Client, Indeterminate, Unauthenticated, Unavailable, connect
 from dss.client.clock import clock_s
+from dss.client.transport.link import Link
 from dss.client.transport.operations import CACHE
 from dss.client.transport.retries import RETRY_S, Retries
+from dss.client.transport.throttle import Throttle
 
 PAUSE_S = 4
 
@@ -197,6 +199,22 @@ def test_hinted_leader_hangs__sends_leave_it_and_return_later(monkeypatch) -> No
         await until(uses_leader)
 
     monkeypatch.setattr("dss.client.transport.health.AVOID_S", 0.2)
+    with_nodes(scenario)
+
+
+def test_sends_wait_for_the_window__the_hinted_leader_learns_the_backlog(monkeypatch) -> None:
+    async def scenario(client: Client, a: Node, b: Node) -> None:
+        async def uses_leader() -> bool:
+            return await send(client) == "b"
+
+        a.hint = "b"
+        await until(uses_leader)
+        await until(lambda: b.url in reported)
+        assert reported[b.url] == 7
+
+    reported = {}
+    monkeypatch.setattr(Throttle, "backlog", lambda _: 7)
+    monkeypatch.setattr(Link, "report_backlog", lambda link, n: reported.update({link.endpoint: n}))
     with_nodes(scenario)
 
 
