@@ -281,7 +281,9 @@ class Subscription:
     def try_start(self, message: Message) -> bool:
         """Return True if the message may start now. Otherwise, the caller must await `start`."""
         now_s = clock_s()
-        if not self.leases.is_certainly_leased(message, now_s) or self._overdue(now_s):
+        if not self.leases.is_certainly_leased(message, now_s) or (
+            self.leases.is_extension_due(now_s) if len(self._members) == 1 else self._overdue(now_s)
+        ):
             return False
         if message.lost_leases is None:  # The node counts the attempt already.
             return self._claim(message)
@@ -486,6 +488,8 @@ class _Batcher:
         self, owner: Subscription, send: Callable[[Sequence[Message]], Coroutine[Any, Any, None]]
     ) -> None:
         self.messages: list[Message] = []
+        self.is_held = False
+        """True while a batch of acks waits for earlier ones."""
         self._owner = owner
         self._send = send
         self._request: Request | None = None
@@ -493,6 +497,8 @@ class _Batcher:
     def add(self, *messages: Message) -> Request:
         if self._request is None or self._request.done():  # `end` may have cancelled it.
             self._request = self._owner.spawn(self._flush())
+        if self.is_held:
+            self._owner.leases.mark_processed(messages)
         self.messages += messages
         return self._request
 
@@ -506,15 +512,9 @@ class _AckBatcher(_Batcher):
 
     def __init__(self, owner: Subscription) -> None:
         super().__init__(owner, owner.leases.acknowledge)
-        self.is_held = False
         self._sent_s: dict[Request, float] = {}
         """When each request in flight was sent, oldest first."""
         self._latency_s = 0.0
-
-    def add(self, *messages: Message) -> Request:
-        if self.is_held:
-            self._owner.leases.mark_processed(messages)
-        return super().add(*messages)
 
     def _must_wait(self) -> bool:
         if len(self._sent_s) < SLOW_ACKS_MAX:
