@@ -44,7 +44,7 @@ not_in_nav: operations/runbook.md
 nav:
   - Overview: README.md
   - Getting started:
-      - start/quickstart.md
+      - start/tutorial.md
       - start/concepts.md
       - start/installation.md
   - Developing applications:

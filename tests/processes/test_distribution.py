@@ -1,4 +1,4 @@
-"""DSS installs from a wheel and from a Git URL, and then runs the README's example.
+"""DSS installs from a wheel and from a Git URL, and runs the tutorial and the README's example.
 
 pip downloads the dependencies, so these tests need the package index.
 """
@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from cluster_process import Cluster, environment, request
 from manual import ROOT, commands, examples
+from tutorial_reader import follow_tutorial
 
 from dss import __version__
 from tools.check_dist import WHEEL, wheel_problems
@@ -21,11 +22,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class InstalledCluster(Cluster):
-    """A cluster that the `dss` command of ./venv runs."""
+    """A cluster that the `dss` command of ./.venv runs."""
 
     def up_command(self) -> list[str]:
         command = super().up_command()
-        return ["venv/bin/dss", *command[command.index("up") :]]
+        return [".venv/bin/dss", *command[command.index("up") :]]
 
 
 def output(*command: str | Path, **env: str) -> str:
@@ -38,9 +39,9 @@ def wheel() -> str:
         shutil.copytree(ROOT / name, f"source/{name}", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, "source")
-    output("venv/bin/pip", "wheel", "--no-deps", "./source")
+    output(sys.executable, "-m", "pip", "wheel", "--no-deps", "./source")
     assert wheel_problems(Path(WHEEL)) == []
-    return WHEEL
+    return str(Path(WHEEL).resolve())
 
 
 def git_url() -> str:
@@ -51,12 +52,11 @@ def git_url() -> str:
 
 
 @pytest.mark.parametrize("requirement", [wheel, git_url])
-def test_fresh_environment__installs_and_runs_the_readme(requirement, tmp_path, monkeypatch):
+def test_fresh_environment__runs_the_tutorial_and_the_readme(requirement, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTHONPATH", raising=False)
-    output(sys.executable, "-m", "venv", "venv")
-    output("venv/bin/pip", "install", "--no-compile", requirement())
-    assert output("venv/bin/dss", "--version") == f"dss {__version__}\n"
+    monkeypatch.chdir(follow_tutorial(tmp_path, requirement()))
+    assert output(".venv/bin/dss", "--version") == f"dss {__version__}\n"
     blocks = examples(ROOT / "README.md")
     Path("demo.py").write_text(next(each.text for each in blocks if each.file == "demo.py"))
     runs = (run for each in blocks if each.language == "console" for run in commands(each))
@@ -64,7 +64,7 @@ def test_fresh_environment__installs_and_runs_the_readme(requirement, tmp_path, 
     cluster = InstalledCluster(tmp_path / "data", (1, 1, 1))
     try:
         cluster.start()
-        assert output("venv/bin/python", "demo.py", DSS_ENDPOINTS=cluster.endpoints()) == shown
+        assert output(".venv/bin/python", "demo.py", DSS_ENDPOINTS=cluster.endpoints()) == shown
         for page in ("/ui/", "/docs"):
             assert request("GET", cluster.url("lock-1") + page).status == 200
     finally:

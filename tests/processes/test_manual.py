@@ -11,106 +11,36 @@ import ast
 import asyncio
 import importlib.util
 import inspect
-import os
 import re
-import shlex
-import signal
 import socket
 import subprocess
 import sys
 import types
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cluster_process import Cluster, alive, environment, request
-from manual import GUIDES, PAGES, ROOT, RUN, Example, commands, examples
+from manual import GUIDES, PAGES, ROOT, RUN, TUTORIAL, Example, examples
+from manual_shell import PATH, TIMEOUT_S, Shell, assert_printed, rewrite_ports, run_shell, save
 from waiting import wait_until
 
 from dss.client import connect, sync
 
-DONE = "-- done --"
-TIMEOUT_S = 60
-PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 SETUP = ("installation", "docker", "kubernetes")
 """The requirements of the commands that start a cluster, which may precede a first example."""
-PORTS = re.compile(r"127\.0\.0\.1:8(\d\d\d)|localhost:8(\d\d\d)")
 
 
-def rewrite_ports(text: str, base_port: int) -> str:
-    """Replace the default ports of `dss up` with those of the test cluster."""
-    return PORTS.sub(lambda port: f"127.0.0.1:{base_port + int(port[1] or port[2])}", text)
-
-
-class Shell:
-    """The bash process of one page. `make` is a no-op, because DSS is already installed."""
-
-    def __init__(self, cluster: Cluster, folder: Path) -> None:
-        for each in ROOT.iterdir():
-            if each.name not in (".git", ".venv", ".dss", ".dss-restored", ".env", "backups"):
-                (folder / each.name).symlink_to(each)
-        (folder / ".venv").symlink_to(sys.prefix)
-        self.base_port = cluster.base_port
-        self.script = folder / ".typed"
-        self.process = subprocess.Popen(
-            ["bash", "--noprofile", "--norc"], cwd=folder, text=True, bufsize=1, process_group=0,
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            env=environment() | {
-                "DSS_ENDPOINTS": cluster.endpoints(),
-                "PATH": PATH,
-            },
-        )  # fmt: skip
-        self._write("set -o pipefail; make() { :; }; export PYTHONUNBUFFERED=1\n")
-
-    def _write(self, text: str) -> None:
-        assert self.process.stdin is not None
-        self.process.stdin.write(text)
-
-    def run(self, typed: str, *, strict: bool = False) -> tuple[int, str]:
-        """Run commands and return their exit code and output. `strict` stops at a failure."""
-        typed = rewrite_ports(typed, self.base_port)
-        self.script.write_text(f"set -e\n{typed}\nset +e\n" if strict else typed)
-        self._write(f". {shlex.quote(str(self.script))} </dev/null; echo; echo '{DONE}' $?\n")
-        lines: list[str] = []
-        assert self.process.stdout is not None
-        for line in self.process.stdout:
-            if line.startswith(DONE):
-                return int(line.removeprefix(DONE)), "".join(lines).strip("\n")
-            lines.append(line)
-        return self.process.wait(), "".join(lines)
-
-    def close(self) -> None:
-        """End the shell and its background jobs, which would otherwise keep its output open."""
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.communicate()
-
-
-def normalize(text: str) -> str:
-    """Mask what differs between runs: numbers, ids, units, column widths and the host name."""
-    text = text.replace(socket.gethostname(), "vm")
-    text = re.sub(r"\b[0-9a-f]{8,}\b", "1", text)
-    text = re.sub(r"\d+(?:[.,]\d+)*(?: (?:ms|s)\b)?", "1", text)
-    return re.sub(r"[ \t]+", " ", re.sub(r"[ \t]+$", "", text, flags=re.MULTILINE)).strip()
-
-
-def assert_printed(shown: str, got: str, location: str) -> None:
-    """Compare a command's output with the output on the page, where `…` matches any text."""
-    parts = [re.escape(part.strip(" ")) for part in normalize(shown).split("…")]
-    found = re.fullmatch(r"[ ]?.*[ ]?".join(parts), normalize(got), re.DOTALL)
-    assert found, f"{location} shows\n{shown}\nbut the output was:\n{got}"
-
-
-def run_shell(shell: Shell, example: Example) -> None:
-    if example.language == "sh":
-        code, got = shell.run(example.text, strict=True)
-        assert code == 0, f"{example.location} exited with {code}:\n{got}"
-        return
-    for command in commands(example):
-        _, got = shell.run(command.text)
-        assert_printed(command.shown, got, f"{example.location}: {command.text}")
+def checkout_shell(cluster: Cluster, folder: Path) -> Shell:
+    """Make `folder` look like a checkout, and start a shell there that uses `cluster`."""
+    for each in ROOT.iterdir():
+        if each.name not in (".git", ".venv", ".dss", ".dss-restored", ".env", "backups"):
+            (folder / each.name).symlink_to(each)
+    (folder / ".venv").symlink_to(sys.prefix)
+    env = {"DSS_ENDPOINTS": cluster.endpoints(), "PATH": PATH, "PYTHONUNBUFFERED": "1"}
+    return Shell(folder, cluster.base_port, environment() | env)
 
 
 async def run_python(example: Example, names: dict[str, Any], base_port: int) -> None:
@@ -129,15 +59,8 @@ def cannot_run(example: Example) -> bool:
     return example.language != "python" or importlib.util.find_spec(example.needs) is None
 
 
-def save(example: Example, folder: Path) -> None:
-    """Write an example to its file, but never through a symlink into the checkout."""
-    path = folder / example.file
-    assert path.resolve().is_relative_to(folder.resolve()), f"{example.location}: name is in use"
-    path.write_text(example.text)
-
-
 async def run_page(page: Path, cluster: Cluster, folder: Path) -> None:
-    shell = Shell(cluster, folder)
+    shell = checkout_shell(cluster, folder)
     try:
         async with connect(cluster.endpoints()) as client:
             names: dict[str, Any] = {"client": client}
@@ -158,6 +81,7 @@ async def run_page(page: Path, cluster: Cluster, folder: Path) -> None:
 
 
 RUNNABLE = [page for page in PAGES if any(each.language in RUN for each in examples(page))]
+RUNNABLE.remove(TUTORIAL)  # It starts a cluster of its own; see test_tutorial.py.
 
 
 @pytest.mark.slow
@@ -215,7 +139,7 @@ def test_example_that_relies_on_the_page_test__fails_as_a_program(
 
 
 def test_shell_with_a_background_job__close_ends_the_job(cluster: Cluster, tmp_path: Path) -> None:
-    shell = Shell(cluster, tmp_path)
+    shell = checkout_shell(cluster, tmp_path)
     _, job = shell.run("sleep 600 >/dev/null 2>&1 & echo $!")
     shell.close()
     wait_until("the job has ended", lambda: not alive(int(job)), TIMEOUT_S)

@@ -20,11 +20,11 @@ TOOLS = {
     "base64", "cat", "cd", "cp", "curl", "cut", "date", "docker", "echo", "export", "git", "grep",
     "helm", "iconv", "kill", "kubectl", "openssl", "pip", "printf", "rm", "sed", "seq", "sh",
     "sha256sum", "sleep", "ss", "tail", "tr", "wait", "chmod", "mktemp", "systemctl", "journalctl",
-    "sudo", "useradd", "install", "mkdir", "python3", "kind",
+    "sudo", "useradd", "install", "mkdir", "python3", "kind", "sort", "touch",
 }  # fmt: skip
 """Programs that every machine has, or that the page lists as prerequisites."""
 INSTALLED = {"dss", "python", "pytest"}
-"""Programs that every page may assume. The quick start explains the installation."""
+"""Programs that every page may assume. The tutorial explains the installation."""
 DEVELOPMENT = {"locust"}
 """Programs that are available after `. .venv/bin/activate`."""
 KEYWORDS = {"if", "then", "else", "fi", "for", "do", "done", "while", "!", "{", "}"}
