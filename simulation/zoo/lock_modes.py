@@ -74,7 +74,7 @@ def many_takes_a_part() -> Iterator[None]:
     def broken(self: LockAcquires, command: AcquireMany, session: Session, at: int) -> Result:
         result = original(self, command, session, at)
         if result[0] == 0:
-            for lock in [self._locks[name] for name in command.locks]:
+            for lock in [self.locks_by_name[name] for name in command.locks]:
                 if not lock.holders:
                     self._set_mode(lock, "exclusive", 0)
                     self._grant(lock, session, command.owner or command.session)
@@ -224,7 +224,7 @@ def break_does_not_release_the_lock() -> Iterator[None]:
     """Planted bug: a forced release reports success but leaves the lock with its holder."""
 
     def broken(self: LockRevocations, hold: Hold, reason: str) -> Lock:
-        return self._locks[hold.name]
+        return self.locks_by_name[hold.name]
 
     with mock.patch.object(LockRevocations, "_revoke", broken):
         yield

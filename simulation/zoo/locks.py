@@ -35,7 +35,7 @@ def grant_after_the_session_ended() -> Iterator[None]:
     original = LockMachine._end_session
 
     def broken(self: LockMachine, session: Session, *args: Any) -> None:
-        table = self._sessions
+        table = self.sessions_by_id
         assert isinstance(table, _SessionsWithEnded)
         waits = [each for owner_waits in session.waits.values() for each in owner_waits.values()]
         if any(each.kind != "one" for each in waits):
@@ -53,7 +53,7 @@ def grant_after_the_session_ended() -> Iterator[None]:
 
     with (
         mock.patch.object(LockMachine, "_end_session", broken),
-        mock.patch.object(LockMachine, "_sessions", property(get, put), create=True),
+        mock.patch.object(LockMachine, "sessions_by_id", property(get, put), create=True),
     ):
         yield
 
@@ -64,13 +64,13 @@ def expiry_is_unconditional() -> Iterator[None]:
     original = LockMachine._expire_sessions
 
     def broken(self: LockMachine, command: ExpireSessions, position: int) -> Any:
-        floor_ms, self._floor_ms = self._floor_ms, -(10**9)
+        floor_ms, self.floor_ms = self.floor_ms, -(10**9)
         for name, renewals in command.sessions:
-            session = self._sessions.get(name)
+            session = self.sessions_by_id.get(name)
             if session is not None:
                 session.renewals, session.deadline_ms = renewals, 0
         result = original(self, command, position)
-        self._floor_ms = floor_ms
+        self.floor_ms = floor_ms
         return result
 
     with mock.patch.object(LockMachine, "_expire_sessions", broken):
@@ -83,9 +83,9 @@ def new_leader_gives_no_grace_period() -> Iterator[None]:
     original = LockMachine.leader_changed
 
     def broken(self: LockMachine, index: int, log_ms: int) -> None:
-        floor_ms = self._floor_ms
+        floor_ms = self.floor_ms
         original(self, index, log_ms)
-        self._floor_ms = floor_ms
+        self.floor_ms = floor_ms
 
     with mock.patch.object(LockMachine, "leader_changed", broken):
         yield
@@ -116,8 +116,8 @@ def token_lost_in_a_snapshot() -> Iterator[None]:
 
     def broken(self: LockMachine, data: bytes) -> None:
         original(self, data)
-        held = [token for session in self._sessions.values() for token in session.holds]
-        self._token = max(held, default=0)
+        held = [token for session in self.sessions_by_id.values() for token in session.holds]
+        self.last_token = max(held, default=0)
 
     with mock.patch.object(LockMachine, "restore", broken):
         yield

@@ -21,7 +21,7 @@ class LockAcquires(LockDeduplication):
     """The part of `LockMachine` that handles `Acquire`, `AcquireMany` and `Upgrade`."""
 
     def _acquire(self, command: Acquire, position: int) -> Result:
-        session = self._sessions.get(command.session)
+        session = self.sessions_by_id.get(command.session)
         if session is None:
             return session_expired(command.session)
         if command.seq:
@@ -32,16 +32,16 @@ class LockAcquires(LockDeduplication):
         name = command.name
         owner = command.owner or session.id
         mode = command.mode
-        lock = self._locks.get(name)
+        lock = self.locks_by_name.get(name)
         if lock is None:
-            if len(self._locks) >= LOCKS_MAX:
+            if len(self.locks_by_name) >= LOCKS_MAX:
                 return rejections.too_many_locks()
             if len(session.holds) + session.wait_count >= SESSION_HOLDS_MAX:
                 return rejections.too_many_holds()
             if session.reservations:
                 self._drop_reservation(session, owner, (name,))
             lock = Lock(name, mode, {}, None, command.limit)
-            self._locks[name] = lock
+            self.locks_by_name[name] = lock
             return self._grant(lock, session, owner, command.permits, command.confirm_ms)
         hold = lock.holders.get((session.id, owner))
         if hold is not None:
@@ -163,7 +163,7 @@ class LockAcquires(LockDeduplication):
         return self._supersede(waiter, position)
 
     def _acquire_many(self, command: AcquireMany, position: int) -> Result:
-        session = self._sessions.get(command.session)
+        session = self.sessions_by_id.get(command.session)
         if session is None:
             return session_expired(command.session)
         if command.seq:
@@ -186,7 +186,7 @@ class LockAcquires(LockDeduplication):
         busy = None
         new = 0
         for name in names:
-            lock = self._locks.get(name)
+            lock = self.locks_by_name.get(name)
             if lock is None:
                 new += 1
                 continue
@@ -195,7 +195,7 @@ class LockAcquires(LockDeduplication):
             free = not lock.holders or holder_id in lock.holders
             if busy is None and not (free and self._outranks(lock, sort_key)):
                 busy = lock
-        if len(self._locks) + new > LOCKS_MAX:
+        if len(self.locks_by_name) + new > LOCKS_MAX:
             return rejections.too_many_locks()
         if busy is not None and command.wait_ms == 0:
             self.timeouts += 1
@@ -208,9 +208,9 @@ class LockAcquires(LockDeduplication):
         if rejection is not None:
             return rejection
         for name in names:
-            if name not in self._locks:
-                self._locks[name] = Lock(name, "exclusive", {})
-            elif busy is None and (waiters := self._locks[name].waiters):
+            if name not in self.locks_by_name:
+                self.locks_by_name[name] = Lock(name, "exclusive", {})
+            elif busy is None and (waiters := self.locks_by_name[name].waiters):
                 self._suspects.append(waiters[0])
         if busy is None:
             self._drop_reservation(session, owner, names)
@@ -225,7 +225,7 @@ class LockAcquires(LockDeduplication):
         return hold
 
     def _upgrade(self, command: Upgrade, position: int) -> Result:
-        session = self._sessions.get(command.session)
+        session = self.sessions_by_id.get(command.session)
         if session is None:
             return session_expired(command.session)
         if command.seq:
@@ -236,7 +236,7 @@ class LockAcquires(LockDeduplication):
         hold = self._find_hold(session, command)
         if hold is None:
             return rejections.not_holder(command.name, command.token)
-        lock = self._locks[hold.name]
+        lock = self.locks_by_name[hold.name]
         if lock.mode == "exclusive":
             return self._grant_result(hold, lock, session)
         if lock.mode != "shared":

@@ -154,7 +154,7 @@ class LockDeduplication(LockWaitQueues):
                 return rejections.idempotency_key_reused(command.key)
             if entry.result[0]:
                 return entry.result
-            return self._join(self._waiters[entry.result[1]], position)
+            return self._join(self.waiters_by_ticket[entry.result[1]], position)
         if self.keys.full:
             return rejections.too_many_keys()
         try:

@@ -17,7 +17,7 @@ The rules (docs/guides/locks.md, docs/guides/guarantees.md):
 * A session ends by `session.end` or by expiry. An expiry is ignored if the session's deadline has
   not passed, or if the session was renewed after the expiry was proposed. When a session ends, its
   waits end first, then its locks are released.
-* A new leader gives every session a grace period, which starts at `_floor_ms`.
+* A new leader gives every session a grace period, which starts at `floor_ms`.
 * A command with a sequence number or idempotency key is executed once. Retries get the same result.
 
 Source: Gray & Reuter 1992 ch. 7-8 (lock queues); Burrows 2006 (Chubby: sessions, sequencers);
@@ -144,7 +144,7 @@ class LockMachine(LockRevocations):
         """
         self._index = index
         self._now_ms = log_ms
-        self._floor_ms = log_ms
+        self.floor_ms = log_ms
         # `due` postpones the expiries that it proposes, based on the leader's log time. A deposed
         # leader's log time may have run ahead, so restore the real deadlines.
         for item in self._postponed.values():
@@ -163,7 +163,7 @@ class LockMachine(LockRevocations):
         self._now_ms = log_ms
         if self.level < TIMERS_LEVEL <= level:
             # The grace period shrinks, but clients may already have been given its old end.
-            for session in self._sessions.values():
+            for session in self.sessions_by_id.values():
                 session.deadline_ms = self.session_deadline_ms(session)
         if self.level < HOLDERS_LEVEL <= level:
             # Otherwise an empty `revoked` would tell an earlier victim that its lock is safe.
@@ -171,7 +171,7 @@ class LockMachine(LockRevocations):
                 if hold.end_reason.startswith(BROKEN):
                     self._report_in_keepalives(hold)
         self.level = level
-        for session in self._sessions.values():
+        for session in self.sessions_by_id.values():
             for reservation in (session.reservations or {}).values():
                 if not reservation.until_ms:
                     reservation.until_ms = log_ms + SAVED_POSITION_TTL_MS
@@ -185,7 +185,9 @@ class LockMachine(LockRevocations):
     def snapshot_rows(self) -> int:
         """Estimate a snapshot's size as its number of sessions, locks, waiters and other items."""
         kept = self.ended_holds.size + len(self.keys)
-        return len(self._sessions) + len(self._locks) + len(self._waiters) + kept
+        return (
+            len(self.sessions_by_id) + len(self.locks_by_name) + len(self.waiters_by_ticket) + kept
+        )
 
     def snapshot_pieces(self) -> Iterator[bytes]:
         """Encode the snapshot incrementally, with a bounded amount of work per piece."""
@@ -209,7 +211,7 @@ class LockMachine(LockRevocations):
     @property
     def counter_max(self) -> int:
         """The larger of the last fencing token issued and the number of the last lock event."""
-        return max(self._token, self.journal.newest)
+        return max(self.last_token, self.journal.newest)
 
     def reset_for_restore(self, log_ms: int, floor: int) -> None:
         """Reset the state for a cluster restored from backup, keeping only the lock history.
@@ -219,13 +221,14 @@ class LockMachine(LockRevocations):
         """
         assert self.counter_max < floor, (self.counter_max, floor)
         self._now_ms = log_ms
-        for _, waiter in sorted(self._waiters.items(), reverse=True):  # first, to prevent grants
-            self._dequeue(waiter, self._sessions[waiter.session])
-        for _, session in sorted(self._sessions.items()):
+        # Remove the waiters first, so that ending the sessions grants nothing.
+        for _, waiter in sorted(self.waiters_by_ticket.items(), reverse=True):
+            self._dequeue(waiter, self.sessions_by_id[waiter.session])
+        for _, session in sorted(self.sessions_by_id.items()):
             self._end_session(session, EXPIRED)
         self.ended_holds.compact()
         fresh = LockMachine()
-        fresh.level, fresh.ended_holds, fresh._token = self.level, self.ended_holds, floor
+        fresh.level, fresh.ended_holds, fresh.last_token = self.level, self.ended_holds, floor
         fresh.journal.reset(floor)
         snapshots.install(self, fresh)
 
@@ -235,19 +238,19 @@ class LockMachine(LockRevocations):
         session_id = command.session
         if session_id is None:
             return problem(422, "invalid", "session.create in the log must name its session")
-        if session_id in self._sessions:
+        if session_id in self.sessions_by_id:
             return problem(409, "session_exists", "this session exists: use a fresh random id")
-        if len(self._sessions) >= SESSIONS_MAX:
+        if len(self.sessions_by_id) >= SESSIONS_MAX:
             return problem(429, "overloaded", f"there are {SESSIONS_MAX} sessions: end some")
         ttl_ms = command.ttl_ms
         session = Session(session_id, command.name, ttl_ms, self._now_ms + ttl_ms, 0, {}, {})
         session.process = command.process
-        self._sessions[session_id] = session
+        self.sessions_by_id[session_id] = session
         self._schedule(session.deadline_ms, session)
         return 201, {"session": session_id, "ttl_ms": ttl_ms}
 
     def _keepalive(self, command: SessionKeepalive, position: int) -> Result:
-        session = self._sessions.get(command.session)
+        session = self.sessions_by_id.get(command.session)
         if session is None:
             return session_expired(command.session)
         session.renewals += 1
@@ -259,7 +262,7 @@ class LockMachine(LockRevocations):
         return 200, body
 
     def _end(self, command: SessionEnd, position: int) -> Result:
-        session = self._sessions.get(command.session)
+        session = self.sessions_by_id.get(command.session)
         if session is None:
             return session_expired(command.session)
         self._end_session(session, ENDED)
@@ -267,7 +270,7 @@ class LockMachine(LockRevocations):
 
     def _expire_sessions(self, command: ExpireSessions, position: int) -> Result:
         for session_id, renewals in command.sessions:
-            session = self._sessions.get(session_id)
+            session = self.sessions_by_id.get(session_id)
             # A keepalive may have entered the log just before this expiry. The client was then told
             # that its session is alive, so the expiry must have no effect.
             if (
@@ -300,21 +303,21 @@ class LockMachine(LockRevocations):
             touched[self._end_hold(session.holds[token], session, reason).name] = None
         for owner, names in list(session.reservations or ()):
             self._drop_reservation(session, owner, names)
-        del self._sessions[session.id]
+        del self.sessions_by_id[session.id]
         self.results_bytes -= session.results_bytes
         self.journal.record_loss((session.id, "", 0, "", reason))
         for name in touched:
             self._serve_queue_of(name)
 
     def _serve_queue_of(self, name: str) -> None:
-        lock = self._locks.get(name)
+        lock = self.locks_by_name.get(name)
         if lock is not None:
             self._serve_queue(lock)
 
     # --- release, downgrade and confirm -------------------------------------------------
 
     def _release(self, command: Release, position: int) -> Result:
-        session = self._sessions.get(command.session)
+        session = self.sessions_by_id.get(command.session)
         if session is None:
             return session_expired(command.session)
         if command.seq:
@@ -332,11 +335,11 @@ class LockMachine(LockRevocations):
             if lock.waiters:
                 self._serve_queue(lock)
             elif not lock.holders:
-                del self._locks[lock.name]
+                del self.locks_by_name[lock.name]
         return OK
 
     def _downgrade(self, command: Downgrade, position: int) -> Result:
-        session = self._sessions.get(command.session)
+        session = self.sessions_by_id.get(command.session)
         if session is None:
             return session_expired(command.session)
         if command.seq:
@@ -347,7 +350,7 @@ class LockMachine(LockRevocations):
         hold = self._find_hold(session, command)
         if hold is None:
             return rejections.not_holder(command.name, command.token)
-        lock = self._locks[hold.name]
+        lock = self.locks_by_name[hold.name]
         if lock.mode == "semaphore":
             return rejections.wrong_mode(lock, "an exclusive hold")
         lock.mode = "shared"
@@ -358,14 +361,14 @@ class LockMachine(LockRevocations):
         return self._grant_result(hold, lock, session)
 
     def _confirm(self, command: Confirm, position: int) -> Result:
-        session = self._sessions.get(command.session)
+        session = self.sessions_by_id.get(command.session)
         if session is None:
             return session_expired(command.session)
         hold = self._find_hold(session, command)
         if hold is None:
             return rejections.not_holder(command.name, command.token)
         self._clear_confirm_deadline(hold)
-        return self._grant_result(hold, self._locks[hold.name], session)
+        return self._grant_result(hold, self.locks_by_name[hold.name], session)
 
     # --- expiry -------------------------------------------------------------------------
 
@@ -434,7 +437,7 @@ class LockMachine(LockRevocations):
 
     def checkpoint(self, logged_ms: int) -> ExpireWaits | None:
         """See core.machine.Machine.checkpoint. Every wait and grant belongs to a session."""
-        return ExpireWaits([]) if self._sessions or self.keys.until_ms > logged_ms else None
+        return ExpireWaits([]) if self.sessions_by_id or self.keys.until_ms > logged_ms else None
 
     def clock_update(self, log_ms: int, wall_ms: int | None) -> None:
         return None

@@ -24,7 +24,7 @@ class LockRevocations(LockAcquires):
     """The part of `LockMachine` that cancels waits and takes locks away from their holders."""
 
     def _cancel(self, command: Cancel, position: int) -> Result:
-        session = self._sessions.get(command.session)
+        session = self.sessions_by_id.get(command.session)
         if session is None:
             return session_expired(command.session)
         owner = command.owner or command.session
@@ -49,13 +49,13 @@ class LockRevocations(LockAcquires):
         withdrawn = set(command.places)
         found = [
             each
-            for each in self._waiters.values()
+            for each in self.waiters_by_ticket.values()
             if (each.index, each.position) in withdrawn
             or (each.duplicates and not withdrawn.isdisjoint(each.duplicates))
         ]
         found.sort(key=lambda each: each.ticket)
         for waiter in found:
-            if self._waiters.get(waiter.ticket) is not waiter:
+            if self.waiters_by_ticket.get(waiter.ticket) is not waiter:
                 continue  # granted when an earlier waiter was withdrawn
             requests = waiter.requests
             remaining = [each for each in requests if each not in withdrawn]
@@ -70,7 +70,7 @@ class LockRevocations(LockAcquires):
         return OK
 
     def _break(self, command: Break, position: int) -> Result:
-        lock = self._locks.get(command.name)
+        lock = self.locks_by_name.get(command.name)
         holds = sorted(lock.holders.values(), key=lambda each: each.token) if lock else []
         if command.tokens:
             named = set(command.tokens)
@@ -95,18 +95,18 @@ class LockRevocations(LockAcquires):
 
     def _report_in_keepalives(self, hold: Hold) -> None:
         """Add a force-released hold to those that its session's keepalives report."""
-        session = self._sessions.get(hold.session)
+        session = self.sessions_by_id.get(hold.session)
         if session is not None:
             session.revoked = (*session.revoked, (hold.name, hold.token))[-SESSION_REVOKED_MAX:]
 
     def _revoke(self, hold: Hold, reason: str) -> Lock:
         """Take a lock away from its holder, and record the loss so that the client is notified."""
         self.journal.record_loss((hold.session, hold.name, hold.token, hold.owner, reason))
-        return self._end_hold(hold, self._sessions[hold.session], reason)
+        return self._end_hold(hold, self.sessions_by_id[hold.session], reason)
 
     def _expire_waits(self, command: ExpireWaits, position: int) -> Result:
         for ticket in command.tickets:
-            waiter = self._waiters.get(ticket)
+            waiter = self.waiters_by_ticket.get(ticket)
             if waiter is None and (reservation := self._reservations.get(ticket)) is not None:
                 self._expire_reservation(reservation)
             # The owner may have extended the wait since this expiry was proposed.
@@ -121,7 +121,7 @@ class LockRevocations(LockAcquires):
         """Drop a reserved queue position if the client has not retried by its deadline."""
         if reservation.until_ms > self._now_ms:
             return
-        session = self._sessions[reservation.session]
+        session = self.sessions_by_id[reservation.session]
         self._drop_reservation(session, reservation.owner, reservation.names)
         self.expired_reservations += 1
         for name in reservation.names:
@@ -135,7 +135,7 @@ class LockRevocations(LockAcquires):
     def _blocking_lock(self, waiter: Waiter) -> Lock:
         """Return the first of the waiter's locks that is blocking it, for the timeout message."""
         holder_id = (waiter.session, waiter.owner)
-        locks = [self._locks[name] for name in waiter.names]
+        locks = [self.locks_by_name[name] for name in waiter.names]
         for lock in locks:
             queue = lock.waiters
             others = lock.holders and holder_id not in lock.holders
@@ -145,7 +145,7 @@ class LockRevocations(LockAcquires):
 
     def _expire_grants(self, command: ExpireGrants, position: int) -> Result:
         for token in command.tokens:
-            hold = self._unconfirmed.get(token)
+            hold = self.unconfirmed.get(token)
             if hold is not None and hold.confirm_by_ms <= self._now_ms:
                 self._serve_queue(self._revoke(hold, UNCONFIRMED))
         return OK

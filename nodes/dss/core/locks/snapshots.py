@@ -138,9 +138,9 @@ _ROWS: Final[dict[str, msgspec.msgpack.Decoder[Any]]] = {
     "keys": msgspec.msgpack.Decoder(list[KeyRow]),
 }
 _REPLACED: Final = (
-    "level", "_token", "_ticket", "_floor_ms", "_sessions", "_locks", "_waiters", "_unconfirmed",
-    "_reservations", "_due", "_due_serial", "held", "results_bytes", "waits_bytes", "ended_holds",
-    "keys", "_text_bytes",
+    "level", "last_token", "last_ticket", "floor_ms", "sessions_by_id", "locks_by_name",
+    "waiters_by_ticket", "unconfirmed", "_reservations", "_due", "_due_serial", "held",
+    "results_bytes", "waits_bytes", "ended_holds", "keys", "text_bytes",
 )  # fmt: skip
 """The attributes that installing a snapshot replaces. The metric counters are left alone."""
 
@@ -161,12 +161,12 @@ def pieces(state: LockState) -> Iterator[bytes]:
     """
     has_level = state.level > BASE_LEVEL
     version = SNAPSHOT_VERSION if has_level else _VERSION_WITHOUT_LEVEL
-    head = (version, state._token, state._ticket, state._floor_ms)
+    head = (version, state.last_token, state.last_ticket, state.floor_ms)
     fields = _FIELDS if state.level >= HOLDERS_LEVEL else _FIELDS_3 if has_level else _FIELDS_2
     sections: tuple[_Section, ...] = (
-        (state._sessions.values(), partial(_session_row, has_level)),
-        (state._locks.values(), _lock_row),
-        (state._waiters.values(), partial(_waiter_row, fields)),
+        (state.sessions_by_id.values(), partial(_session_row, has_level)),
+        (state.locks_by_name.values(), _lock_row),
+        (state.waiters_by_ticket.values(), partial(_waiter_row, fields)),
         (state.ended_holds.rows(), _identity),
         (state.keys.items(), _key_row),
     )
@@ -307,9 +307,9 @@ def _from_version_1(old: _State1) -> _State:
 def _fill(state: LockState, found: _State) -> None:
     """Populate the empty `state` from a decoded snapshot, rebuilding its indexes."""
     state.level = found.level
-    state._token = found.token
-    state._ticket = found.ticket
-    state._floor_ms = found.floor_ms
+    state.last_token = found.token
+    state.last_ticket = found.ticket
+    state.floor_ms = found.floor_ms
     for saved in found.sessions:
         session = Session(
             saved.id, saved.name, saved.ttl_ms, saved.deadline_ms, saved.renewals, {}, {},
@@ -322,30 +322,32 @@ def _fill(state: LockState, found: _State) -> None:
             reservation = Reservation(
                 row.ticket, saved.id, row.owner, row.names, row.since_ms, row.until_ms
             )  # fmt: skip
-            state._add_reservation(reservation, session)
-        state._sessions[saved.id] = session
-    state.results_bytes = sum(each.results_bytes for each in state._sessions.values())
+            state.add_reservation(reservation, session)
+        state.sessions_by_id[saved.id] = session
+    state.results_bytes = sum(each.results_bytes for each in state.sessions_by_id.values())
     for name, mode, limit, holds in found.locks:
         _fill_lock(state, Lock(name, intern(mode), {}, limit=limit), holds)
     for each in found.waiters:
         waiter = Waiter(*[getattr(each, field) for field in _FIELDS])
-        state._enqueue(waiter, state._sessions[waiter.session])
+        state.enqueue(waiter, state.sessions_by_id[waiter.session])
     state.ended_holds.restore(found.history)
     state.keys.restore(found.keys, partial(_size_of_keyed, state))
     state.journal.reset(found.events)
-    state._rebuild_due()
+    state.rebuild_due()
 
 
 def _size_of_keyed(state: LockState, result: tuple[int, Any]) -> int:
     status, ticket = result
-    return size_of(result) if status else size_of_pending_result(state._waiters[ticket].names)
+    return (
+        size_of(result) if status else size_of_pending_result(state.waiters_by_ticket[ticket].names)
+    )
 
 
 def _fill_lock(state: LockState, lock: Lock, holds: list[Hold]) -> None:
-    state._locks[lock.name] = lock
+    state.locks_by_name[lock.name] = lock
     state.held += len(holds)
     for hold in holds:
-        session = state._sessions[hold.session]
+        session = state.sessions_by_id[hold.session]
         if hold.owner == session.id:
             hold.owner = session.id
             lock.holders[session.default_holder] = hold
@@ -356,6 +358,6 @@ def _fill_lock(state: LockState, lock: Lock, holds: list[Hold]) -> None:
         hold.mode = lock.mode if lock.mode == hold.mode else intern(hold.mode)
         lock.used += hold.permits if lock.mode == "semaphore" else 0
         session.holds[hold.token] = hold
-        state._text_bytes += hold_text_bytes(hold)
+        state.text_bytes += hold_text_bytes(hold)
         if hold.confirm_by_ms:
-            state._unconfirmed[hold.token] = hold
+            state.unconfirmed[hold.token] = hold

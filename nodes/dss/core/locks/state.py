@@ -82,6 +82,8 @@ Expiring = Session | Waiter | Hold | Reservation
 class LockState:
     """All sessions, locks and waiters, and a heap of their deadlines.
 
+    Only this package may change the attributes, because they are replicated.
+
     Attributes:
         held: the number of holders, summed over all locks.
         level: the feature level (base/levels.py), which enables newer behaviour once all nodes
@@ -90,28 +92,28 @@ class LockState:
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "_due", "_due_serial", "_floor_ms", "_head_changed", "_locks", "_reservations", "_sessions",
-        "_text_bytes", "_ticket", "_token", "_unconfirmed", "_waiters", "ended_holds", "held",
-        "journal", "keys", "level", "results_bytes", "waits_bytes",
+        "_due", "_due_serial", "_head_changed", "_reservations", "ended_holds", "floor_ms", "held",
+        "journal", "keys", "last_ticket", "last_token", "level", "locks_by_name", "results_bytes",
+        "sessions_by_id", "text_bytes", "unconfirmed", "waiters_by_ticket", "waits_bytes",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.level = BASE_LEVEL
-        self._sessions: dict[str, Session] = {}
-        self._locks: dict[str, Lock] = {}
-        self._waiters: dict[int, Waiter] = {}
-        self._unconfirmed: dict[int, Hold] = {}
+        self.sessions_by_id: dict[str, Session] = {}
+        self.locks_by_name: dict[str, Lock] = {}
+        self.waiters_by_ticket: dict[int, Waiter] = {}
+        self.unconfirmed: dict[int, Hold] = {}
         self._reservations: dict[int, Reservation] = {}  # by ticket; only those with an expiry
-        self._token = 0
-        self._ticket = 0
-        self._floor_ms = 0
+        self.last_token = 0
+        self.last_ticket = 0
+        self.floor_ms = 0
         # The expiry heap of (deadline, tie-breaker, item). Stale entries are removed lazily.
         self._due: list[tuple[int, int, Expiring]] = []
         self._due_serial = 0
         # The locks whose wait queue lost its head during the command being applied.
         self._head_changed: dict[str, None] = {}
         self.held = 0
-        self._text_bytes = 0  # of all holds
+        self.text_bytes = 0  # of all holds
         self.results_bytes = 0  # total over all sessions
         self.waits_bytes = 0  # estimated size of all waiters and reservations
         self.ended_holds = History()
@@ -120,15 +122,15 @@ class LockState:
 
     @property
     def waiting(self) -> int:
-        return len(self._waiters)
+        return len(self.waiters_by_ticket)
 
     @property
     def sessions(self) -> int:
-        return len(self._sessions)
+        return len(self.sessions_by_id)
 
     @property
     def locks(self) -> int:
-        return len(self._locks)
+        return len(self.locks_by_name)
 
     @property
     def memory_bytes(self) -> int:
@@ -137,33 +139,33 @@ class LockState:
         No command's result depends on it. It omits the history and the events, which are small.
         tests/unit/core/locks/test_lock_memory.py compares it with what CPython allocates.
         """
-        holds = 370 * len(self._locks) + 370 * self.held + 3 * self._text_bytes
+        holds = 370 * len(self.locks_by_name) + 370 * self.held + 3 * self.text_bytes
         results = 5 * (self.results_bytes + self.keys.bytes)
-        return 1_280 * len(self._sessions) + holds + 3 * self.waits_bytes + results
+        return 1_280 * len(self.sessions_by_id) + holds + 3 * self.waits_bytes + results
 
     def find_lock(self, name: str) -> Lock | None:
         """Return the lock, or None if it has no holder or waiter. Callers must not modify it."""
-        return self._locks.get(name)
+        return self.locks_by_name.get(name)
 
     def find_session(self, session_id: str) -> Session | None:
         """Return the session, or None if it does not exist. Callers must not modify it."""
-        return self._sessions.get(session_id)
+        return self.sessions_by_id.get(session_id)
 
     def is_held(self, name: str) -> bool:
-        lock = self._locks.get(name)
+        lock = self.locks_by_name.get(name)
         return lock is not None and bool(lock.holders)
 
     def is_contended(self, name: str) -> bool:
-        lock = self._locks.get(name)
+        lock = self.locks_by_name.get(name)
         return lock is not None and bool(lock.waiters and lock.holders)
 
     def all_waiters(self) -> Iterable[Waiter]:
         """Return all waiting requests. Callers must not modify them."""
-        return self._waiters.values()
+        return self.waiters_by_ticket.values()
 
     def lock_names(self) -> Iterable[str]:
         """Return the names of all locks, unsorted."""
-        return self._locks.keys()
+        return self.locks_by_name.keys()
 
     def session_deadline_ms(self, session: Session) -> int:
         """Return the earliest time at which the session may expire.
@@ -174,7 +176,7 @@ class LockState:
         grace_ms = session.ttl_ms
         if grace_ms > SESSION_GRACE_MS and self.level >= TIMERS_LEVEL:
             grace_ms = SESSION_GRACE_MS
-        floor_ms = self._floor_ms + grace_ms
+        floor_ms = self.floor_ms + grace_ms
         return floor_ms if floor_ms > session.deadline_ms else session.deadline_ms
 
     def label(self, session_id: str, owner: str) -> str:
@@ -182,22 +184,22 @@ class LockState:
 
         The name never contains the full session id, because the id is a credential.
         """
-        session = self._sessions.get(session_id)
+        session = self.sessions_by_id.get(session_id)
         return format_label(session_id, session.name if session else "", owner)
 
     def process(self, session_id: str) -> str | None:
         """Return the `host:pid` of a holder's or waiter's session, or None if it is unknown."""
-        return self._sessions[session_id].process or None
+        return self.sessions_by_id[session_id].process or None
 
     # --- wait queues --------------------------------------------------------------------
 
-    def _enqueue(self, waiter: Waiter, session: Session) -> None:
+    def enqueue(self, waiter: Waiter, session: Session) -> None:
         """Register the waiter, and add it to the wait queue of each lock that it requests.
 
         The locks must already exist.
         """
         for name in waiter.names:
-            lock = self._locks[name]
+            lock = self.locks_by_name[name]
             queue = lock.waiters
             if queue is None:
                 lock.waiters = [waiter]
@@ -208,7 +210,7 @@ class LockState:
         owner_waits = session.waits.setdefault(waiter.owner, {})
         owner_waits.update(dict.fromkeys(waiter.names, waiter))
         session.wait_count += len(waiter.names)
-        self._waiters[waiter.ticket] = waiter
+        self.waiters_by_ticket[waiter.ticket] = waiter
         waiter.size = size_of_waiter(waiter.names, waiter.owner)
         self.waits_bytes += waiter.size
 
@@ -218,7 +220,7 @@ class LockState:
         The caller must then call `_serve_queue`, because the next waiters may now be grantable.
         """
         for name in waiter.names:
-            lock = self._locks[name]
+            lock = self.locks_by_name[name]
             queue = lock.waiters
             assert queue is not None
             if queue[0] is waiter:
@@ -235,10 +237,10 @@ class LockState:
             for name in waiter.names:
                 del owner_waits[name]
         session.wait_count -= len(waiter.names)
-        del self._waiters[waiter.ticket]
+        del self.waiters_by_ticket[waiter.ticket]
         self.waits_bytes -= waiter.size
 
-    def _add_reservation(self, reservation: Reservation, session: Session) -> None:
+    def add_reservation(self, reservation: Reservation, session: Session) -> None:
         """Store a wait queue position reserved for a client's retry, and schedule any expiry."""
         if session.reservations is None:
             session.reservations = {}
@@ -272,17 +274,17 @@ class LockState:
     def _schedule(self, at_ms: int, item: Expiring) -> None:
         self._push_due(at_ms, item)
         # Ended sessions and granted waits leave stale entries. Rebuild once most are stale.
-        alive = len(self._sessions) + len(self._waiters) + len(self._unconfirmed)
+        alive = len(self.sessions_by_id) + len(self.waiters_by_ticket) + len(self.unconfirmed)
         alive += len(self._reservations)
         if len(self._due) > 1_024 + 2 * alive:
-            self._rebuild_due()
+            self.rebuild_due()
 
-    def _rebuild_due(self) -> None:
+    def rebuild_due(self) -> None:
         entries: list[tuple[int, int, Expiring]] = []
         ends: list[tuple[int, Expiring]] = [
-            *((self.session_deadline_ms(each), each) for each in self._sessions.values()),
-            *((each.deadline_ms, each) for each in self._waiters.values()),
-            *((each.confirm_by_ms, each) for each in self._unconfirmed.values()),
+            *((self.session_deadline_ms(each), each) for each in self.sessions_by_id.values()),
+            *((each.deadline_ms, each) for each in self.waiters_by_ticket.values()),
+            *((each.confirm_by_ms, each) for each in self.unconfirmed.values()),
             *((each.until_ms, each) for each in self._reservations.values()),
         ]
         for at_ms, item in ends:
@@ -297,13 +299,13 @@ class LockState:
         Return None if `item` has ended, or no longer has a deadline.
         """
         if isinstance(item, Session):
-            alive = self._sessions.get(item.id) is item
+            alive = self.sessions_by_id.get(item.id) is item
             return self.session_deadline_ms(item) if alive else None
         if isinstance(item, Waiter):
-            return item.deadline_ms if self._waiters.get(item.ticket) is item else None
+            return item.deadline_ms if self.waiters_by_ticket.get(item.ticket) is item else None
         if isinstance(item, Reservation):
             return item.until_ms if self._reservations.get(item.ticket) is item else None
-        return item.confirm_by_ms if self._unconfirmed.get(item.token) is item else None
+        return item.confirm_by_ms if self.unconfirmed.get(item.token) is item else None
 
     # --- invariants ---------------------------------------------------------------------
 
@@ -311,38 +313,40 @@ class LockState:
         """Raise AssertionError if the state is inconsistent."""
         tokens: dict[int, str] = {}
         queued = 0
-        for name, lock in self._locks.items():
+        for name, lock in self.locks_by_name.items():
             assert lock.name == name, (name, lock)
             assert lock.holders or lock.waiters, f"lock {name!r} has no holder or waiter: {lock}"
             self._check_holders(lock, tokens)
             queued += self._check_queue(lock)
-        sessions = self._sessions.values()
+        sessions = self.sessions_by_id.values()
         assert len(tokens) == self.held == sum(len(each.holds) for each in sessions)
         holds = [hold for each in sessions for hold in each.holds.values()]
-        assert self._text_bytes == sum(map(hold_text_bytes, holds))
-        assert queued == sum(len(each.names) for each in self._waiters.values())
+        assert self.text_bytes == sum(map(hold_text_bytes, holds))
+        assert queued == sum(len(each.names) for each in self.waiters_by_ticket.values())
         assert queued == sum(each.wait_count for each in sessions)
         assert queued == sum(
             len(owner_waits) for session in sessions for owner_waits in session.waits.values()
         ), "the index of waits is inconsistent"
         self._check_reservations()
         scheduled = {id(item) for _, _, item in self._due}
-        ends = (*sessions, *self._waiters.values(), *self._unconfirmed.values())
+        ends = (*sessions, *self.waiters_by_ticket.values(), *self.unconfirmed.values())
         for item in (*ends, *self._reservations.values()):
             assert id(item) in scheduled, f"would never expire: {item}"
         self.ended_holds.check_invariants()
 
     def _check_reservations(self) -> None:
         reservations = [
-            each for one in self._sessions.values() for each in (one.reservations or {}).values()
+            each
+            for one in self.sessions_by_id.values()
+            for each in (one.reservations or {}).values()
         ]
         expiring = {each.ticket: each for each in reservations if each.until_ms}
         assert expiring == self._reservations, "the index of reservations is inconsistent"
         for reservation in reservations:
-            assert reservation.ticket not in self._waiters, (
+            assert reservation.ticket not in self.waiters_by_ticket, (
                 f"both waiting and reserved: {reservation}"
             )
-        entries: list[Reservation | Waiter] = [*reservations, *self._waiters.values()]
+        entries: list[Reservation | Waiter] = [*reservations, *self.waiters_by_ticket.values()]
         size = sum(size_of_waiter(each.names, each.owner) for each in entries)
         assert size == self.waits_bytes, (size, self.waits_bytes)
 
@@ -357,12 +361,12 @@ class LockState:
             assert hold.name == lock.name, hold
             assert not hold.end_reason, f"an ended hold is still held: {hold}"
             assert hold.count >= 1, hold
-            assert 1 <= hold.token <= self._token, (hold, self._token)
+            assert 1 <= hold.token <= self.last_token, (hold, self.last_token)
             assert hold.token not in tokens, f"two holders share a token: {hold}"
             tokens[hold.token] = lock.name
-            assert hold.session in self._sessions, f"held by an ended session: {hold}"
-            assert self._sessions[hold.session].holds.get(hold.token) is hold, hold
-            waits_for_confirm = self._unconfirmed.get(hold.token) is hold
+            assert hold.session in self.sessions_by_id, f"held by an ended session: {hold}"
+            assert self.sessions_by_id[hold.session].holds.get(hold.token) is hold, hold
+            waits_for_confirm = self.unconfirmed.get(hold.token) is hold
             assert waits_for_confirm == bool(hold.confirm_by_ms), hold
 
     def _check_queue(self, lock: Lock) -> int:
@@ -370,11 +374,11 @@ class LockState:
         sort_keys = [queue_key(waiter) for waiter in queue]
         assert sort_keys == sorted(set(sort_keys)), f"the wait queue is not sorted: {queue}"
         for waiter in queue:
-            assert waiter.ticket <= self._ticket, waiter
+            assert waiter.ticket <= self.last_ticket, waiter
             assert lock.name in waiter.names, waiter
-            assert self._waiters.get(waiter.ticket) is waiter, waiter
-            assert waiter.session in self._sessions, f"waiter of an ended session: {waiter}"
-            owner_waits = self._sessions[waiter.session].waits[waiter.owner]
+            assert self.waiters_by_ticket.get(waiter.ticket) is waiter, waiter
+            assert waiter.session in self.sessions_by_id, f"waiter of an ended session: {waiter}"
+            owner_waits = self.sessions_by_id[waiter.session].waits[waiter.owner]
             assert owner_waits.get(lock.name) is waiter, waiter
             if waiter.kind != "many":
                 is_holder = (waiter.session, waiter.owner) in lock.holders
@@ -386,15 +390,15 @@ class LockState:
     def _can_grant(self, waiter: Waiter) -> bool:
         """Return True if this waiter, the head of a wait queue, can be granted its request now."""
         if waiter.kind == "upgrade":
-            return len(self._locks[waiter.names[0]].holders) == 1
+            return len(self.locks_by_name[waiter.names[0]].holders) == 1
         if waiter.kind == "one":
-            lock = self._locks[waiter.names[0]]
+            lock = self.locks_by_name[waiter.names[0]]
             return not lock.holders or is_compatible(
                 lock, waiter.mode, waiter.permits, waiter.limit
             )
         holder_id = (waiter.session, waiter.owner)
         return all(
-            (lock := self._locks[name]).waiters is not None
+            (lock := self.locks_by_name[name]).waiters is not None
             and lock.waiters[0] is waiter
             and (not lock.holders or (lock.mode == "exclusive" and holder_id in lock.holders))
             for name in waiter.names

@@ -64,7 +64,7 @@ def blockers(state: LockState, waiter: Waiter) -> Blockers:
     """Return the other waiting requests and the lock owners that block `waiter`."""
     found = Blockers()
     for name in waiter.names:
-        lock = state._locks[name]
+        lock = state.locks_by_name[name]
         queue = lock.waiters
         assert queue is not None
         if queue[0] is waiter:
@@ -141,7 +141,7 @@ def find_deadlock(state: LockState, waiter: Waiter, budget: int) -> tuple[Deadlo
         budget: the maximum number of edges to visit, capped at DEADLOCK_EDGES_MAX. A search that
             exceeds it reports no deadlock.
     """
-    visited = precheck_cost(state._sessions[waiter.session])
+    visited = precheck_cost(state.sessions_by_id[waiter.session])
     if not is_waited_for(state, waiter):
         return None, visited
     start: Node = waiter.ticket
@@ -156,7 +156,7 @@ def find_deadlock(state: LockState, waiter: Waiter, budget: int) -> tuple[Deadlo
             continue
         if (
             isinstance(node, int)
-            and count_holder_edges(state, state._waiters[node]) > max_edges - visited
+            and count_holder_edges(state, state.waiters_by_ticket[node]) > max_edges - visited
         ):
             return None, visited
         after = edges[node] = _edges_of(state, node, semaphore_waits)
@@ -184,7 +184,7 @@ def precheck_cost(session: Session) -> int:
 
 def count_holder_edges(state: LockState, waiter: Waiter) -> int:
     """Count the wait-for graph's edges from `waiter` to lock holders, without building them."""
-    locks = [state._locks[name] for name in waiter.names]
+    locks = [state.locks_by_name[name] for name in waiter.names]
     return sum(len(lock.holders) for lock in locks if lock.waiters and lock.waiters[0] is waiter)
 
 
@@ -194,22 +194,22 @@ def is_waited_for(state: LockState, waiter: Waiter) -> bool:
     If the result is False, `waiter` cannot be part of a deadlock, so the caller can skip the search
     of the wait-for graph.
     """
-    session = state._sessions[waiter.session]
+    session = state.sessions_by_id[waiter.session]
     for name, own_wait in session.waits[waiter.owner].items():
-        queue = state._locks[name].waiters
+        queue = state.locks_by_name[name].waiters
         if queue is not None and queue[-1] is not own_wait:
             return True
     for hold in session.holds.values():
-        if hold.owner == waiter.owner and state._locks[hold.name].waiters:
+        if hold.owner == waiter.owner and state.locks_by_name[hold.name].waiters:
             return True
     return False
 
 
 def _edges_of(state: LockState, node: Node, semaphore_waits: dict[Node, Blockers]) -> list[Node]:
     if isinstance(node, tuple):
-        waits = state._sessions[node[0]].waits.get(node[1])
+        waits = state.sessions_by_id[node[0]].waits.get(node[1])
         return list({each.ticket: None for each in waits.values()}) if waits else []
-    found = blockers(state, state._waiters[node])
+    found = blockers(state, state.waiters_by_ticket[node])
     if found.missing:
         semaphore_waits[node] = found
         return found.nodes + [(hold.session, hold.owner) for hold in found.holders]

@@ -74,22 +74,22 @@ class LockWaitQueues(LockState):
 
         The caller must have set the lock's mode and checked that the new holder is compatible.
         """
-        token = self._token + 1
+        token = self.last_token + 1
         assert token <= TOKEN_MAX, "the grant counter is exhausted"
-        self._token = token
+        self.last_token = token
         self.grants += 1
         self.held += 1
         session_id, mode, now_ms = session.id, lock.mode, self._now_ms
         hold = Hold(lock.name, session_id, session.name, owner, mode, token, now_ms)
         lock.holders[session.default_holder if owner == session_id else (session_id, owner)] = hold
         session.holds[token] = hold
-        self._text_bytes += hold_text_bytes(hold)
+        self.text_bytes += hold_text_bytes(hold)
         if mode == "semaphore":
             hold.permits = permits
             lock.used += permits
         if confirm_ms:
             hold.confirm_by_ms = now_ms + confirm_ms
-            self._unconfirmed[token] = hold
+            self.unconfirmed[token] = hold
             self._schedule(hold.confirm_by_ms, hold)
         self.journal.record(hold)
         return self._grant_result(hold, lock, session)
@@ -109,7 +109,7 @@ class LockWaitQueues(LockState):
         """Grant the named locks exclusively. Each must be free or already held by this owner."""
         found = []
         for name in names:
-            lock = self._locks[name]
+            lock = self.locks_by_name[name]
             hold = lock.holders.get((session.id, owner))
             if hold is None:
                 self._set_mode(lock, "exclusive", 0)
@@ -131,7 +131,7 @@ class LockWaitQueues(LockState):
         del session.holds[hold.token]
         del lock.holders[session.id, hold.owner]
         self.held -= 1
-        self._text_bytes -= hold_text_bytes(hold)
+        self.text_bytes -= hold_text_bytes(hold)
         self._record_end(hold, UPGRADED)
         self._set_mode(lock, "exclusive", 0)
         result = self._grant(lock, session, hold.owner)
@@ -144,11 +144,11 @@ class LockWaitQueues(LockState):
         The history of past holders records `reason` as the cause. The caller must then call
         `_serve_queue`, to grant the lock to the next waiters.
         """
-        lock = self._locks[hold.name]
+        lock = self.locks_by_name[hold.name]
         del session.holds[hold.token]
         del lock.holders[session.id, hold.owner]
         self.held -= 1
-        self._text_bytes -= hold_text_bytes(hold)
+        self.text_bytes -= hold_text_bytes(hold)
         self.releases += 1
         if lock.mode == "semaphore":
             lock.used -= hold.permits
@@ -169,7 +169,7 @@ class LockWaitQueues(LockState):
         """
         if hold.confirm_by_ms:
             hold.confirm_by_ms = 0
-            del self._unconfirmed[hold.token]
+            del self.unconfirmed[hold.token]
 
     def _record_end(self, hold: Hold, reason: str) -> None:
         hold.until_ms = self._now_ms
@@ -191,17 +191,17 @@ class LockWaitQueues(LockState):
                     # check: a departing holder only reduces what it waits for.
                     self._suspects.append(waiter)
                 return
-            session = self._sessions[waiter.session]
+            session = self.sessions_by_id[waiter.session]
             self._dequeue(waiter, session)
             self._complete_wait(waiter, session, self._grant_waiter(waiter, session))
         if not lock.holders:
-            del self._locks[lock.name]
+            del self.locks_by_name[lock.name]
 
     def _grant_waiter(self, waiter: Waiter, session: Session) -> Result:
         """Grant a dequeued waiter the lock, locks or upgrade that it requested."""
         if waiter.kind == "many":
             return self._grant_all(session, waiter.owner, waiter.names)
-        lock = self._locks[waiter.names[0]]
+        lock = self.locks_by_name[waiter.names[0]]
         if waiter.kind == "upgrade":
             hold = lock.holders[session.id, waiter.owner]
             return self._upgrade_now(lock, hold, session)
@@ -221,9 +221,9 @@ class LockWaitQueues(LockState):
     def _check_wait_limits(self, session: Session, names: tuple[str, ...]) -> Result | None:
         """Return a 429 result if another waiter for these locks would exceed a limit, else None."""
         for name in names:
-            lock = self._locks.get(name)
+            lock = self.locks_by_name.get(name)
             on_lock = len(lock.waiters or ()) if lock is not None else 0
-            if on_lock >= WAITERS_PER_LOCK_MAX or len(self._waiters) >= WAITERS_MAX:
+            if on_lock >= WAITERS_PER_LOCK_MAX or len(self.waiters_by_ticket) >= WAITERS_MAX:
                 return rejections.too_many_waiters(name, on_lock, self.waiting)
         if self.level >= 2 and self.waits_bytes >= WAITS_BYTES_MAX:
             return rejections.waits_full()
@@ -243,12 +243,12 @@ class LockWaitQueues(LockState):
         """
         reservation = self._drop_reservation(session, waiter.owner, waiter.names)
         if reservation is None:
-            self._ticket += 1
-            waiter.ticket = self._ticket
+            self.last_ticket += 1
+            waiter.ticket = self.last_ticket
         else:
             waiter.ticket, waiter.since_ms = reservation.ticket, reservation.since_ms
             waiter.__post_init__()
-        self._enqueue(waiter, session)
+        self.enqueue(waiter, session)
         self._schedule(waiter.deadline_ms, waiter)
         self._pending_waiter = waiter
         if self._edges_left > 0:
@@ -283,15 +283,15 @@ class LockWaitQueues(LockState):
 
     def _abort_wait(self, waiter: Waiter, result: Result) -> None:
         """Fail a waiting request with `result`, then grant its locks to any waiters it blocked."""
-        self._end_wait(waiter, self._sessions[waiter.session], result)
+        self._end_wait(waiter, self.sessions_by_id[waiter.session], result)
         for name in waiter.names:
-            lock = self._locks.get(name)
+            lock = self.locks_by_name.get(name)
             if lock is not None:
                 self._serve_queue(lock)
 
     def _next_waiters(self, waiter: Waiter) -> list[Waiter]:
         """Return the waiter directly behind this one in each of its queues."""
-        queues = [self._locks[name].waiters or [] for name in waiter.names]
+        queues = [self.locks_by_name[name].waiters or [] for name in waiter.names]
         return [
             queue[queue_index(queue, waiter) + 1] for queue in queues if queue[-1] is not waiter
         ]
@@ -340,7 +340,7 @@ class LockWaitQueues(LockState):
         reservation = session.reservations.get((owner, names)) if session.reservations else None
         if reservation is not None:
             return rank(reservation.since_ms, priority), reservation.ticket
-        return rank(self._now_ms, priority), self._ticket + 1
+        return rank(self._now_ms, priority), self.last_ticket + 1
 
     def _outranks(self, lock: Lock, sort_key: tuple[int, int]) -> bool:
         """Return True if a request with this sort key would be at the head of the lock's queue."""
@@ -363,7 +363,7 @@ class LockWaitQueues(LockState):
             suspects = {
                 ticket: waiter
                 for ticket, waiter in suspects.items()
-                if self._waiters.get(ticket) is waiter
+                if self.waiters_by_ticket.get(ticket) is waiter
             }
             deadlocks = []
             for waiter in suspects.values():
@@ -377,11 +377,11 @@ class LockWaitQueues(LockState):
                 return
             # A waiter can be on several cycles, so check all of them again after this victim.
             involved = {ticket: each for each in deadlocks for ticket in each.tickets}
-            suspects |= {ticket: self._waiters[ticket] for ticket in involved}
+            suspects |= {ticket: self.waiters_by_ticket[ticket] for ticket in involved}
             ticket = max(involved)
             cycle = involved[ticket].cycle(ticket)
-            victim = self._waiters[ticket]
-            result = rejections.deadlock(self, [self._waiters[each] for each in cycle])
+            victim = self.waiters_by_ticket[ticket]
+            result = rejections.deadlock(self, [self.waiters_by_ticket[each] for each in cycle])
             self.deadlocks += 1
             self._abort_wait(victim, result)
             # The victim will release its locks and retry. At the back of the queue it would be the
@@ -390,11 +390,11 @@ class LockWaitQueues(LockState):
 
     def _reserve_position(self, waiter: Waiter) -> None:
         """Reserve the queue position of a wait that has just ended, for the client's retry."""
-        session = self._sessions[waiter.session]
+        session = self.sessions_by_id[waiter.session]
         if session.reservations and len(session.reservations) >= SAVED_POSITIONS_MAX:
             self._drop_reservation(session, *next(iter(session.reservations)))
         until_ms = self._now_ms + SAVED_POSITION_TTL_MS if self.level >= 2 else 0
-        self._add_reservation(
+        self.add_reservation(
             Reservation(
                 waiter.ticket, session.id, waiter.owner, waiter.names, waiter.since_ms, until_ms
             ),

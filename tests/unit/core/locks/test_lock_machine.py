@@ -558,7 +558,7 @@ def test_check_invariants__notices_a_planted_second_holder():
     world = World(sessions=2)
     world.token(1, "a")
     world.token(2, "b")
-    locks = world.machine._locks
+    locks = world.machine.locks_by_name
     locks["a"].holders.update(locks["b"].holders)
     with pytest.raises(AssertionError):
         world.machine.check_invariants()

@@ -131,7 +131,7 @@ class Client:
         return Break(self.rng.choice(NAMES), "admin", "test")
 
     def _withdraw(self, session: str) -> Withdraw:
-        waits = list(self.machine._waiters.values())[: self.rng.randrange(3)]
+        waits = list(self.machine.waiters_by_ticket.values())[: self.rng.randrange(3)]
         return Withdraw([self.rng.choice(each.requests) for each in waits])
 
 
@@ -171,7 +171,7 @@ def test_replica_restored_at_any_point__never_differs_and_every_wait_ends_once(s
         assert follower.take_wakes() == wakes
         for wake in wakes:
             waiting.remove((wake.index, wake.position))
-        assert {at for each in leader._waiters.values() for at in each.requests} == waiting
+        assert {at for each in leader.waiters_by_ticket.values() for at in each.requests} == waiting
         leader.check_invariants()
         follower.check_invariants()
         state = leader.snapshot()
