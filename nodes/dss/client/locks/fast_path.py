@@ -35,6 +35,7 @@ from dss.client.transport.channel import FirstAttempt
 if TYPE_CHECKING:
     from dss.client.locks.manager import Locks
     from dss.client.locks.sessions import Session
+    from dss.client.locks.window import Window
 
 Holds = list[tuple[object, Held | None]]
 """A handle's acquisitions, as (task or thread that entered, Held)."""
@@ -53,6 +54,7 @@ class _FastCommand:
     args: dict[str, Any]
     started_s: float
     outcome: Response | DssError | None = None
+    _window: Window
     _key: tuple[str, str]
     """The lock's entry in `Owners.taken`."""
     _is_taken_over = False
@@ -73,7 +75,7 @@ class _FastCommand:
 
     def _send_directly(self, op: str, limit_s: float = math.inf) -> None:
         """Make the attempt in the calling thread, unless no number or connection is free."""
-        window = self.session._window
+        window = self._window
         if window.try_number(self.args):
             # A waiting command that holds up others must be renumbered, on the event loop.
             self.outcome = self._locks.channel.request_directly(
@@ -82,7 +84,7 @@ class _FastCommand:
 
     def _settle(self) -> None:
         """Mark the command's sequence number, if it has one, as finished."""
-        window = self.session._window
+        window = self._window
         if window.settle(self.args.get("seq", 0)):
             self._locks.affinity.post(window.serve)
 
@@ -126,7 +128,8 @@ class FastAcquire(_FastCommand):
             return False
         owner = locks.owners.name_of(caller)
         key = owner, request.names[0]
-        args = {**request.args, "owner": owner, "session": session.id, "ack": session._window.floor}
+        window = self._window = session._window
+        args = {**request.args, "owner": owner, "session": session.id, "ack": window.floor}
         if request.wait_s > waits.WAIT_MS_MAX / 1_000:
             args["wait_ms"] = waits.WAIT_MS_MAX
         elif wait_ms := round(1_000 * request.wait_s):
@@ -154,7 +157,7 @@ class FastAcquire(_FastCommand):
             or not self._register(request, caller, holds)
         ):
             return None
-        slots, window, args = self.session.slots, self.session._window, self.args
+        slots, window, args = self.session.slots, self._window, self.args
         if not slots.take(1, movable=True):
             self._roll_back()
             return None
@@ -258,9 +261,10 @@ class FastRelease(_FastCommand):
         if not (self.is_own and session.uses.get(owner) == 1 and held._is_ordinary(now)):
             return False
         self.session, self.owner, self._key, self.started_s = session, owner, (owner, name), now
+        window = self._window = session._window
         self.args = {
             "name": name, "token": held.token, "owner": owner, "session": session.id,
-            "ack": session._window.floor,
+            "ack": window.floor,
         }  # fmt: skip
         self.is_started = self._is_registered = True
         session.holders.pop((name, held.token), None)
@@ -272,7 +276,7 @@ class FastRelease(_FastCommand):
         stream = self._locks.channel.stream
         if stream.opened is None or not self._start(held):
             return False
-        if self.session._window.try_number(self.args):
+        if self._window.try_number(self.args):
             try:
                 self.outcome = await stream.submit("release", self.args)
             except DssError as error:

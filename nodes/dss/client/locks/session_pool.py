@@ -198,7 +198,7 @@ class SessionPool:
             del self._opening[ttl_ms]
         self._shared.setdefault(ttl_ms, []).append(session)
         # A session that has sent no command yet is about to be used by the task that opened it.
-        unused = [each for each in self._all_shared() if not each.uses and each._window.newest]
+        unused = [each for each in self._all_shared() if not each.uses and _newest_number(each)]
         for oldest in unused[:-UNUSED_SESSIONS_MAX]:
             self._end_if_unused(oldest)
         if self._idle_timer is None:
@@ -211,11 +211,11 @@ class SessionPool:
     def _end_idle(self, earlier: dict[Session, int]) -> None:
         """End the unused sessions whose newest sequence number is still the one in `earlier`."""
         for session in self._all_shared():
-            if len(self._shared) > 1 and earlier.get(session) == session._window.newest:
+            if len(self._shared) > 1 and earlier.get(session) == _newest_number(session):
                 self._end_if_unused(session)
         self._idle_timer = None
         if len(self._shared) > 1:
-            numbers = {session: session._window.newest for session in self._all_shared()}
+            numbers = {session: _newest_number(session) for session in self._all_shared()}
             self._idle_timer = self._affinity.loop.call_later(IDLE_S, self._end_idle, numbers)
 
     def _end_if_unused(self, session: Session) -> None:
@@ -294,3 +294,8 @@ class SessionPool:
         if len(sessions) > 1 and sessions[0].slots.are_half_free:
             for spare in sessions[1:]:
                 self._end_if_unused(spare)
+
+
+def _newest_number(session: Session) -> int:
+    """Return the sequence number of the session's latest command, or 0 before the first."""
+    return session._window.newest
