@@ -8,8 +8,8 @@ from typing import Final
 
 from opentelemetry.trace import Span
 
+from dss.client.locks.acquisitions import Acquisitions
 from dss.client.locks.election import Election
-from dss.client.locks.handles import LockHandle
 from dss.client.locks.held import Held
 from dss.client.locks.session_pool import SessionPool
 from dss.client.sync import locks as blocking
@@ -27,8 +27,8 @@ _LOCK: Final = "lock"
 
 def patches() -> Iterator[Patch]:
     """Yield the wrappers for locks. `with` blocks and elections also go through these methods."""
-    yield LockHandle, "acquire_as", traced(_start_acquire)
-    yield LockHandle, "_release", traced(_start_release)
+    yield Acquisitions, "acquire", traced(_start_acquire)
+    yield Acquisitions, "_release", traced(_start_release)
     yield blocking, "_acquire", traced_blocking(_start_acquire)
     yield blocking, "_release", traced_blocking(_start_release)
     yield Held, "upgrade", traced(lambda held: _start("upgrade", list(held.tokens)))
@@ -40,16 +40,16 @@ def patches() -> Iterator[Patch]:
     yield SessionPool, "close", untraced
 
 
-def _start_acquire(handle: LockHandle) -> Span:
-    request = handle._request
+def _start_acquire(acquisitions: Acquisitions) -> Span:
+    request = acquisitions.request
     more: Attributes = {"dss.lock.mode": request.mode}
     if math.isfinite(request.wait_s):
         more["dss.lock.wait_limit_s"] = float(request.wait_s)
     return _start("acquire", request.names, more)
 
 
-def _start_release(handle: LockHandle) -> Span:
-    return _start("release", handle._request.names)
+def _start_release(acquisitions: Acquisitions) -> Span:
+    return _start("release", acquisitions.request.names)
 
 
 def _start(operation: str, names: Sequence[str], more: Attributes | None = None) -> Span:

@@ -18,6 +18,7 @@ from dss.client.context_managers import BlockingOnly
 from dss.client.errors import Closed
 from dss.client.forks import detect_fork
 from dss.client.locks import election, handles, held, sessions
+from dss.client.locks.acquisitions import Acquisitions
 from dss.client.locks.decorators import check_decorated, check_result
 from dss.client.locks.election import Leader
 from dss.client.locks.fast_path import FastAcquire, FastRelease
@@ -170,29 +171,31 @@ _current_caller: ContextVar[_Caller] = ContextVar("dss-caller")
 
 
 def _acquire(
-    handle: handles.LockHandle, loop: LoopThread, caller: object, fast: FastAcquire
+    acquisitions: Acquisitions, loop: LoopThread, caller: object, fast: FastAcquire
 ) -> Held:
     """Acquire the lock in the calling thread if possible, and otherwise in the I/O thread."""
     loop.refuse_own_thread()
     inner = None
-    if not (handle._given_owner or handle._owner):
-        inner = fast.attempt_directly(handle._request, caller, handle._holds)
+    if not (acquisitions.given_owner or acquisitions.retry_owner):
+        inner = fast.attempt_directly(acquisitions.request, caller, acquisitions.holds)
     if inner is None:
-        inner = fast.fallback_grant = loop.run(handle._acquire(caller, fast), handle._discard)
+        inner = fast.fallback_grant = loop.run(
+            acquisitions.finish_acquire(caller, fast), acquisitions.discard
+        )
     # In this order, either the exit sees this thread's lock, or this thread sees the exit.
     inner._thread = threading.current_thread()
-    if handle._locks.is_exiting:
+    if acquisitions.locks.is_exiting:
         raise Closed("the process is exiting")
     return Held(loop, inner)
 
 
 def _release(
-    handle: handles.LockHandle, loop: LoopThread, inner: held.Held, fast: FastRelease
+    acquisitions: Acquisitions, loop: LoopThread, inner: held.Held, fast: FastRelease
 ) -> None:
     """Release the lock in the calling thread if possible, and otherwise in the I/O thread."""
     loop.refuse_own_thread()
     if not fast.attempt_directly(inner):
-        loop.run(handle._finish_release(inner, fast))
+        loop.run(acquisitions.finish_release(inner, fast))
 
 
 class _Holding(Wrapper[T], BlockingOnly):
@@ -205,7 +208,7 @@ class _Holding(Wrapper[T], BlockingOnly):
     """
 
     @property
-    def _handle(self) -> handles.LockHandle:
+    def _acquisitions(self) -> Acquisitions:
         raise NotImplementedError
 
     def _caller(self) -> object:
@@ -216,15 +219,15 @@ class _Holding(Wrapper[T], BlockingOnly):
         raise NotImplementedError
 
     def _acquire(self, caller: object) -> Held:
-        handle = self._handle
-        fast = FastAcquire(handle._locks)
+        acquisitions = self._acquisitions
+        fast = FastAcquire(acquisitions.locks)
         try:
-            return _acquire(handle, self._loop, caller, fast)
+            return _acquire(acquisitions, self._loop, caller, fast)
         except BaseException:
             if fast.abandon():
-                self._loop.spawn(partial(handle._undo, fast))
+                self._loop.spawn(partial(acquisitions.undo, fast))
             elif fast.fallback_grant is not None:
-                self._loop.spawn(partial(handle._discard, fast.fallback_grant))
+                self._loop.spawn(partial(acquisitions.discard, fast.fallback_grant))
             raise
 
     def __enter__(self) -> Held:
@@ -236,14 +239,14 @@ class _Holding(Wrapper[T], BlockingOnly):
     ) -> None:  # fmt: skip
         fast = None
         try:
-            handle = self._handle
-            fast = FastRelease(handle._locks)
-            _release(handle, self._loop, handle._select(self._caller(), fast), fast)
+            acquisitions = self._acquisitions
+            fast = FastRelease(acquisitions.locks)
+            _release(acquisitions, self._loop, acquisitions.select(self._caller(), fast), fast)
         except BaseException as failure:
             if fast is not None:
                 self._finish_release(fast)
             if not (isinstance(failure, DssError) or (fast is not None and fast.is_selected)):
-                self._loop.spawn(partial(self._handle.release_as, self._caller()))
+                self._loop.spawn(partial(self._acquisitions.release, self._caller()))
             # The body's own exception takes precedence over a failed release.
             if error is None or not isinstance(failure, DssError):
                 raise
@@ -251,12 +254,12 @@ class _Holding(Wrapper[T], BlockingOnly):
     def _finish_release(self, fast: FastRelease) -> None:
         """Let the I/O thread finish a release that an exception has interrupted."""
 
-        async def finish(handle: handles.LockHandle, released: held.Held) -> None:
-            handle._locks.owners.detach(released.owner)
-            await handle._finish_release(released, fast)
+        async def finish(acquisitions: Acquisitions, released: held.Held) -> None:
+            acquisitions.locks.owners.detach(released.owner)
+            await acquisitions.finish_release(released, fast)
 
         if fast.abandon() and fast.held is not None:
-            self._loop.spawn(partial(finish, self._handle, fast.held))
+            self._loop.spawn(partial(finish, self._acquisitions, fast.held))
 
 
 class LockHandle(_Holding[handles.LockHandle]):
@@ -273,10 +276,10 @@ class LockHandle(_Holding[handles.LockHandle]):
 
     def release(self) -> None:
         """Release the lock that `acquire` took."""
-        handle = self._inner
-        fast = FastRelease(handle._locks)
+        acquisitions = self._acquisitions
+        fast = FastRelease(acquisitions.locks)
         try:
-            _release(handle, self._loop, handle._select(None, fast), fast)
+            _release(acquisitions, self._loop, acquisitions.select(None, fast), fast)
         except BaseException:
             self._finish_release(fast)
             raise
@@ -293,8 +296,8 @@ class LockHandle(_Holding[handles.LockHandle]):
         return locked
 
     @property
-    def _handle(self) -> handles.LockHandle:
-        return self._inner
+    def _acquisitions(self) -> Acquisitions:
+        return self._inner._acquisitions
 
     def _caller(self) -> object:
         caller = _current_caller.get(None)
@@ -330,8 +333,8 @@ class Election(_Holding[election.Election]):
         yield from self._loop.iterate(self._inner.observe(every=every))
 
     @property
-    def _handle(self) -> handles.LockHandle:
-        return self._inner._handle
+    def _acquisitions(self) -> Acquisitions:
+        return self._inner._handle._acquisitions
 
     def _caller(self) -> object:
         return None

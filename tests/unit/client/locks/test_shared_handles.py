@@ -243,7 +243,8 @@ def test_handle_with_an_owner__its_tasks_enter_one_at_a_time() -> None:
 
 
 async def _entered_within(lock: object, limit_s: float) -> None:
-    lock._request = msgspec.structs.replace(lock._request, wait_s=limit_s)  # type: ignore[attr-defined]
+    acquisitions = lock._acquisitions  # type: ignore[attr-defined]
+    acquisitions.request = msgspec.structs.replace(acquisitions.request, wait_s=limit_s)
     async with lock:  # type: ignore[attr-defined]
         raise AssertionError("not reached")
 

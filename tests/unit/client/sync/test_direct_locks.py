@@ -199,7 +199,7 @@ def test_interruption_at_any_point__leaves_nothing_behind(wait: float, owner: st
                     pass
             except TimeLimitError:
                 wait_until(f"step {step} is undone", lambda: is_clean(fake, client))
-                assert not handle._inner._holds
+                assert not handle._acquisitions.holds
             else:
                 break
             warm_up(client, partial(cycle, client))
