@@ -19,7 +19,7 @@ if not settings.configured:
 VERSION = "7.0.0"
 SELECTED = (
     "(nx or ttl or expire or persist or lock or keys or pattern or timeout or touch or save) "
-    "and not (pttl or pexpire or expire_at or hkeys or sdiff or scan_count or custom_count)"
+    "and not (hkeys or sdiff or scan_count or custom_count)"
 )
 """The last two check calls of a mock of django-redis's client. DSS lacks the other methods."""
 CONFTEST = """
@@ -66,7 +66,7 @@ def test_django_rediss_own_tests__pass(cluster, pytestconfig):
         [sys.executable, "-m", "pytest", "-c", "dss.ini", "tests/test_backend.py", "-k", SELECTED],
         cwd=tree, env=environment() | env, capture_output=True, text=True, timeout=120,
     ).stdout  # fmt: skip
-    assert "= 33 passed" in output, output
+    assert "= 37 passed" in output, output
 
 
 def test_lock__excludes_other_threads_even_if_they_share_the_object(cache):

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from dss.backing_store import REDIS_LIBRARIES_MIN
+
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 LOWEST_KOMBU = "kombu==5.3.0"
@@ -43,9 +45,11 @@ def run_tests(venv: Path, requirements: list[str], *tests: str) -> None:
 
 
 def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: Path) -> None:
+    pins = lowest("celery", "django", "dramatiq", "limits", "s3")
+    pins = [pin for pin in pins if pin.partition("=")[0] not in REDIS_LIBRARIES_MIN]
     run_tests(
         tmp_path,
-        [*lowest("celery", "django", "dramatiq", "limits", "s3"), LOWEST_KOMBU],
+        [*pins, *(f"{name}=={major}" for name, major in REDIS_LIBRARIES_MIN.items()), LOWEST_KOMBU],
         "tests/processes/test_cache.py",
         "tests/processes/test_celery.py",
         "tests/processes/test_celery_transport.py",
@@ -61,6 +65,15 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
         "tests/unit/celery/test_celery_settings.py",
         "tests/unit/dramatiq/test_dramatiq.py",
         "tests/unit/backing_store/redis/test_cache_redis.py",
+    )
+
+
+def test_lowest_redis_libraries__run_django_and_a_cluster_on_sqlite(tmp_path: Path) -> None:
+    run_tests(
+        tmp_path,
+        lowest("django"),
+        "tests/processes/test_django_redis_methods.py",
+        "tests/unit/django/test_redis_leftovers.py",
     )
 
 

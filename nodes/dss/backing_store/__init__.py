@@ -5,15 +5,21 @@ Start reading at `ports.py`.
 
 from __future__ import annotations
 
+from importlib import import_module
+from typing import Final
+
 from dss.backing_store.ports import BackingStore, RoleRecord
-from dss.backing_store.redis.pair.store import PairStore
-from dss.backing_store.redis.store import RedisStore
 from dss.backing_store.sqlite.store import SqliteStore
 from dss.base.errors import ConfigProblem
 from dss.base.redaction import scrubbed
 from dss.config.memory_url import SqliteLocation, parse_memory_url
 
 __all__ = ["BackingStore", "StoreChanged", "open_store", "update_credentials"]
+
+REDIS_LIBRARIES_MIN: Final = {"redis": 5, "hiredis": 3}
+"""The major versions that the Redis store needs. The package accepts older ones, so that the client
+installs beside an application's pins. The Redis store is therefore imported only after a check.
+"""
 
 
 class StoreChanged(Exception):
@@ -25,7 +31,7 @@ def open_store(url: str, cluster_id: str, roles: RoleRecord | None = None) -> Ba
     """Create the backing store client for `url`, without connecting yet. A pair needs `roles`.
 
     Raises:
-        ConfigProblem: the URL is invalid. The message never includes its password.
+        ConfigProblem: the URL is invalid, or a library is too old. The message has no password.
     """
     try:
         place, credentials = parse_memory_url(url)
@@ -36,10 +42,26 @@ def open_store(url: str, cluster_id: str, roles: RoleRecord | None = None) -> Ba
         ) from None
     if isinstance(place, SqliteLocation):
         return SqliteStore(place.path, cluster_id, max_mib=place.max_mib)
+    _check_redis_libraries()
+    from dss.backing_store.redis.pair.store import PairStore
+    from dss.backing_store.redis.store import RedisStore
+
     if place.is_pair:
         assert roles is not None
         return PairStore(place, credentials, cluster_id, roles)
     return RedisStore(place, credentials, cluster_id)
+
+
+def _check_redis_libraries() -> None:
+    for name, major in REDIS_LIBRARIES_MIN.items():
+        installed = import_module(name).__version__
+        if int(installed.partition(".")[0]) < major:
+            needed = " ".join(f"'{each}>={low}'" for each, low in REDIS_LIBRARIES_MIN.items())
+            raise ConfigProblem(
+                f"MEMORY_URL: the Python package {name} {installed} is too old for a cache node on "
+                f"Redis. Run `pip install {needed}`, give the nodes their own environment, or use "
+                "a sqlite:// URL"
+            )
 
 
 def update_credentials(memory: BackingStore, old: str, new: str) -> bool:
@@ -58,6 +80,8 @@ def update_credentials(memory: BackingStore, old: str, new: str) -> bool:
         raise StoreChanged
     if credentials == known:
         return False
+    from dss.backing_store.redis.store import RedisStore
+
     assert isinstance(memory, RedisStore), "only redis URLs have credentials"
     memory.use_credentials(credentials)
     return True

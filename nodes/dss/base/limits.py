@@ -24,6 +24,10 @@ LARGE_VALUE_BYTES_MAX: Final = 32 * MIB
 """Clients split data above 1 MiB into several cached values. A worker holds all its prefetched
 tasks in memory, and they must fit into the backing store together with everything else.
 """
+CHUNKED_VALUE_BYTES_MAX: Final = 64 * MIB
+"""The largest value of the Django and Flask cache backends. While a value is being replaced, the
+backing store holds it twice.
+"""
 BATCH_ITEMS_MAX: Final = 1_000
 """A batch is applied as one log entry, and other requests wait meanwhile. Split larger batches."""
 SESSION_TTL_MS_MIN: Final = 100

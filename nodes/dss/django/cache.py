@@ -8,7 +8,8 @@ import math
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
+from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
@@ -26,21 +27,28 @@ from dss.base.redaction import conceal
 from dss.client.cache.requests import OUTAGE_ERRORS
 from dss.client.cache.values import fitting_key
 from dss.client.checks import Duration
-from dss.client.sync import Cache, Client, connect
+from dss.client.redis_errors import CONNECTION_ERRORS, add_redis_bases
+from dss.client.sync import Client, connect
+from dss.client.sync.chunked_cache import ChunkedCache, is_large
 from dss.client.transport.older_nodes import OlderNode
-from dss.django.checks import IGNORE_EXCEPTIONS_HINT, IGNORED_OPTIONS, check_caches, location_of
+from dss.django.checks import check_caches
 from dss.django.key_patterns import KeyPattern, escape, shortened_head
+from dss.django.options import (
+    CONNECT_ARGUMENTS,
+    LOCK_UNTIL_COMMIT,
+    follows_django_redis,
+    ignores_exceptions,
+    location_of,
+    review,
+)
+from dss.django.outages import handle_outage, may_ignore_outage, raises_outage
+from dss.django.raw_redis import CACHE_ATTRIBUTES, missing_attribute, remember_lock, warn_if_lock
 from dss.django.scrubbing import scrub_methods
-from dss.django.signing import MISSING, decode, encode, is_counter
+from dss.django.signing import MISSING, Codec, is_counter
 
 if TYPE_CHECKING:
     from dss.django.locks import Lock
 
-_OPTIONS: Final = {
-    "token": "token", "name": "name", "headers": "headers", "ca_file": "ca_file",
-    "wait": "cache_wait", "on_error": "cache_on_error", "near": "near_cache",
-}  # fmt: skip
-"""Maps the OPTIONS of a CACHES entry to the arguments of `connect`."""
 _FAIL_FAST_OPTIONS: Final = ("cache_wait", "cache_on_error")
 """The arguments of `connect` that make a cache call give up, instead of waiting, while a failed
 cache node's keys move to another node.
@@ -55,12 +63,13 @@ _clients: Final[dict[str, Client]] = {}
 """The shared DSS clients, one for each set of connection options. They are global because Django
 creates a cache backend per thread. A client reconnects by itself after a fork.
 """
+_chunked_cache: Final = lru_cache(256)(ChunkedCache)
 
 
 @scrub_methods(
     "__init__", "__contains__", "add", "decr", "decr_version", "delete", "delete_many", "expire",
     "get", "get_many", "get_or_set", "has_key", "incr", "incr_version", "persist", "set",
-    "set_many", "touch", "ttl",
+    "set_many", "touch", "ttl", "pttl", "pexpire", "expire_at", "pexpire_at",
 )  # fmt: skip
 class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     """A Django cache backend that stores values in DSS. The manual describes its settings."""
@@ -74,20 +83,17 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             raise
 
     def _configure(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
-        given = {
-            name: value
-            for name, value in params.get("OPTIONS", {}).items()
-            if name not in IGNORED_OPTIONS
-        }
-        unknown = sorted(given.keys() - _OPTIONS.keys())
-        if unknown:
-            hint = f". {IGNORE_EXCEPTIONS_HINT}" if "IGNORE_EXCEPTIONS" in unknown else ""
-            raise ImproperlyConfigured(
-                f"CACHES: DssCache has no option {' or '.join(map(repr, unknown))}; it has: "
-                f"{', '.join(_OPTIONS)}{hint}"
-            )
+        given = params.get("OPTIONS", {})
+        if errors := [f"{e.problem}. {e.hint}" for e in review(given, location) if e.is_error]:
+            raise ImproperlyConfigured(f"CACHES: {' '.join(errors)}")
+        self._codec = Codec(given)
+        self._follows_django_redis = follows_django_redis(given)
+        self._ignore_exceptions = ignores_exceptions(given)
+        self._lock_until_commit = given.get(LOCK_UNTIL_COMMIT)
         self._connect: dict[str, Any] = {"endpoints": location_of(location) or None}
-        self._connect |= {_OPTIONS[name]: value for name, value in given.items()}
+        self._connect |= {
+            to: given[name] for name, to in CONNECT_ARGUMENTS.items() if name in given
+        }
         self._client_key = repr(sorted(self._connect.items()))
         self._errors_are_misses = given.get("on_error") == "miss"
         self._holds_sessions = False
@@ -103,12 +109,17 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
                 f"{PREFIX_BYTES_MAX - len('django::')} characters"
             )
 
-    @property
-    def _cache(self) -> Cache:
-        return self._client.cache
+    def __getattr__(self, name: str) -> Any:
+        return missing_attribute(self, name, CACHE_ATTRIBUTES)
+
+    # The Redis backends keep their clients in `_cache` and `_client`, so those names must fail.
 
     @property
-    def _client(self) -> Client:
+    def _values(self) -> ChunkedCache:
+        return _chunked_cache(self._dss_client, self._prefix)
+
+    @property
+    def _dss_client(self) -> Client:
         client = _clients.get(self._client_key)  # the key has the token, so it gets no variable
         if client is None:
             made = connect(**self._connect)
@@ -122,7 +133,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def _strict(self) -> DssCache:
         """Return a copy of this backend that never reports an outage as a cache miss.
 
-        The copy ignores the `wait` and `on_error` options. If a cache node fails, the copy waits
+        The copy ignores `wait`, `on_error` and IGNORE_EXCEPTIONS. If a cache node fails, it waits
         for another node to take over, and raises an error if none does in time.
         """
         strict = copy.copy(self)
@@ -133,7 +144,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
                 delattr(strict, name)
         strict._connect = {k: v for k, v in self._connect.items() if k not in _FAIL_FAST_OPTIONS}
         strict._client_key = repr(sorted(strict._connect.items()))
-        strict._errors_are_misses = False
+        strict._errors_are_misses = strict._ignore_exceptions = False
         return strict
 
     def _key(self, key: Any, version: int | None) -> str:
@@ -141,7 +152,9 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     def validate_key(self, key: Any) -> None:
         """Warn of a key that memcached would refuse. Ordinary keys skip Django's slow check."""
-        if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
+        if self._follows_django_redis:  # It accepts any key.
+            warn_if_lock(key)
+        elif len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
             super().validate_key(key)
 
     @staticmethod
@@ -163,15 +176,26 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         key = self._key(key, version)
-        value = decode(key, self._cache.get(key, MISSING))
+        try:
+            value = self._codec.decode(key, self._values.get(key, MISSING))
+        except CONNECTION_ERRORS as error:
+            if not handle_outage(error, ignore=self._ignore_exceptions):
+                raise
+            return default
         return default if value is MISSING else value
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         requested = {self._key(key, version): key for key in keys}
-        secret = settings.SECRET_KEY
+        try:
+            found = self._values.get_many(requested)
+        except CONNECTION_ERRORS as error:
+            if not handle_outage(error, ignore=self._ignore_exceptions):
+                raise
+            return {}
+        secret, decode = settings.SECRET_KEY, self._codec.decode
         return {
             requested[key]: value
-            for key, raw in self._cache.get_many(requested).items()
+            for key, raw in found.items()
             if (value := decode(key, raw, secret)) is not MISSING
         }
 
@@ -183,17 +207,25 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         If `default` is callable and several processes miss at once, only one of them calls it.
         """
         key = self._key(key, version)
+        ttl, has_called = self._ttl(timeout), False
 
         def load() -> int | bytes:
-            return encode(key, default() if callable(default) else default)
+            nonlocal has_called
+            has_called = True
+            return self._codec.encode(key, default() if callable(default) else default)
 
-        ttl = self._ttl(timeout)
-        value = decode(key, self._cache.get_or_load(key, load, ttl=ttl))
-        if value is MISSING:
-            with suppress(*(OUTAGE_ERRORS if self._errors_are_misses else ())):
-                self._delete_unreadable(key)
-            value = decode(key, self._cache.get_or_load(key, load, ttl=ttl))
-        if value is MISSING:  # a process with another secret was faster
+        try:
+            value = self._codec.decode(key, self._values.get_or_load(key, load, ttl=ttl))
+            if value is MISSING:
+                with suppress(*(OUTAGE_ERRORS if self._errors_are_misses else ())):
+                    self._delete_unreadable(key)
+                value = self._codec.decode(key, self._values.get_or_load(key, load, ttl=ttl))
+        except CONNECTION_ERRORS as error:
+            # `get_or_load` survives an outage after the load, so a later error is `default`'s own.
+            if not handle_outage(error, ignore=self._ignore_exceptions and not has_called):
+                raise
+            value = MISSING
+        if value is MISSING:  # after an outage, or if a process with another secret was faster
             return default() if callable(default) else default
         return value
 
@@ -203,10 +235,12 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         Return True if the key was deleted or did not exist. Return False if its value is readable,
         or if another client overwrote it in the meantime.
         """
-        entry = self._cache.entry(key)
+        entry = self._values.entry(key)
         if entry is None:
             return True
-        return decode(key, entry.value) is MISSING and self._replace(key, entry.version, b"", 0)
+        return self._codec.decode(key, entry.value) is MISSING and self._replace(
+            key, entry.version, b"", 0
+        )
 
     def _replace(self, key: str, version: str, raw: int | bytes, ttl: float | None) -> bool:
         """Store `raw` only if the key's value still has `version`. Return True if stored.
@@ -214,13 +248,14 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         A `ttl` of 0 deletes the key instead.
         """
         try:
-            self._cache.set(key, raw, ttl=ttl, if_version=version)
+            self._values.set(key, raw, ttl=ttl, if_version=version)
         except Conflict as error:
             if error.code != "precondition_failed":
                 raise
             return False
         return True
 
+    @may_ignore_outage
     def set(
         self,
         key: Any,
@@ -229,35 +264,48 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         version: int | None = None,
         *,
         nx: bool = False,
+        xx: bool = False,
     ) -> bool | None:
-        """Store a value. With django-redis's `nx`, do as `add` does."""
+        """Store a value: with django-redis's `nx` only a new one, with `xx` only a replacement."""
         if nx:
             return self.add(key, value, timeout, version)
         key = self._key(key, version)
-        self._put({key: encode(key, value)}, self._ttl(timeout))
-        return None
+        raw, ttl = self._codec.encode(key, value), self._ttl(timeout)
+        if xx:
+            while entry := self._dss_client.cache.entry(key):
+                if self._replace(key, entry.version, raw, ttl):
+                    return True
+            return False
+        if ttl == 0 and self._follows_django_redis:
+            return self._values.delete(key)
+        failed = self._put({key: raw}, ttl)
+        return not failed if self._follows_django_redis else None
 
+    @may_ignore_outage
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         own = {self._key(key, version): key for key in data}
-        values = {key: encode(key, data[original]) for key, original in own.items()}
+        values = {key: self._codec.encode(key, data[original]) for key, original in own.items()}
         return [own[key] for key in self._put(values, self._ttl(timeout))]
 
     def _put(self, values: dict[str, int | bytes], ttl: float | None) -> list[str]:
         """Store the values, and return the keys that could not be stored."""
+        self._refuse_large_sessions(values)
         try:
             if len(values) == 1:  # `set` takes less CPU time
                 [(key, value)] = values.items()
-                self._cache.set(key, value, ttl=ttl)
+                self._values.set(key, value, ttl=ttl)
             else:
-                self._cache.set_many(values, ttl=ttl)
+                self._values.set_many(values, ttl=ttl)
         except TooLarge as error:
             failed: list[str] = error.extra.get("failed", list(values))
-            self._refuse_sessions(failed)
-            self._cache.delete_many(failed)  # readers must not keep getting the old values
-            # The error names the key, which may contain a secret, so it is not logged.
-            _log.warning("%d values are not cached, because they are too large", len(failed))
+            self._values.delete_many(failed)  # readers must not keep getting the old values
+            _log.warning(
+                "%d values are not cached, because they are too large: %s",
+                len(failed),
+                error.message,
+            )
             return failed
         except OUTAGE_ERRORS as error:
             failed = error.extra.setdefault("failed", list(values))
@@ -267,37 +315,59 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             return list(failed)
         return []
 
-    def _refuse_sessions(self, oversized: list[str]) -> None:
-        """Raise if one of these keys is a session. Unlike the node's error, this names no key."""
-        if self._holds_sessions or any(map(_is_session, oversized)):
-            raise TooLarge(
-                f"the session was not saved, because it exceeds {VALUE_BYTES_MAX:,} bytes. Keep "
-                "large data in the database, or use Django's cached_db engine",
-                limit=VALUE_BYTES_MAX,
-            ) from None
+    def _refuse_large_sessions(self, values: dict[str, int | bytes]) -> None:
+        """Raise for a session that needs chunks. Backups of sessions and earlier releases would
+        not find them, which would log the visitor out.
+        """
+        for key, raw in values.items():
+            if is_large(raw) and (self._holds_sessions or _is_session(key)):
+                raise TooLarge(
+                    f"the session was not saved, because it exceeds {VALUE_BYTES_MAX:,} bytes. "
+                    "Keep large data in the database, or use Django's cached_db engine",
+                    limit=VALUE_BYTES_MAX,
+                )
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         key = self._key(key, version)
-        raw, ttl = encode(key, value), self._ttl(timeout)
-        if isinstance(raw, bytes) and len(raw) > VALUE_BYTES_MAX:
-            self._refuse_sessions([key])
-        if self._cache.add(key, raw, ttl=ttl):
-            return True
-        return self._delete_unreadable(key) and self._cache.add(key, raw, ttl=ttl)
+        raw, ttl = self._codec.encode(key, value), self._ttl(timeout)
+        self._refuse_large_sessions({key: raw})
+        try:
+            if self._values.add(key, raw, ttl=ttl):
+                return True
+            return self._delete_unreadable(key) and self._values.add(key, raw, ttl=ttl)
+        except CONNECTION_ERRORS as error:
+            # Django would try 10,000 other session keys, and then fail anyway.
+            if not handle_outage(error, ignore=self._ignore_exceptions and not _is_session(key)):
+                raise
+            return None  # type: ignore[return-value] # as in django-redis
 
+    @raises_outage  # django-redis does not apply IGNORE_EXCEPTIONS to the methods for timeouts
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        return self._cache.touch(self._key(key, version), self._ttl(timeout))
+        return self._values.touch(self._key(key, version), self._ttl(timeout))
 
-    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+    @may_ignore_outage
+    def incr(
+        self,
+        key: Any,
+        delta: int = 1,
+        version: int | None = None,
+        *,
+        ignore_key_check: bool = False,
+    ) -> Any:
         """Add to a value atomically and keep its expiry.
 
-        ValueError means that the key is missing. An outage raises a different error.
+        ValueError means that the key is missing. An outage raises a different error. With
+        django-redis's `ignore_key_check`, a missing key counts as 0 and never expires.
         """
-        total = self._incr(self._key(key, version), delta)
-        if total is None:
-            raise ValueError(f"Key {key!r} not found")
+        name = self._key(key, version)
+        while (total := self._incr(name, delta)) is None:
+            if not ignore_key_check:
+                raise ValueError(f"Key {key!r} not found")
+            raw = self._codec.encode(name, delta)
+            if self._delete_unreadable(name) and self._values.add(name, raw):
+                return delta
         return total
 
     def _incr(self, key: str, delta: Any) -> Any:
@@ -305,11 +375,13 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         if is_counter(delta):
             # Invalid: the value or the sum is no 64-bit integer, or the node is an older one.
             with suppress(Invalid, OlderNode):
-                return self._client._run_direct(lambda one: one.cache._incr_existing(key, delta))
+                return self._dss_client._run_direct(
+                    lambda one: one.cache._incr_existing(key, delta)
+                )
         while True:
             began_s = time.monotonic()
-            entry = self._cache.entry(key)
-            if entry is None or (value := decode(key, entry.value)) is MISSING:
+            entry = self._values.entry(key)
+            if entry is None or (value := self._codec.decode(key, entry.value)) is MISSING:
                 return None
             total = value + delta
             ttl = None if entry.ttl is None else entry.ttl - (time.monotonic() - began_s)
@@ -318,22 +390,34 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
                 if self._replace(key, entry.version, b"", 0):
                     return None
             elif all(map(is_counter, (value, delta, total))):  # on an older node
-                return self._cache.incr(key, delta, ttl=ttl, ttl_from="created")
-            elif self._replace(key, entry.version, encode(key, total), ttl):
+                return self._dss_client.cache.incr(key, delta, ttl=ttl, ttl_from="created")
+            elif self._replace(key, entry.version, self._codec.encode(key, total), ttl):
                 return total
 
+    @may_ignore_outage
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
-        return BaseCache.incr_version(self._strict(), key, delta, version)
+        strict = self._strict()
+        if self._follows_django_redis:  # It keeps the TTL, whereas Django applies the default.
+            strict.default_timeout = strict.ttl(key, version)
+        return BaseCache.incr_version(strict, key, delta, version)
 
-    def delete(self, key: Any, version: int | None = None) -> bool:
-        return self._cache.delete(self._key(key, version))
+    @may_ignore_outage
+    def delete(self, key: Any, version: int | None = None, prefix: str | None = None) -> bool:
+        """Delete a key. django-redis's `prefix` replaces the KEY_PREFIX."""
+        if prefix is None:
+            return self._values.delete(self._key(key, version))
+        made = self.key_func(key, prefix, self.version if version is None else version)
+        return self._values.delete(fitting_key(_prefix_of(prefix) + made))
 
-    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        self._cache.delete_many([self._key(key, version) for key in keys])
+    @may_ignore_outage
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int | None:
+        deleted = self._values.delete_many([self._key(key, version) for key in keys])
+        return deleted if self._follows_django_redis else None
 
+    @may_ignore_outage
     def clear(self) -> None:
         """Delete all keys of this KEY_PREFIX. Other keys in the cluster remain."""
-        self._cache.delete_prefix(self._prefix)
+        self._dss_client.cache.delete_prefix(self._prefix)
 
     # --- django-redis's calls -------------------------------------------------------------
 
@@ -347,30 +431,61 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         blocking_timeout: Duration | None = None,
         *,
         thread_local: bool = True,
+        dss_until_commit: bool | None = None,
     ) -> Lock:
-        """Return a DSS lock with redis-py's interface. It needs no `sleep`, as it does not poll."""
+        """Return a DSS lock with redis-py's interface. It needs no `sleep`, as it does not poll.
+
+        `dss_until_commit` overrides the option `dss_lock_until_commit` for this lock.
+        """
         from dss.django.locks import Lock  # It imports redis-py, which is slow to load.
 
+        made = self.make_key(key, version=version)
+        remember_lock(made)
         # A key may be a URL, whose empty segment a lock's name must not have.
-        escaped = self.make_key(key, version=version).replace("%", "%25").replace("/", "%2F")
+        escaped = made.replace("%", "%25").replace("/", "%2F")
         name = fitting_key(self._prefix + escaped)
-        return Lock(self._client, name, timeout, blocking, blocking_timeout, thread_local)
+        until_commit = self._lock_until_commit if dss_until_commit is None else dss_until_commit
+        return Lock(
+            self._dss_client, name, timeout, blocking, blocking_timeout, thread_local, until_commit
+        )
 
     def ttl(self, key: Any, version: int | None = None) -> int | None:
         """Return the seconds until a key expires: 0 if it is missing, and None if it never does."""
+        left_ms = self.pttl(key, version)
+        return left_ms and math.ceil(left_ms / 1_000)
+
+    @raises_outage
+    def pttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return `ttl` in milliseconds."""
         with suppress(*(OUTAGE_ERRORS if self._errors_are_misses else ())):
-            if entry := self._cache.entry(self._key(key, version)):
-                return None if entry.ttl is None else math.ceil(entry.ttl)
+            if entry := self._dss_client.cache.entry(self._key(key, version)):
+                return None if entry.ttl is None else round(1_000 * entry.ttl)
         return 0
 
     def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
         """Set a new timeout. Return False if the key is missing."""
         return self.touch(key, timeout, version)
 
+    def pexpire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+        """Set a new timeout in milliseconds."""
+        return self.touch(
+            key, timeout / 1_000 if isinstance(timeout, int | float) else timeout, version
+        )
+
+    def expire_at(self, key: Any, when: datetime | float, version: int | None = None) -> bool:
+        """Set the expiry to a datetime or a Unix time."""
+        when_s = when.timestamp() if isinstance(when, datetime) else when
+        return self.touch(key, when_s - time.time(), version)
+
+    def pexpire_at(self, key: Any, when: datetime | float, version: int | None = None) -> bool:
+        """Set the expiry to a datetime or a Unix time in milliseconds."""
+        return self.expire_at(key, when if isinstance(when, datetime) else when / 1_000, version)
+
     def persist(self, key: Any, version: int | None = None) -> bool:
         """Remove a key's timeout. Return False if the key is missing or had none."""
         return self.ttl(key, version) is not None and self.touch(key, None, version)
 
+    @may_ignore_outage
     def keys(self, search: str, version: int | None = None) -> list[str]:
         """Return the keys that match a Redis pattern. This scans the whole backing store."""
         return list(dict.fromkeys(self.iter_keys(search, version=version)))
@@ -385,6 +500,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
                 made = key.removeprefix(self._prefix)
                 yield self._reverse_key(made) if self._reverse_key else made.removeprefix(start)
 
+    @may_ignore_outage
     def delete_pattern(
         self,
         pattern: str,
@@ -394,7 +510,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         itersize: int | None = None,
     ) -> int:
         """Delete the keys that match a Redis pattern, and return their number."""
-        parsed, cache = self._pattern(pattern, version, prefix), self._strict()._cache
+        parsed, cache = self._pattern(pattern, version, prefix), self._strict()._values
         if parsed.is_prefix:
             return cache.delete_prefix(parsed.prefix)
         keys, deleted = self._matching(parsed), 0
@@ -412,7 +528,11 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     def _matching(self, pattern: KeyPattern) -> Iterator[str]:
         # The option `wait` is meant for single keys, and would cut a scan short.
-        return filter(pattern.matches, self._strict()._cache.keys(pattern.prefix))
+        try:
+            yield from filter(pattern.matches, self._strict()._values.keys(pattern.prefix))
+        except CONNECTION_ERRORS as error:
+            add_redis_bases(error)
+            raise
 
     # --- async calls ----------------------------------------------------------------------
 
@@ -429,7 +549,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return await sync_to_async(self.get_or_set)(key, default, timeout, version)
 
     async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
-        return await sync_to_async(self.incr_version)(key, delta, version)
+        return _found(key, await sync_to_async(self.incr_version)(key, delta, version))
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         return await sync_to_async(self.get_many)(keys, version)
@@ -440,13 +560,20 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         timeout: Any = DEFAULT_TIMEOUT,  # noqa: ASYNC109 (Django's name)
         version: int | None = None,
     ) -> list[Any]:
-        return await sync_to_async(self.set_many)(data, timeout, version)
+        return await sync_to_async(self.set_many)(data, timeout, version) or []
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
-        return await sync_to_async(self.incr)(key, delta, version)
+        return _found(key, await sync_to_async(self.incr)(key, delta, version))
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         await sync_to_async(self.delete_many)(keys, version)
+
+
+def _found(key: Any, result: Any) -> Any:
+    """Report an ignored outage as a missing key, as django-redis's async methods do."""
+    if result is None:
+        raise ValueError(f"Key {key!r} not found")
+    return result
 
 
 def _prefix_of(key_prefix: object) -> str:

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import combinations
-from typing import Any, Final
+from typing import Any
 
 from django.conf import settings
 from django.contrib.sessions.backends import cache as cache_sessions
+from django.contrib.sessions.backends import cached_db
 from django.core import checks
 from django.utils.module_loading import import_string
 
 from dss.base.errors import Invalid
 from dss.client.cache.requests import CacheLimits
 from dss.client.transport.discovery import endpoints_of
-
-IGNORED_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
-IGNORE_EXCEPTIONS_HINT: Final = 'Instead of IGNORE_EXCEPTIONS, use the option "on_error": "miss".'
+from dss.django.options import follows_django_redis, ignores_exceptions, location_of, review
 
 
 def check_caches(**_: Any) -> list[Any]:
@@ -44,8 +43,14 @@ def _problems(caches: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str
             )
     for alias, cache in caches.items():
         yield from _cache_problems(alias, cache)
-    if caches and getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False):
-        yield "dss.W002", "DSS ignores DJANGO_REDIS_IGNORE_EXCEPTIONS.", IGNORE_EXCEPTIONS_HINT
+    if getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False) and not all(
+        follows_django_redis(cache.get("OPTIONS", {})) for cache in caches.values()
+    ):
+        yield (
+            "dss.W002",
+            "DSS ignores DJANGO_REDIS_IGNORE_EXCEPTIONS for caches without a CLIENT_CLASS option.",
+            'Add "IGNORE_EXCEPTIONS": True to their OPTIONS.',
+        )
     alias = settings.SESSION_CACHE_ALIAS
     options = caches.get(alias, {}).get("OPTIONS", {})
     if cache_sessions.__name__ == settings.SESSION_ENGINE and "wait" in options:
@@ -54,6 +59,14 @@ def _problems(caches: dict[str, dict[str, Any]]) -> Iterator[tuple[str, str, str
             'The cache of sessions has the option "wait", so visitors are logged out when a cache '
             "node fails.",
             'Set SESSION_ENGINE = "dss.django".',
+        )
+    djangos_engines = cache_sessions.__name__, cached_db.__name__
+    if settings.SESSION_ENGINE in djangos_engines and ignores_exceptions(options):
+        yield (
+            "dss.W006",
+            "The cache of sessions ignores exceptions, so a logout during an outage leaves the "
+            "session valid in the cache, as with django-redis.",
+            'Use a cache without IGNORE_EXCEPTIONS, or set SESSION_ENGINE = "dss.django".',
         )
     if settings.SESSION_ENGINE == "dss.django" and alias not in caches:
         yield (
@@ -84,18 +97,12 @@ def _cache_problems(alias: str, cache: dict[str, Any]) -> Iterator[tuple[str, st
             f"{error.message.removeprefix('cache_')}.",
             "Correct its OPTIONS.",
         )
-    for name in IGNORED_OPTIONS:
-        if name in options:
-            yield (
-                "dss.W002",
-                f"DSS ignores the option {name} of the cache {alias!r}.",
-                "Remove it. The size of the backing store limits the cache.",
-            )
-
-
-def location_of(location: str | Iterable[str]) -> str | list[str]:
-    """Return a LOCATION as endpoints. Django's backends accept ";" and "," between servers."""
-    return location.replace(";", ",") if isinstance(location, str) else list(location)
+    for found in review(options, cache.get("LOCATION", "")):
+        if found.is_error:
+            text = f"{found.problem}, so the cache {alias!r} cannot be used."
+            yield "dss.W004", text, found.hint
+        else:
+            yield "dss.W002", f"{found.problem} of the cache {alias!r}.", found.hint
 
 
 checks.register(check_caches, checks.Tags.caches)

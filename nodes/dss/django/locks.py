@@ -3,6 +3,9 @@
 The client renews the lock's session, so the lock is released soon after its process has died.
 Applications also rely on `timeout` to end a hold that they never release. The client's I/O thread
 therefore releases the lock at that time.
+
+A release wakes the next holder at once, which then misses the changes that the previous holder has
+not committed. With `until_commit`, the release therefore waits for the thread's transactions.
 """
 
 from __future__ import annotations
@@ -10,14 +13,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from redis.exceptions import LockError, LockNotOwnedError
 
+from dss.base.redaction import redact
 from dss.client import sync
 from dss.client.checks import Duration, seconds_of
+from dss.django import transactions
+from dss.django.call_sites import warn_once
+from dss.django.options import LOCK_UNTIL_COMMIT
+from dss.django.outages import raises_outage
+from dss.django.raw_redis import LOCK_ATTRIBUTES, missing_attribute
 
 _log = logging.getLogger("dss.django")
 
@@ -28,6 +38,7 @@ class _Hold:
     def __init__(self, handle: sync.LockHandle) -> None:
         self.handle = handle
         self.held = handle.acquire()
+        self.was_deferred = False
         self._timer: asyncio.TimerHandle | None = None
         self._has_timed_out = False
 
@@ -65,7 +76,9 @@ class Lock:
         blocking: bool,
         blocking_timeout: Duration | None,
         thread_local: bool,
+        until_commit: bool | None = None,
     ) -> None:
+        self._until_commit = until_commit
         self._client = client
         self.name = name
         self.timeout = seconds_of("timeout", timeout) if timeout else None
@@ -75,6 +88,11 @@ class Lock:
         self.blocking_timeout = blocking_timeout
         self._local: Any = threading.local() if thread_local else SimpleNamespace()
 
+    if not TYPE_CHECKING:  # A type checker would accept any attribute.
+
+        def __getattr__(self, name: str) -> Any:
+            return missing_attribute(self, name, LOCK_ATTRIBUTES)
+
     def __enter__(self) -> Lock:
         if not self.acquire():
             raise LockError(f"Unable to acquire lock {self.name!r} within the time specified")
@@ -83,6 +101,7 @@ class Lock:
     def __exit__(self, *error: object) -> None:
         self.release()
 
+    @raises_outage
     def acquire(
         self,
         sleep: float | None = None,
@@ -99,17 +118,58 @@ class Lock:
         if wait is not None:
             wait = max(0.0, seconds_of("blocking_timeout", wait))
         try:
-            hold = self._local.hold = _Hold(self._client.lock(self.name, wait=wait))
+            hold = self._resume() or _Hold(self._client.lock(self.name, wait=wait))
         except sync.LockTimeout:
             return False
+        self._local.hold = hold
         if self.timeout:
             self._client._loop.spawn(partial(hold.set_timeout, self.timeout))
         return True
 
+    def _resume(self) -> _Hold | None:
+        """Take over this thread's deferred release, for which a new acquire would wait for ever."""
+        release = transactions.cancel((self._client, self.name))
+        if release is None:
+            return None
+        hold: _Hold = release.args[0]
+        self._client._loop.run(hold.cancel_timeout())
+        if hold.is_safe:
+            return hold
+        release()
+        return None
+
+    @raises_outage
     def release(self) -> None:
         """Release the lock. Raise LockNotOwnedError if it has timed out or was lost."""
         hold = self._hold("release")
         self._local.hold = None
+        until_commit = hold.was_deferred or self._until_commit
+        if hold.is_safe and (connections := transactions.open_transactions()):
+            if until_commit:
+                hold.was_deferred = True
+                release = partial(self._release_after_transaction, hold)
+                transactions.defer((self._client, self.name), release, connections)
+                return
+            if until_commit is None:
+                warn_once(
+                    "releases a cache lock inside a transaction on the database "
+                    f"{connections[0].alias!r}, so the next holder can read the old rows. Take the "
+                    f'lock outside the transaction, or add "{LOCK_UNTIL_COMMIT}": True to the '
+                    "cache's OPTIONS"
+                )
+        self._release(hold)
+
+    def _release_after_transaction(self, hold: _Hold) -> None:
+        """Release without raising, because an exception would make the commit look failed."""
+        try:
+            with suppress(sync.DssError):  # The client frees the lock in the background.
+                self._release(hold)
+        except LockNotOwnedError:
+            _log.warning(
+                "lock %r timed out or was lost before its transaction ended", redact(self.name)
+            )
+
+    def _release(self, hold: _Hold) -> None:
         was_safe = hold.is_safe
         if self.timeout and was_safe:
             self._client._loop.spawn(hold.cancel_timeout)
@@ -134,6 +194,7 @@ class Lock:
         """Restart the timeout."""
         return self.extend(self.timeout or 0, replace_ttl=True)
 
+    @raises_outage
     def locked(self) -> bool:
         """Return True if any client holds the lock."""
         return self._client.election(self.name).leader() is not None

@@ -4,6 +4,9 @@ Integers are stored as plain numbers, so that the nodes can increment them. Othe
 pickled, as in Django's own backends. Unpickling can run code, so each pickle is signed with
 Django's SECRET_KEY and verified first: write access to the cache is not enough to forge one. This
 is the only place where DSS unpickles data from the network.
+
+The options SERIALIZER and COMPRESSOR change the format. The signature then covers the names of
+their classes, so a process with other options sees a miss instead of data that it cannot parse.
 """
 
 from __future__ import annotations
@@ -12,11 +15,17 @@ import hmac
 import logging
 import pickle
 import re
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Final
 
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.utils.crypto import salted_hmac
+from django.utils.encoding import force_bytes
+from django.utils.module_loading import import_string
+
+from dss.django.options import is_supported
 
 _SALT: Final = "dss.django.DssCache"
 _SIGNATURE_BYTES: Final = 32
@@ -24,6 +33,10 @@ _SECRETS_MAX: Final = 8
 """How many of SECRET_KEY and its fallbacks keep their derived signing key in memory."""
 _COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
 """Matches the text form in which a node returns a counter."""
+_DEFAULT_CLASSES: Final = (
+    "django_redis.serializers.pickle.PickleSerializer",
+    "django_redis.compressors.identity.IdentityCompressor",
+)
 MISSING: Final = object()
 _log = logging.getLogger("dss.django")
 
@@ -33,38 +46,78 @@ def is_counter(value: Any) -> bool:
     return type(value) is int and abs(value) < 2**63
 
 
-def encode(key: str, value: Any) -> int | bytes:
-    if is_counter(value):
-        return value  # type: ignore[no-any-return]
-    data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
-    return _signature(settings.SECRET_KEY, key, data) + data
+class Codec:
+    """Encodes and decodes values in the format that a cache's OPTIONS select."""
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        self._serializer = _plugin(options, "SERIALIZER") or _plugin(options, "serializer")
+        self._compressor = _plugin(options, "COMPRESSOR")
+        self._format = "".join(
+            f"{type(each).__module__}.{getattr(each, '__name__', type(each).__name__)}\0"
+            for each in (self._serializer, self._compressor)
+            if each
+        )
+
+    def encode(self, key: str, value: Any) -> int | bytes:
+        if is_counter(value):
+            return value  # type: ignore[no-any-return]
+        if self._serializer:
+            data: bytes = force_bytes(self._serializer.dumps(value))
+        else:
+            data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+        if self._compressor:  # It may return short data unchanged, which the first byte records.
+            compressed = self._compressor.compress(data)
+            data = bytes([compressed != data]) + compressed
+        return _signature(settings.SECRET_KEY, self._format + key, data) + data
+
+    def decode(self, key: str, raw: Any, secret: str | bytes = "") -> Any:
+        """Decode a cached value, or return MISSING if it must be treated as a miss.
+
+        That is the case if its signature is wrong, or if the pickled class cannot be imported. A
+        caller with many values passes SECRET_KEY as `secret`, because reading a setting is slow.
+        """
+        if not isinstance(raw, bytes):
+            if isinstance(raw, str) and _COUNTER.fullmatch(raw):
+                raw = int(raw)
+            if raw is MISSING or is_counter(raw):
+                return raw
+            raw = b""
+        key = self._format + key
+        signature, data = raw[:_SIGNATURE_BYTES], raw[_SIGNATURE_BYTES:]
+        expected = _signature(secret or settings.SECRET_KEY, key, data)
+        if not hmac.compare_digest(signature, expected) and not any(
+            hmac.compare_digest(signature, _signature(each, key, data))
+            for each in settings.SECRET_KEY_FALLBACKS
+        ):
+            _log.warning(
+                "a value that was not signed with this SECRET_KEY, or has another format, counts "
+                "as missing"
+            )
+            return MISSING
+        if self._compressor:
+            data = self._compressor.decompress(data[1:]) if data[0] else data[1:]
+        try:
+            return (self._serializer or pickle).loads(data)
+        except (AttributeError, ImportError) as error:
+            _log.warning("a value of a class that cannot be imported counts as missing: %s", error)
+            return MISSING
 
 
-def decode(key: str, raw: Any, secret: str | bytes = "") -> Any:
-    """Decode a cached value, or return MISSING if it must be treated as a miss.
-
-    That is the case if its signature is wrong, or if the pickled class cannot be imported. A caller
-    with many values passes SECRET_KEY as `secret`, because reading a setting is slow.
-    """
-    if not isinstance(raw, bytes):
-        if isinstance(raw, str) and _COUNTER.fullmatch(raw):
-            raw = int(raw)
-        if raw is MISSING or is_counter(raw):
-            return raw
-        raw = b""
-    signature, data = raw[:_SIGNATURE_BYTES], raw[_SIGNATURE_BYTES:]
-    expected = _signature(secret or settings.SECRET_KEY, key, data)
-    if not hmac.compare_digest(signature, expected) and not any(
-        hmac.compare_digest(signature, _signature(each, key, data))
-        for each in settings.SECRET_KEY_FALLBACKS
-    ):
-        _log.warning("a value that was not signed with this SECRET_KEY counts as missing")
-        return MISSING
+def _plugin(options: Mapping[str, Any], name: str) -> Any:
+    """Create the serializer or compressor of an option, or return None for the default."""
+    given = options.get(name)
+    if not given or given in _DEFAULT_CLASSES or not is_supported(name, given):
+        return None
     try:
-        return pickle.loads(data)  # noqa: S301 (signed by this project)
-    except (AttributeError, ImportError) as error:
-        _log.warning("a value of a class that cannot be imported counts as missing: %s", error)
-        return MISSING
+        factory = import_string(given) if isinstance(given, str) else given
+    except ImportError as error:
+        raise ImproperlyConfigured(
+            f"CACHES: the class in the option {name} cannot be imported ({error}). Install its "
+            "package, or remove the option"
+        ) from None
+    if name == "serializer":  # Django's RedisCache also accepts an instance.
+        return factory() if callable(factory) else factory
+    return factory(options=options)
 
 
 def _signature(secret: str | bytes, key: str, data: bytes) -> bytes:

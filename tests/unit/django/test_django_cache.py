@@ -28,6 +28,7 @@ from django.test import override_settings
 from django.utils.crypto import salted_hmac
 
 from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
+from dss.base.limits import CHUNKED_VALUE_BYTES_MAX
 from dss.client import sync
 from dss.client.cache import cache as caches
 from dss.client.cache import requests
@@ -64,7 +65,7 @@ def test_near_cache__reads_in_process_and_is_never_stale(tmp_path: Path) -> None
         cache = DssCache(url, {"OPTIONS": {"near": "1 MB"}})
         other = DssCache(url, {})
         try:
-            near = cache._cache._inner.near
+            near = cache._dss_client.cache._inner.near
             assert near is not None
             other.set("k", [1])
             until_s = time.monotonic() + 30
@@ -195,7 +196,7 @@ def test_secret_key_changes__fallback_keys_are_still_accepted(tmp_path: Path) ->
 def test_value_is_too_large__the_old_value_is_deleted(tmp_path: Path) -> None:
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         cache.set("k", "old")
-        assert cache.set_many({"k": "x" * 2_000_000, "l": 1}) == ["k"]
+        assert cache.set_many({"k": bytes(CHUNKED_VALUE_BYTES_MAX), "l": 1}) == ["k"]
         assert cache.get_many(["k", "l"]) == {"l": 1}
 
     run_with_backend(tmp_path, scenario)
@@ -254,11 +255,6 @@ def test_key_prefix_is_too_long__is_refused() -> None:
     with pytest.raises(ImproperlyConfigured, match=r"KEY_PREFIX is too long.*may have 120"):
         DssCache("", {"KEY_PREFIX": "x" * 121})
     assert DssCache("", {"KEY_PREFIX": "x" * 120}).key_prefix
-
-
-def test_unknown_option__is_named_in_the_error() -> None:
-    with pytest.raises(ImproperlyConfigured, match="no option 'time'; it has: token"):
-        DssCache("", {"OPTIONS": {"time": 5, "MAX_ENTRIES": 30}})
 
 
 @pytest.fixture(params=["current nodes", "older nodes"])
@@ -500,12 +496,6 @@ def test_system_checks__report_the_settings_that_would_fail_at_first_use(tmp_pat
     assert "(dss.W005) The cache 'missing' is not a DssCache" in output
     assert "identified 5 issues" in output
     assert "secret" not in output
-
-
-def test_leftover_options_of_django_redis__are_all_named_with_the_replacement():
-    options = {"CLIENT_CLASS": "a.Client", "IGNORE_EXCEPTIONS": True}
-    with pytest.raises(ImproperlyConfigured, match=r"CLASS' or 'IGNORE.*\"on_error\": \"miss\""):
-        DssCache("", {"OPTIONS": options})
 
 
 def test_outage__reveals_neither_the_secret_key_nor_a_session_id() -> None:

@@ -1,4 +1,4 @@
-"""Stores the integrations' messages and results that exceed the size limit of the nodes.
+"""Stores the integrations' messages, results and cached values that exceed the nodes' size limit.
 
 This is the claim-check pattern. The data is split into chunks, which are cache values with the keys
 `OWNER/ID/0`, `OWNER/ID/1` and so on. A short reference then takes the place of the data. The chunks
@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Final
 
 from dss.base.errors import DssError, TooLarge
-from dss.base.limits import CACHE_TTL_MS_MAX, KIB, LARGE_VALUE_BYTES_MAX
+from dss.base.limits import CACHE_TTL_MS_MAX, CHUNKED_VALUE_BYTES_MAX, KIB, LARGE_VALUE_BYTES_MAX
 from dss.client.cache.cache import Cache
 from dss.client.cache.values import fitting_key
 
@@ -33,17 +33,24 @@ def is_reference(value: object) -> bool:
     return isinstance(value, bytes) and _REFERENCE.match(value) is not None
 
 
-async def store(cache: Cache, owner: str, data: bytes, ttl_s: float | None) -> bytes:
-    """Write the chunks of `data`, and return its reference."""
-    if len(data) > LARGE_VALUE_BYTES_MAX:
+def new_reference(data: bytes, bytes_max: int = LARGE_VALUE_BYTES_MAX) -> bytes:
+    """Return a unique reference for `data`, or raise TooLarge."""
+    if len(data) > bytes_max:
         raise TooLarge(
-            f"the data has {len(data):,} bytes, and DSS stores at most {LARGE_VALUE_BYTES_MAX:,}. "
+            f"the data has {len(data):,} bytes, and DSS stores at most {bytes_max:,}. "
             "Compress it, or store it elsewhere and pass a reference",
-            limit=LARGE_VALUE_BYTES_MAX,
+            limit=bytes_max,
         )
-    reference = b"\0dss-large %b %d\n" % (os.urandom(16).hex().encode(), len(data))
+    return b"\0dss-large %b %d\n" % (os.urandom(16).hex().encode(), len(data))
+
+
+async def store(
+    cache: Cache, owner: str, data: bytes, ttl_s: float | None, reference: bytes = b""
+) -> bytes:
+    """Write the chunks of `data`, and return its reference, which by default is a new one."""
+    reference = reference or new_reference(data)
     try:
-        for start, key in _keys(owner, reference).items():
+        for start, key in chunk_keys(owner, reference).items():
             await cache.set(key, data[start : start + CHUNK_BYTES], ttl=_with_margin(ttl_s))
     except DssError:
         await discard(cache, owner, reference)
@@ -54,7 +61,7 @@ async def store(cache: Cache, owner: str, data: bytes, ttl_s: float | None) -> b
 async def load(cache: Cache, owner: str, reference: bytes) -> bytes | None:
     """Return the data of a reference, or None if a chunk is missing."""
     chunks = []
-    for key in _keys(owner, reference).values():
+    for key in chunk_keys(owner, reference).values():
         entry = await cache.entry(key)
         if entry is None or not isinstance(entry.value, bytes):
             return None
@@ -64,20 +71,20 @@ async def load(cache: Cache, owner: str, reference: bytes) -> bytes | None:
 
 async def touch(cache: Cache, owner: str, reference: bytes, ttl_s: float | None) -> None:
     """Set a new TTL on the chunks of a reference."""
-    for key in _keys(owner, reference).values():
+    for key in chunk_keys(owner, reference).values():
         await cache.touch(key, _with_margin(ttl_s))
 
 
 async def discard(cache: Cache, owner: str, reference: bytes) -> None:
     """Delete the chunks of a reference. If that fails, leave them to expire."""
     with suppress(DssError):
-        await cache.delete_many(_keys(owner, reference).values())
+        await cache.delete_many(chunk_keys(owner, reference).values())
 
 
-def _keys(owner: str, reference: bytes) -> dict[int, str]:
+def chunk_keys(owner: str, reference: bytes) -> dict[int, str]:
     """Return the key of each chunk, by its offset in the data."""
     found = _REFERENCE.match(reference)
-    if found is None or int(found[2]) > LARGE_VALUE_BYTES_MAX:
+    if found is None or int(found[2]) > CHUNKED_VALUE_BYTES_MAX:
         return {}
     starts = enumerate(range(0, int(found[2]), CHUNK_BYTES))
     return {start: fitting_key(f"{owner}/{found[1].decode()}/{n}") for n, start in starts}
