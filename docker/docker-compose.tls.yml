@@ -97,7 +97,7 @@ services:
     healthcheck:
       test:
         - CMD-SHELL
-        - REDISCLI_AUTH="$$REDIS_PASSWORD" redis-cli --tls --insecure ping | grep -q PONG
+        - REDISCLI_AUTH="$$REDIS_PASSWORD" exec redis-cli --tls --insecure -e ping
     volumes:
       - type: bind
         source: ${TLS_DIR:-../certs}/redis

@@ -27,7 +27,9 @@ x-node: &node
   healthcheck:
     test: [CMD, python, -I, -S, /opt/dss/healthcheck.py, "8000"]
     interval: 5s
-    timeout: 4s
+    # The check ends by itself if the node does not respond. With a short
+    # timeout, Docker would start new checks on a starved machine before the old ones have exited.
+    timeout: 30s
     retries: 6
     start_period: 30s
 
@@ -165,9 +167,9 @@ services:
     cpus: 1.0
     pids_limit: 64
     healthcheck:
-      test: [CMD-SHELL, 'REDISCLI_AUTH="$$REDIS_PASSWORD" redis-cli ping | grep -q PONG']
+      test: [CMD-SHELL, 'REDISCLI_AUTH="$$REDIS_PASSWORD" exec redis-cli -e ping']
       interval: 5s
-      timeout: 4s
+      timeout: 30s
       retries: 6
       start_period: 10s
 
@@ -206,7 +208,7 @@ services:
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:9090/-/ready"]
       interval: 5s
-      timeout: 4s
+      timeout: 30s
       retries: 6
       start_period: 20s
 
@@ -240,7 +242,7 @@ services:
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:3000/api/health"]
       interval: 5s
-      timeout: 4s
+      timeout: 30s
       retries: 12
       start_period: 30s
 

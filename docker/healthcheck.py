@@ -1,11 +1,12 @@
-"""The containers' health check: 0 when this node answers /readyz with 200.
+"""The containers' health check: 0 when this node responses /readyz with 200.
 
-It imports as little as possible, because it runs every few seconds in eight containers.
+It runs every few seconds in eight containers, and imports would be most of its cost. It therefore
+uses `_socket` instead of `socket`, and passes the host as bytes, which needs no IDNA codec.
 Run with `python -I -S healthcheck.py [PORT]`.
 """
 
+import _socket
 import os
-import socket
 import sys
 
 
@@ -25,8 +26,11 @@ def target() -> tuple[str, int, bool]:
     return "127.0.0.1", int(sys.argv[1]) if len(sys.argv) > 1 else 8000, uses_tls
 
 
-def connect(host: str, port: int, uses_tls: bool) -> socket.socket:
-    plain = socket.create_connection((host, port), timeout=3)
+def connect(host: str, port: int, uses_tls: bool) -> _socket.socket:
+    family, *_, address = min(_socket.getaddrinfo(host.encode(), port))  # IPv4 sorts first
+    plain = _socket.socket(family)
+    plain.settimeout(3)
+    plain.connect(address)
     if not uses_tls:
         return plain
     import ssl
@@ -35,18 +39,18 @@ def connect(host: str, port: int, uses_tls: bool) -> socket.socket:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    return context.wrap_socket(plain)
+    return context.wrap_socket(plain)  # type: ignore[arg-type]
 
 
 try:
-    with connect(*target()) as connection:
-        connection.sendall(b"GET /readyz HTTP/1.0\r\nHost: localhost\r\n\r\n")
-        answer = b""
-        while chunk := connection.recv(4096):
-            answer += chunk
+    connection = connect(*target())
+    connection.sendall(b"GET /readyz HTTP/1.0\r\nHost: localhost\r\n\r\n")
+    response = b""
+    while chunk := connection.recv(4096):
+        response += chunk
 except OSError as error:
     sys.exit(f"/readyz: {error}")
-status = answer.split(b"\r\n", 1)[0].split()
+status = response.split(b"\r\n", 1)[0].split()
 if len(status) < 2 or status[1] != b"200":
-    body = answer.rpartition(b"\r\n\r\n")[2]
+    body = response.rpartition(b"\r\n\r\n")[2]
     sys.exit(f"/readyz: {body.decode(errors='replace')[:300]}")

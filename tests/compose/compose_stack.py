@@ -27,9 +27,11 @@ def report_progress(text: str) -> None:
     print(f"compose: {text}", flush=True)
 
 
-def run_command(*command: str, timeout: float = 120.0) -> subprocess.CompletedProcess[str]:
+def run_command(
+    *command: str, timeout: float = 120.0, cwd: Path = ROOT
+) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        command, cwd=ROOT, capture_output=True, text=True, timeout=timeout, check=False
+        command, cwd=cwd, capture_output=True, text=True, timeout=timeout, check=False
     )
 
 
@@ -121,6 +123,11 @@ class Stack:
             *["-f", str(COMPOSE_FILE.with_suffix(".tls.yml"))] * self.tls,
             *args, timeout=timeout,
         )  # fmt: skip
+
+    def from_root(self, *args: str) -> subprocess.CompletedProcess[str]:
+        """Run Compose without `-f`, so that it uses the root's compose.yaml."""
+        options = ("-p", self.project, "--env-file", str(self.env_file))
+        return run_command("docker", "compose", *options, *args)
 
     def run_checked(self, *args: str, timeout: float = 120.0) -> str:
         result = self.compose(*args, timeout=timeout)

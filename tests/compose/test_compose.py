@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +22,7 @@ from cluster_process import dss
 from compose_stack import (
     BUILD_S,
     COMPOSE_FILE,
+    ROOT,
     Stack,
     docker_problem,
     image_available,
@@ -92,6 +94,28 @@ def stack(built: Stack) -> Iterator[Stack]:
 def test_compose_file__accepted_and_has_eleven_services(built: Stack) -> None:
     assert sorted(built.run_checked("config", "--services").split()) == sorted(services())
     assert len(services()) == 11
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("has_env_file", [True, False])
+def test_no_options__give_the_same_project_as_the_explicit_files(
+    tmp_path: Path, has_env_file: bool
+) -> None:
+    shutil.copytree(ROOT / "docker", tmp_path / "docker")
+    shutil.copy(ROOT / "compose.yaml", tmp_path)
+    explicit = ["-f", "docker/docker-compose.yml"]
+    if has_env_file:
+        Stack("dss", tmp_path / ".env").write_env(GRAFANA_ADMIN_PASSWORD="a$$b")
+        explicit += ["--env-file", ".env"]
+
+    def project(*options: str) -> list[object]:
+        result = run_command("docker", "compose", *options, "config", "--format=json", cwd=tmp_path)
+        assert result.returncode == 0, result.stderr
+        assert (MISSING_SETTINGS in result.stdout) != has_env_file
+        found = json.loads(result.stdout)
+        return [found[part] for part in ("name", "services", "volumes", "networks")]
+
+    assert project() == project(*explicit)
 
 
 @pytest.fixture
@@ -209,6 +233,15 @@ def test_running_stack_without_env_file__is_listed_and_up_changes_nothing(stack:
     assert set(stack.leftovers("container")) == containers
     assert stack.without_env_file("ps").stdout.count("(healthy)") == len(stack.names)
     assert "lock-1" in stack.without_env_file("logs").stdout
+
+
+@pytest.mark.smoke
+def test_running_stack_from_the_root__is_listed_and_up_keeps_its_containers(stack: Stack) -> None:
+    containers = set(stack.leftovers("container"))
+    result = stack.from_root("up", "-d", *stack.names)
+    assert result.returncode == 0, result.stderr
+    assert set(stack.leftovers("container")) == containers
+    assert stack.from_root("ps").stdout.count("(healthy)") == len(stack.names)
 
 
 @pytest.mark.smoke
@@ -348,7 +381,7 @@ def test_down__leaves_nothing_running_and_up_again_finds_the_data(stack: Stack) 
     received = http("POST", f"{QUEUE[2]}/v1/queues/e2e/receive", {"max": 1, "wait_ms": 20_000})
     assert [message["body"] for message in received.json["messages"]] == ["kept"], received.body
     assert http("GET", f"{CACHE[1]}/v1/cache/e2e-price").body == b"42"
-    stack.down(volumes=True)
+    assert stack.from_root("down", "-v").returncode == 0
     for kind in ("container", "network", "volume"):
         assert stack.leftovers(kind) == [], kind
     running = run_command("docker", "ps", "--format", "{{.Names}}").stdout.split()

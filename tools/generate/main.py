@@ -29,6 +29,7 @@ from tools.generate.render_compose import (
     TLS_MOUNT,
     render_compose,
     render_compose_guard,
+    render_compose_root,
     render_compose_tls,
 )
 from tools.generate.render_env import render_configuration_page, render_env
@@ -45,6 +46,7 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
     return (
         {
             ".env.example": render_env(cluster),
+            "compose.yaml": render_compose_root(cluster),
             "docker/docker-compose.yml": render_compose(cluster),
             f"docker/{GUARD_FILE}": render_compose_guard(),
             "docker/prometheus/prometheus.yml": render_prometheus(cluster),

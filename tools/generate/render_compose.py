@@ -74,7 +74,9 @@ x-node: &node
   healthcheck:
     test: [CMD, python, -I, -S, /opt/dss/healthcheck.py, "{port}"]
     interval: 5s
-    timeout: 4s
+    # The check ends by itself if the node does not respond. With a short
+    # timeout, Docker would start new checks on a starved machine before the old ones have exited.
+    timeout: 30s
     retries: 6
     start_period: 30s
 
@@ -127,9 +129,9 @@ _SUPPORT: Final = """\
     cpus: 1.0
     pids_limit: 64
     healthcheck:
-      test: [CMD-SHELL, 'REDISCLI_AUTH="$$REDIS_PASSWORD" redis-cli ping | grep -q PONG']
+      test: [CMD-SHELL, 'REDISCLI_AUTH="$$REDIS_PASSWORD" exec redis-cli -e ping']
       interval: 5s
-      timeout: 4s
+      timeout: 30s
       retries: 6
       start_period: 10s
 
@@ -166,7 +168,7 @@ _SUPPORT: Final = """\
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:{prometheus_port}/-/ready"]
       interval: 5s
-      timeout: 4s
+      timeout: 30s
       retries: 6
       start_period: 20s
 
@@ -200,7 +202,7 @@ _SUPPORT: Final = """\
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:{grafana_port}/api/health"]
       interval: 5s
-      timeout: 4s
+      timeout: 30s
       retries: 12
       start_period: 30s
 """
@@ -235,7 +237,7 @@ services:
     healthcheck:
       test:
         - CMD-SHELL
-        - REDISCLI_AUTH="$$REDIS_PASSWORD" redis-cli --tls --insecure ping | grep -q PONG
+        - REDISCLI_AUTH="$$REDIS_PASSWORD" exec redis-cli --tls --insecure -e ping
 {redis_volume}
   prometheus:
     command:
@@ -277,6 +279,15 @@ def render_compose_tls(cluster: DSSCluster) -> str:
         redis_volume=volume("redis"),
         prometheus_storage=_PROMETHEUS_STORAGE,
         prometheus_volume=volume("prometheus"),
+    )
+
+
+def render_compose_root(cluster: DSSCluster) -> str:
+    """Return the file that lets `docker compose` find the stack and `.env` without options."""
+    return (
+        f"{HEADER}# Start: cp .env.example .env && docker compose up --build -d\n"
+        "# Before Compose 2.20, pass -f docker/docker-compose.yml --env-file .env instead.\n"
+        f"name: {cluster.name}\ninclude: [docker/docker-compose.yml]\n"
     )
 
 

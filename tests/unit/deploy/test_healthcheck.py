@@ -13,8 +13,8 @@ import pytest
 SCRIPT = Path(__file__).parents[3] / "docker/healthcheck.py"
 
 
-def check(port: int) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-I", "-S", str(SCRIPT), str(port)]
+def check(port: int, *options: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-I", "-S", *options, str(SCRIPT), str(port)]
     return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
 
@@ -52,3 +52,11 @@ def test_connection_refused__unhealthy_with_the_reason() -> None:
     result = check(port)
     assert result.returncode == 1
     assert "refused" in result.stderr
+
+
+def test_check_without_tls__imports_no_costly_module() -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        printed = set(check(unused.getsockname()[1], "-X", "importtime").stderr.split())
+    assert "_socket" in printed
+    assert not printed & {"enum", "collections", "re", "ssl", "encodings.idna"}

@@ -147,7 +147,7 @@ def test_probes__match_the_compose_healthchecks(service: str) -> None:
         assert ready["httpGet"] == {"path": "/readyz", "port": "http"}
         assert container(service)["livenessProbe"]["httpGet"]["path"] == "/healthz"
     elif service == "redis":
-        assert "redis-cli ping | grep -q PONG" in test
+        assert test.endswith("exec redis-cli -e ping")
         assert "redis-cli ping | grep -q PONG" in ready["exec"]["command"][-1]
     else:
         path = ready["httpGet"]["path"]
