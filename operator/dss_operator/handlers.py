@@ -11,6 +11,7 @@ import dataclasses
 import itertools
 import logging
 import os
+import ssl
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -32,6 +33,19 @@ class _RetryDelays:
 
     def __iter__(self) -> Iterator[float]:
         return map(RETRY_BACKOFF.delay_s, itertools.count())
+
+
+class _Connection(kopf.ConnectionInfo):
+    """Verifies the API server's certificate as kubectl does.
+
+    From Python 3.13, the default context also demands X.509 extensions, such as key identifiers,
+    that the CAs of older Kubernetes clusters lack.
+    """
+
+    def as_ssl_context(self) -> ssl.SSLContext:
+        context = super().as_ssl_context()
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
 
 
 class _Process:
@@ -69,10 +83,11 @@ def login(**kwargs: Any) -> kopf.ConnectionInfo | None:
     kopf's login through the `kubernetes` package is avoided, because importing the synchronous
     client would double the process's memory.
     """
-    info = kopf.login_with_service_account(**kwargs)
-    if info is None:
-        return kopf.login_with_kubeconfig(**kwargs)
-    return dataclasses.replace(info, server=api_address(os.environ) or info.server)
+    if info := kopf.login_with_service_account(**kwargs):
+        info = dataclasses.replace(info, server=api_address(os.environ) or info.server)
+    else:
+        info = kopf.login_with_kubeconfig(**kwargs)
+    return _Connection(**dataclasses.asdict(info)) if info else None
 
 
 def api_address(environ: Mapping[str, str]) -> str:

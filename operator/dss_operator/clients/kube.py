@@ -151,6 +151,7 @@ async def connect() -> ClientTransport:
             config_file=os.environ.get("KUBECONFIG"), client_configuration=configuration
         )
     configuration.connection_pool_maxsize = 8
+    configuration.disable_strict_ssl_verification = True  # see `handlers._Connection`
     return ClientTransport(ApiClient(configuration))
 
 

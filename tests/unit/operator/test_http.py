@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -311,3 +312,24 @@ def test_login_in_a_pod__needs_no_dns_lookup(
     found = handlers.login()
     assert found is not None
     assert (found.server, found.token, found.ca_path) == (address, "t", "/ca")
+
+
+def test_strict_default_of_newer_pythons__both_clients_verify_as_kubectl_does(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    contexts = []
+
+    def strict_context(**_: Any) -> ssl.SSLContext:
+        contexts.append(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        contexts[-1].verify_flags |= ssl.VERIFY_X509_STRICT
+        return contexts[-1]
+
+    async def scenario() -> None:
+        async with _kmock(tmp_path, monkeypatch):
+            monkeypatch.setattr(ssl, "create_default_context", strict_context)
+            await (await connect()).close()
+            handlers.login(settings=kopf.OperatorSettings()).as_ssl_context()
+
+    run(scenario())
+    found = [(each.check_hostname, each.verify_flags & ssl.VERIFY_X509_STRICT) for each in contexts]
+    assert found == [(True, 0)] * 2
