@@ -45,6 +45,7 @@ nav:
   - Overview: README.md
   - Getting started:
       - start/tutorial.md
+      - start/kubernetes.md
       - start/concepts.md
       - start/installation.md
   - Developing applications:
