@@ -52,6 +52,7 @@ rules:
   verbs:
   - list
   - patch
+  - watch
 - apiGroups:
   - dss.io
   resources:

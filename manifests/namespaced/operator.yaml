@@ -53,6 +53,7 @@ rules:
   verbs:
   - list
   - patch
+  - watch
 - apiGroups:
   - dss.io
   resources:

@@ -42,7 +42,7 @@ PLURALS = {
 }  # fmt: skip
 REVISION = "controller-revision-hash"
 ITEM_KEYS = ("name", "mountPath", "uid", "topologyKey")
-READS = ("get", "list")
+READS = ("get", "list", "watch")
 
 
 class Killed(BaseException):
@@ -144,7 +144,7 @@ class FakeApi:
     def remove(self, plural: str, name: str, namespace: str = "ns") -> None:
         """Delete an object and its dependents, like `kubectl delete`."""
         gone = self.objects.pop((plural, namespace, name))
-        self.version += 1
+        self._bump(gone)
         self.log.append((self.version, "DELETED", plural, gone))
         self.owners.pop((plural, namespace, name), None)
         self.collect(gone["metadata"]["uid"])
@@ -296,7 +296,7 @@ class FakeApi:
         name = named[0] if named else ""
         sub = named[1] if len(named) > 1 else ""
         words = {"POST": "create", "PUT": "update", "PATCH": "patch", "DELETE": "delete"}
-        verb = words.get(method) or ("get" if name else "list")
+        verb = words.get(method) or ("get" if name else "watch" if "watch=" in query else "list")
         call = Call(verb, plural, name, sub, dict(parse_qsl(query)))
         call.query["namespace"] = namespace
         return call
@@ -304,6 +304,8 @@ class FakeApi:
     def _respond(self, call: Call, headers: dict[str, str], body: Object | None) -> Response:
         try:
             self._authorise(call, headers)
+            if call.verb == "watch":
+                return Response(200, {}, self._past_events(call))
             created, result = self._serve(call, headers, _copy(body or {}))
         except Refusal as refusal:
             return Response(refusal.status, {}, encode(refusal.body))
@@ -348,6 +350,13 @@ class FakeApi:
         if call.verb == "update":
             return False, self._store(key, body, manager, live)
         return False, self._store(key, _merge_patch(_copy(live), body), manager, live)
+
+    def _past_events(self, call: Call) -> bytes:
+        return b"\n".join(
+            encode({"type": word, "object": obj})
+            for version, word, plural, obj in self.log
+            if plural == call.plural and version > int(call.query["resourceVersion"])
+        )
 
     def _list(self, call: Call) -> Object:
         of_kind = [each for each in self.objects.items() if each[0][0] == call.plural]

@@ -69,6 +69,9 @@ class ResourcesLab(ChangesLab):
         self.controller = ResourceController(self.deps(), {(NS, "demo"): cluster})
         return cluster
 
+    def restart_with(self, **settings):
+        self.process(msgspec.structs.replace(self.settings, **settings))
+
     async def poll(self):
         await self.controller.poll()
         for task in self.controller.tasks:

@@ -34,6 +34,7 @@
   verbs:
   - list
   - patch
+  - watch
 - apiGroups:
   - dss.io
   resources:

@@ -36,6 +36,8 @@ LIST_LIMIT: Final = 500
 """The page size of a LIST, which bounds the memory that one response needs."""
 LIST_PAGES_MAX: Final = 50
 """The most pages of one LIST, so that a server that always promises more cannot hold the caller."""
+REPLAY_S: Final = 2
+"""How long a watch for past events lasts. The API server sends them at once."""
 APPLY: Final = "application/apply-patch+yaml"
 MERGE: Final = "application/merge-patch+json"
 EXIT_KILLED: Final = 137
@@ -197,7 +199,7 @@ class Kube:
                 return None
             raise
 
-    async def list(
+    async def list_with_version(
         self,
         api: Api,
         namespace: str,
@@ -206,8 +208,8 @@ class Kube:
         name: str = "",
         fields: str = "",
         convert: Callable[[Object], Object | None] = lambda item: item,
-    ) -> list[Object]:
-        """Return the items of all pages, with `apiVersion` and `kind` filled in.
+    ) -> tuple[list[Object], str]:
+        """Return the items of all pages, with `apiVersion` and `kind`, and the list's version.
 
         `convert` reduces each item as its page arrives, or drops it by returning None.
         """
@@ -222,11 +224,25 @@ class Kube:
             for item in page.get("items") or []:
                 if kept := convert({"apiVersion": api.api_version, "kind": api.kind, **item}):
                     items.append(kept)
-            token = (page.get("metadata") or {}).get("continue")
-            if not token:
-                return items
+            meta = page.get("metadata") or {}
+            if not (token := meta.get("continue")):
+                return items, meta.get("resourceVersion", "")
             query["continue"] = token
         raise ApiError(0, "Malformed", f"the list of {api.plural} exceeds {LIST_PAGES_MAX} pages")
+
+    async def list(self, api: Api, namespace: str, **options: Any) -> list[Object]:
+        """Return only the items of `list_with_version`."""
+        return (await self.list_with_version(api, namespace, **options))[0]
+
+    async def deleted_since(self, api: Api, namespace: str, version: str) -> dict[str, Object]:
+        """Return the final state of each object that was deleted after a list, by UID.
+
+        The result is empty if the API server no longer has the events since that `version`.
+        """
+        query = {"watch": "true", "resourceVersion": version, "timeoutSeconds": str(REPLAY_S)}
+        events = (await self.request("watch", api, api.path(namespace), query=query))["items"]
+        deleted = (event["object"] for event in events if event.get("type") == "DELETED")
+        return {obj["metadata"]["uid"]: obj for obj in deleted}
 
     async def crd_installed(self) -> bool:
         """Return True if the DSSCluster CRD is installed and visible in API discovery.
@@ -396,6 +412,7 @@ class Kube:
 _METHODS: Final = {
     "get": "GET",
     "list": "GET",
+    "watch": "GET",
     "create": "POST",
     "update": "PUT",
     "patch": "PATCH",
@@ -411,6 +428,8 @@ def _parsed(verb: str, url: str, response: Response) -> Object:
     """
     call = f"{_METHODS[verb]} {url.partition('?')[0]}"
     try:
+        if verb == "watch" and response.status < 400:
+            return {"items": list(map(json.loads, response.body.splitlines()))}
         body = json.loads(response.body) if response.body else {}
     except (ValueError, RecursionError):
         body = {}

@@ -47,6 +47,8 @@ class Item:
         self.namespace: str = self.meta["namespace"]
         self.uid: str = self.meta["uid"]
         self.is_deleting = bool(self.meta.get("deletionTimestamp"))
+        self.is_tombstone = False
+        """True if the resource no longer exists, but its deletion has yet to be handled."""
         self.cluster = (self._spec.get("clusterNamespace") or self.namespace, self._spec["cluster"])
         self._stored: Object = obj.get("status") or {}
         self.status = dict(self._stored)
@@ -54,6 +56,12 @@ class Item:
 
     def __str__(self) -> str:
         return f"{self.api.kind} {self.namespace}/{self.name}"
+
+    @property
+    def can_have_finalizer(self) -> bool:
+        """False if deleting the resource's namespace would delete the operator's pod or Role."""
+        settings = self._deps.settings
+        return self.namespace not in (settings.pod_namespace, *settings.watch_namespaces)
 
     def field(self, name: str) -> Any:
         """Return a field of the spec, even if the rest of the spec cannot be parsed."""

@@ -7,6 +7,7 @@ installed later. A failed list is never taken for an empty one, which would revo
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final
@@ -16,12 +17,18 @@ from dss_operator.changes.view import ClusterView
 from dss_operator.clients.kube import CLUSTERS, Api, ApiError, LeaseNotHeld
 from dss_operator.cluster import FOLLOW_UP_MAX_S, ClusterReconciler, Deps
 from dss_operator.resources.common import QUEUES, USERS, Item, log
+from dss_operator.resources.deletions import QueueLister
 from dss_operator.resources.queues import RETAIN_ADVICE, Queues, set_finalizer
 from dss_operator.resources.users import Users
 from dss_operator.status.ready import State
 
 CRD_GONE_S: Final = 60.0
 """A CRD counts as deleted after so long. A starting API server also responds with 404."""
+NAMESPACE_GONE_S: Final = 300.0
+"""An admitted namespace counts as deleted once the operator has lacked its Role there for so long.
+
+The API server responds with 403 either way. Restoring a missing Role restores the tokens.
+"""
 
 _Key = tuple[str, str]
 """The namespace and name of a DSSCluster."""
@@ -45,6 +52,8 @@ class ResourceController:
         self._deps = deps
         self._clusters = clusters
         self._groups: dict[_Key, _Group] = {}
+        namespaces = deps.settings.watch_namespaces or ("",)
+        self._listers = {namespace: QueueLister(deps, namespace) for namespace in namespaces}
         self._failures: dict[tuple[Api, str], tuple[int, float]] = {}
         """The HTTP status with which listing a kind in a namespace fails, and since when."""
         self.tasks = TaskSet()
@@ -64,7 +73,7 @@ class ResourceController:
         busy = {task.get_name() for task in self.tasks}  # their writes may be newer than the lists
         by_cluster: dict[_Key, list[Item]] = {key: [] for key in self._clusters}
         for api in (QUEUES, USERS):
-            for namespace in self._deps.settings.watch_namespaces or ("",):
+            for namespace in self._listers:
                 for item in await self._list(api, namespace):
                     by_cluster.setdefault(item.cluster, []).append(item)
         self._groups = {key: group for key, group in self._groups.items() if key in by_cluster}
@@ -75,22 +84,28 @@ class ResourceController:
 
     async def _list(self, api: Api, namespace: str) -> list[Item]:
         try:
-            found = await self._deps.kube.list(api, namespace)
+            if api == QUEUES:
+                items = await self._listers[namespace].list()
+            else:
+                found = await self._deps.kube.list(api, namespace)
+                items = [Item(self._deps, api, obj) for obj in found]
         except ApiError as error:
             if self._failures.get((api, namespace), (None,))[0] != error.status:
                 log.warning("cannot list %ss: check their CRD and RBAC: %s", api.kind, error)
                 self._failures[api, namespace] = error.status, self._deps.clock()
             return []
         self._failures.pop((api, namespace), None)
-        return [Item(self._deps, api, obj) for obj in found]
+        return items
 
     def _unreadable(self, api: Api, view: ClusterView) -> set[str]:
         """Return the namespaces that may have resources of the cluster that were not listed."""
+        gone_after_s: dict[int, float] = {HTTPStatus.NOT_FOUND: CRD_GONE_S}
+        if not self._failures.keys() & {(api, ""), (api, view.ref.namespace)}:
+            gone_after_s[HTTPStatus.FORBIDDEN] = NAMESPACE_GONE_S
         failed = {
             namespace
             for (kind, namespace), (status, since) in self._failures.items()
-            if kind == api
-            and (status != HTTPStatus.NOT_FOUND or self._deps.clock() < since + CRD_GONE_S)
+            if kind == api and self._deps.clock() < since + gone_after_s.get(status, math.inf)
         }
         admitted = {view.ref.namespace, *(each.name for each in view.auth.namespaces)}
         return admitted if "" in failed else admitted & failed

@@ -3,8 +3,8 @@
 The queue setting `managed` names the resource and its settings, which the nodes then keep whatever
 a worker requests. Nodes below MANAGED_LEVEL lack that setting, so there drift is only reverted.
 
-Only a resource with `reclaim: Delete` has a finalizer. The queues of other deleted resources are
-found in the nodes' list of queues, and released.
+Only a resource with `reclaim: Delete` has a finalizer, or else leaves a tombstone (deletions.py).
+The queues of other deleted resources are found in the nodes' list of queues, and released.
 """
 
 from __future__ import annotations
@@ -38,7 +38,11 @@ _NO_TARGET: Final = "spec.settings.deadLetterQueue does not exist: create a DSSQ
 
 
 async def set_finalizer(kube: Kube, item: Item, *, present: bool) -> None:
-    finalizers = item.meta.get("finalizers") or []
+    """Add or remove the finalizer. For a tombstone, record that the deletion has been handled."""
+    if item.is_tombstone:
+        item.is_tombstone = False
+        return
+    finalizers, present = item.meta.get("finalizers") or [], present and item.can_have_finalizer
     if present != (FINALIZER in finalizers):
         finalizers = [each for each in finalizers if each != FINALIZER] + [FINALIZER] * present
         meta = {"finalizers": finalizers, "resourceVersion": item.meta["resourceVersion"]}
@@ -84,6 +88,8 @@ class Queues:
                 else:
                     await self._apply(owner, name)
             for item in others:
+                if owner.is_deleting and not item.is_deleting:
+                    continue  # it takes over once the owner is gone
                 message = f"{owner} already manages the queue {name!r}: delete one of the two"
                 await self._refuse(item, State("Conflict", message))
         if view.feature_level >= MANAGED_LEVEL and not unreadable:
@@ -96,8 +102,12 @@ class Queues:
             item.state, item.status = state, {"queueName": item.status["queueName"]}
 
     async def _finalize(self, item: Item, name: str, *, keep: bool) -> None:
-        is_due = FINALIZER in item.meta.get("finalizers", ()) and item.field("reclaim") == "Delete"
-        if is_due and not keep:
+        is_due = item.is_tombstone or FINALIZER in item.meta.get("finalizers", ())
+        if item.is_tombstone and not keep and self._view.feature_level >= MANAGED_LEVEL:
+            # Another operator may have handled the deletion, and a sender recreated the queue.
+            managed = (await self._call("GET", _path(name))).get("managed") or {}
+            is_due = managed.get("by") == str(item)
+        if is_due and item.field("reclaim") == "Delete" and not keep:
             try:
                 await self._call("DELETE", _path(name))
             except NotReady as problem:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 from e2e_dss import UNSCHEDULABLE, Cluster, manifest, small_spec
@@ -50,3 +51,27 @@ def test_namespaced__serves_its_own_namespace_and_has_no_permissions_elsewhere(
         kubectl("-n", outside, "delete", "dss", "outside", "--ignore-not-found")
         kubectl.delete_namespace(outside)
     wait_until("its pods are gone", lambda: not inside.pods())
+
+
+@full
+def test_reclaim_delete__deletes_the_queue_and_never_blocks_the_namespace(
+    namespaced: Operator, kubectl: Kubectl
+) -> None:
+    cluster, names = Cluster(kubectl, "inside", SYSTEM), {"deleted", "retained", "left"}
+    cluster.apply(small_spec())
+    spec = {"cluster": "inside", "reclaim": "Delete"}
+    kubectl.apply(
+        *(manifest(name, SYSTEM, {}) | {"kind": "DSSQueue", "spec": spec} for name in names)
+    )
+    cluster.wait()
+    kubectl("-n", SYSTEM, "wait", "--for=condition=Ready", "dssqueues", "--all", "--timeout=50s")
+    kubectl.patch(SYSTEM, "dssqueue", "retained", {"spec": {"reclaim": "Retain"}})
+    kubectl("-n", SYSTEM, "delete", "dssqueues", "retained", "deleted")
+
+    def queues() -> dict[str, bool]:
+        items = cluster.api("GET", "/v1/queues", role="queue").json["items"]
+        return {each["name"]: "managed_by" in each for each in items}
+
+    with closing(cluster):
+        wait_until("one queue is deleted", lambda: queues() == {"retained": False, "left": True})
+    kubectl.delete_namespace(SYSTEM)

@@ -75,5 +75,7 @@ def test_each_granted_permission__was_used(
     used.add(("batch", "cronjobs", "delete"))
     # The suite rotates the token of a Deployment only.
     used.add(("apps", "daemonsets", "patch"))
+    # Only the namespaced test, which runs later, deletes a DSSQueue that cannot have a finalizer.
+    used.add(("dss.io", "dssqueues", "watch"))
     unused = sorted(right for right in granted(kubectl) if right not in used)
     assert unused == [], "granted, but never used in the suite"

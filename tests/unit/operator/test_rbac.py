@@ -76,6 +76,10 @@ async def _queues_and_users() -> set[tuple[str, str]]:
         lab.start_pod(kind.lower(), "shop", kind)
     lab.rotate("shop")
     await lab.steps()
+    lab.restart_with(watch_namespaces=("ns",))
+    await lab.poll()
+    lab.api.remove("dssqueues", "mail")
+    await lab.poll()
     return lab.api.used
 
 

@@ -45,7 +45,7 @@ GRANTS: Final = (
     Grant("dss.io", "dssclusters/status", ("patch",), "report a cluster's status"),
     Grant("dss.io", "dssbackups", ("list", "patch"), "read backups; annotate their last result"),
     Grant("dss.io", "dssbackups/status", ("patch",), "report backup results"),
-    Grant("dss.io", "dssqueues", ("list", "patch"), "read queues; set their finalizer"),
+    Grant("dss.io", "dssqueues", ("list", "patch", "watch"), "read queues; handle deletions"),
     Grant("dss.io", "dssqueues/status", ("patch",), "report a queue's status"),
     Grant("dss.io", "dssusers", ("list",), "read users"),
     Grant("dss.io", "dssusers/status", ("patch",), "report a user's status"),

@@ -3,7 +3,7 @@
 import pytest
 from changes_lab import PAIRED, scenario
 from operator_lab import NS
-from resources_lab import resources_lab
+from resources_lab import ResourcesLab, resources_lab
 
 from dss.core.queues.commands import Rate
 from dss_operator.clients.node_client import NodeError
@@ -151,3 +151,61 @@ async def test_one_queue_is_unavailable__the_others_are_applied():
         lab.declare(QUEUES, name)
     await lab.steps(1)
     assert [lab.ready(QUEUES, name).reason for name in names] == ["Waiting", "AsDeclared"]
+
+
+async def without_finalizer(**settings):
+    """Return a lab whose operator would not survive the deletion of the queue's namespace."""
+    lab = ResourcesLab()
+    lab.restart_with(**settings or {"watch_namespaces": (NS,)})
+    await lab.converge()
+    lab.declare(QUEUES, "mail", reclaim="Delete")
+    await lab.steps(3)
+    assert lab.ready(QUEUES, "mail").reason == "AsDeclared"
+    assert not finalizers(lab, "mail")
+    return lab
+
+
+@pytest.mark.parametrize("settings", [{"watch_namespaces": (NS,)}, {"pod_namespace": NS}])
+@scenario
+async def test_no_finalizer__the_queue_is_deleted_once_despite_outages(settings):
+    lab = await without_finalizer(**settings)
+    lab.api.remove(QUEUES, "mail")
+    for status, lab.queues.is_down in ((503, False), (None, True), (None, False)):
+        assert lab.queues.settings("mail").managed
+        lab.api.fault_by = lambda call, status=status: status if call.verb == "watch" else None
+        await lab.steps(2)
+    assert lab.queues.machine.queues == {}
+    lab.queues.patch("mail")
+    await lab.steps(2, every_s=40)
+    assert "mail" in lab.queues.machine.queues
+
+
+@pytest.mark.parametrize(
+    "doubt", ["retain", "recreated", "events expired", "forbidden", "restart", "released", "late"]
+)
+@scenario
+async def test_no_finalizer__the_queue_is_kept_if_the_deletion_is_in_doubt(doubt):
+    lab = await without_finalizer()
+    lab.queues.patch("mail", max_deliveries=7)
+    if doubt == "retain":
+        lab.change(QUEUES, "mail", reclaim="Retain")
+    lab.api.remove(QUEUES, "mail")
+    match doubt:
+        case "recreated":
+            lab.declare(QUEUES, "mail")
+        case "events expired":
+            lab.api.log.clear()
+        case "forbidden":
+            lab.api.fault_by = lambda call: 403 if call.verb == "watch" else None
+        case "restart":
+            lab.process()
+        case "released":
+            lab.queues.patch("mail", managed=None)
+        case "late":
+            lab.queues.is_down = True
+            await lab.steps(1, every_s=4_000)
+            lab.queues.is_down = False
+    await lab.steps(3)
+    kept = lab.queues.settings("mail")
+    assert (kept.max_deliveries, bool(kept.managed)) == (7, doubt == "recreated")
+    assert "Conflict" not in lab.api.reasons()

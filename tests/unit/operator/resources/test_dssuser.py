@@ -296,3 +296,23 @@ async def test_wider_scopes_do_not_fit__their_tokens_keep_the_previous_ones():
     await lab.steps()
     assert {lab.ready(USERS, name).reason for name in names} == {"AsDeclared", "Refused"}
     assert all(lab.nodes.accepts(lab.token(name)) for name in names)
+
+
+@pytest.mark.parametrize(("denied", "is_kept"), [({"team"}, False), ({"ns", "team"}, True)])
+@scenario
+async def test_role_deleted_with_an_admitted_namespace__its_tokens_are_revoked(denied, is_kept):
+    lab = await resources_lab(auth={"namespaces": [{"name": "team", "prefixes": ["team/"]}]})
+    lab.restart_with(watch_namespaces=("ns", "team"))
+    lab.declare(USERS, "shop", "team")
+    await lab.steps(5)
+    token = lab.token("shop", "team")
+    lab.api.fault_by = lambda call: (
+        403 if call.plural == USERS and call.query["namespace"] in denied else None
+    )
+    await lab.steps(3, every_s=60)
+    assert lab.nodes.accepts(token)
+    await lab.steps(every_s=100)
+    assert lab.nodes.accepts(token) == is_kept
+    lab.api.fault_by = lambda call: None
+    await lab.steps()
+    assert lab.nodes.accepts(token)
