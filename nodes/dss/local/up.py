@@ -161,6 +161,11 @@ class _Cluster:
             self._screen.failure(
                 f"TEST_MODE={mode}: lock nodes break elections ON PURPOSE; test only"
             )
+        if ignored := _ignored_variables(self._environ, self._nodes):
+            self._screen.line(
+                f"warning: dss up ignores {', '.join(ignored)}, and uses its own values. See its "
+                "--help for options, or start each node with dss node"
+            )
         self._supervisor.start()
         watcher = asyncio.create_task(self._watch_stop_requests())
         try:
@@ -318,6 +323,13 @@ def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:
         # The nodes share this machine, so none of them may assume half of its memory.
         inherited["QUEUE_MEMORY_MIB"] = str(QUEUE_MIB)
     return inherited | own
+
+
+def _ignored_variables(environ: Mapping[str, str], nodes: Sequence[LocalNode]) -> list[str]:
+    """Return the names of the user's variables whose values a node's own settings replace."""
+    given = {item for item in environ.items() if item[1].strip() and item[0] not in _TEST_VARIABLES}
+    lost = {name for node in nodes for name, _ in given - _environment(environ, node).items()}
+    return sorted(lost)
 
 
 def _short_path(path: Path) -> str:

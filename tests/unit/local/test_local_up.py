@@ -13,7 +13,7 @@ from dss.base.errors import Invalid
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
 from dss.local.options import UpOptions
-from dss.local.up import NODE, _environment, up
+from dss.local.up import NODE, _environment, _ignored_variables, up
 
 
 def test_test_mode__reaches_lock_nodes_alone(tmp_path: Path) -> None:
@@ -49,3 +49,10 @@ def test_node__starts_where_another_folder_is_called_dss(tmp_path: Path) -> None
     (tmp_path / "dss/__init__.py").touch()
     done = subprocess.run([*NODE, "--help"], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
+
+
+def test_overridden_variables__are_reported_unless_they_are_empty_or_equal(tmp_path):
+    nodes = render_local(cluster_of(1, 1, 1), tmp_path, base_port=7_000, cluster_secret="s" * 32)
+    ignored = {"CLUSTER_SECRET_FILE": "secret", "MEMORY_URL": "redis://store", "PARTITIONS": "7"}
+    others = {"CLUSTER_ID": "", "HOME": "/home/me", "TEST_MODE": "split-vote", "TLS": "off"}
+    assert _ignored_variables(ignored | others, nodes) == list(ignored)
