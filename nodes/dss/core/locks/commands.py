@@ -368,7 +368,6 @@ class UnfollowEvents(_Command, frozen=True):
 
 Sequenced = Acquire | AcquireMany | Release | Upgrade | Downgrade
 Write = SessionCreate | SessionKeepalive | SessionEnd | Sequenced | Confirm | Cancel
-Internal = ExpireSessions | ExpireWaits | ExpireGrants | Break | Keyed | Withdraw
 Read = (
     GetLock
     | ExplainLock
