@@ -13,7 +13,6 @@ from dss.base.errors import DssError
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition
 from dss.config.nodes import NodeConfig, NodeSpec
 from dss.core.raft.messages import Configuration, Member
-from dss.core.ring.moves import is_settled
 from dss.engine.ports import Consensus
 from dss.services.metadata.queue_nodes import QueueNodes
 from dss.transport.ports import Peer
@@ -164,7 +163,8 @@ class Moving(Simulation):
             raft = leader.raft(gid)
             assert raft is not None
             if raft.commit_index >= raft.membership.index:
-                return is_settled(desired, raft.membership.configuration)
+                current = raft.membership.configuration
+                return not current.learners and set(current.voters) == set(desired)
         return False
 
     def _quiet(self) -> bool:

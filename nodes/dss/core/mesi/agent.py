@@ -316,10 +316,6 @@ class Agent:
         for key in list(self._parked):
             self._unpark(key, now_ms)
 
-    def take_effects(self) -> list[Effect]:
-        effects, self.effects = self.effects, []
-        return effects
-
     # --- events -----------------------------------------------------------------------------
 
     def on_operation(self, op: Read | Write, now_ms: int) -> None:

@@ -65,10 +65,5 @@ def next_step(
     return None
 
 
-def is_settled(desired: Sequence[Member], current: Configuration) -> bool:
-    """Return True if the voters are exactly the `desired` members and there are no learners."""
-    return not current.learners and set(current.voters) == set(desired)
-
-
 def _removal(member: Member, leader: str) -> Step:
     return Step(TRANSFER if member.node_id == leader else REMOVE, member)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from agent_effects import take_effects
 from cache_cluster import cluster
 from cache_simulation import judge, simulate
 from msgspec.structs import replace
@@ -37,7 +38,7 @@ def waiting_agent(level_3: bool = True) -> Agent:
     )
     agent.on_link_up(fx.LinkUp("a", "a1", level_3), 0)
     agent.on_operation(fx.Write(1, "k", PUT, b"first"), 100)
-    agent.take_effects()
+    take_effects(agent)
     return agent
 
 
@@ -45,7 +46,7 @@ def granted(agent: Agent, request: int, version: int, value: bytes = b"") -> lis
     """Deliver the Grant for `request`, and return the agent's effects."""
     grant = ms.Grant("k", 1, "a1", request, request, State.M, version, value, boot="b1")
     agent.on_message(fx.Receive("a", "a1", grant), 110)
-    return agent.take_effects()
+    return take_effects(agent)
 
 
 def writes(effects: list[fx.Effect]) -> list[ms.GetExclusive]:
@@ -123,7 +124,7 @@ def test_home_restarts_as_a_legacy_node__combined_writes_fail_with_503() -> None
     for ref in (2, 3):
         agent.on_operation(fx.Write(ref, "k", PUT, b"%d" % ref), 101)
     agent.on_link_up(fx.LinkUp("a", "a2", False), 102)
-    effects = agent.take_effects()
+    effects = take_effects(agent)
     assert [(ref, status) for ref, status, *_ in results(effects)] == [(1, 504), (2, 503), (3, 503)]
     assert writes(effects) == []
 
@@ -173,7 +174,7 @@ def test_line_queue_is_full__refused_with_advice(
     agent = waiting_agent()
     for ref in (2, 3, 4):
         agent.on_operation(fx.Write(ref, "k", PUT, b"x", if_match=(1,)), 101)
-    (refusal,) = agent.take_effects()
+    (refusal,) = take_effects(agent)
     assert isinstance(refusal, CacheResult)
     assert (refusal.ref, refusal.status) == (4, 429)
     assert "spread them over several keys" in refusal.message

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 import pytest
+from agent_effects import take_effects
 from allocations import traced_allocations
 
 from dss.base import limits
@@ -37,7 +38,7 @@ def agent(**changes: int) -> Agent:
 
 
 def sent(made: Agent) -> list[ms.CacheMessage]:
-    return [e.message for e in made.take_effects() if isinstance(e, fx.Send)]
+    return [e.message for e in take_effects(made) if isinstance(e, fx.Send)]
 
 
 def grant(request: int, txn: int, state: State, version: int = 7, boot: str = "a1") -> fx.Receive:
@@ -111,9 +112,9 @@ def test_grant_after_the_lease__completes_the_read_but_is_not_kept() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
     made.on_operation(fx.Read(2, "k"), 900)
-    made.take_effects()
+    take_effects(made)
     made.on_message(grant(1, 5, State.E), 1_500)
-    effects = made.take_effects()
+    effects = take_effects(made)
     assert [e.ref for e in effects if isinstance(e, fx.CacheResult)] == [1]
     messages = [e.message for e in effects if isinstance(e, fx.Send)]
     assert messages[0] == ms.GrantAck("k", 1, "a1", 5, kept=False)
@@ -136,7 +137,7 @@ def test_duplicate_and_late_messages__change_nothing() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
     made.on_message(grant(1, 5, State.E), 110)
-    made.take_effects()
+    take_effects(made)
     made.on_message(grant(1, 5, State.E), 120)
     assert sent(made) == [ms.GrantAck("k", 1, "a1", 5, kept=True)]
     made.on_message(fx.Receive("a", "a1", ms.Invalidate("k", 1, "a1", 4)), 130)
@@ -162,12 +163,12 @@ def test_refused_write__copy_back_only_while_its_lease_holds() -> None:
 def test_response_to_an_earlier_process__does_not_match_an_equal_request_id() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
-    made.take_effects()
+    take_effects(made)
     old = ms.Grant("k", 1, "a1", 5, 1, State.E, 7, b"v", boot="b0")
     made.on_message(fx.Receive("a", "a1", old), 110)
     refusal = ms.Refuse("k", 1, "a1", 5, 1, 404, "not_found", "no", boot="b0")
     made.on_message(fx.Receive("a", "a1", refusal), 111)
-    assert made.take_effects() == [fx.Send("a", ms.GrantAck("k", 1, "a1", 5, kept=False))]
+    assert take_effects(made) == [fx.Send("a", ms.GrantAck("k", 1, "a1", 5, kept=False))]
     made.on_message(grant(1, 6, State.E), 120)
     assert made.state_of("k", 120)[0] is State.E
 
@@ -188,9 +189,9 @@ def test_home_restarts__its_copies_are_dead_at_once() -> None:
     made.on_operation(fx.Read(1, "k"), 100)
     made.on_message(grant(1, 5, State.E), 110)
     made.on_operation(fx.Write(2, "k", ms.PUT, b"w"), 120)
-    made.take_effects()
+    take_effects(made)
     made.on_link_up(fx.LinkUp("a", "a2"), 130)
-    (result,) = [e for e in made.take_effects() if isinstance(e, fx.CacheResult)]
+    (result,) = [e for e in take_effects(made) if isinstance(e, fx.CacheResult)]
     assert (result.ref, result.status) == (2, 504)
     assert made.state_of("k", 130)[0] is State.I
 
@@ -200,10 +201,10 @@ def test_home_unreachable__writes_fail_at_once_and_hits_continue_within_the_leas
     made.on_operation(fx.Read(1, "k"), 100)
     made.on_message(grant(1, 5, State.E), 110)
     made.on_link_down(fx.LinkDown("a"), 120)
-    made.take_effects()
+    take_effects(made)
     assert made.lookup("k", 500) is not None
     made.on_operation(fx.Write(2, "k", ms.PUT, b"w"), 500)
-    (result,) = made.take_effects()
+    (result,) = take_effects(made)
     assert isinstance(result, fx.CacheResult)
     assert (result.status, result.code) == (503, "home_unavailable")
     assert made.lookup("k", 510) is not None
@@ -217,7 +218,7 @@ def test_home_silent_for_a_lease__reads_fail_fast_until_it_responds() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
     made.on_operation(fx.Write(2, "other", ms.PUT, b"w"), 100)
-    made.take_effects()
+    take_effects(made)
     assert made.next_deadline_ms() == 100 + LEASE_MS // 2
     made.on_tick(100 + LEASE_MS // 2)
     (probe,) = sent(made)
@@ -225,12 +226,12 @@ def test_home_silent_for_a_lease__reads_fail_fast_until_it_responds() -> None:
     made.on_operation(fx.Read(3, "k"), 900)  # queued behind the first read
     assert made.next_deadline_ms() == 100 + LEASE_MS
     made.on_tick(100 + LEASE_MS)
-    assert results(made.take_effects()) == [(1, 503), (3, 503)]
+    assert results(take_effects(made)) == [(1, 503), (3, 503)]
     assert made.pending_count == 1, "abandoning the write would make its outcome unknown"
     made.on_operation(fx.Read(4, "k"), 1_200)
-    assert results(made.take_effects()) == [(4, 503)], "just probed, so no second probe"
+    assert results(take_effects(made)) == [(4, 503)], "just probed, so no second probe"
     made.on_operation(fx.Read(6, "k"), 1_100 + LEASE_MS // 2)
-    effects = made.take_effects()
+    effects = take_effects(made)
     assert results(effects) == [(6, 503)]
     assert [type(e.message) for e in effects if isinstance(e, fx.Send)] == [ms.Renew]
     made.on_message(fx.Receive("a", "a1", ms.LeaseGrant(1, "a1", probe.request, "b1")), 1_700)
@@ -238,7 +239,7 @@ def test_home_silent_for_a_lease__reads_fail_fast_until_it_responds() -> None:
     (outgoing,) = sent(made)
     assert isinstance(outgoing, ms.GetShared)
     made.on_message(grant(outgoing.request, 5, State.E), 1_710)
-    assert results(made.take_effects()) == [(5, 200)]
+    assert results(take_effects(made)) == [(5, 200)]
     made.check_invariants()
 
 
@@ -260,15 +261,15 @@ def test_home_with_a_slow_store__replies_to_probes_and_the_read_keeps_waiting(
                 fx.Receive("a", "a1", ms.LeaseGrant(1, "a1", message.request, "b1")), now_ms
             )
     made.on_message(grant(outgoing.request, 5, State.E), now_ms)
-    assert results(made.take_effects()) == [(1, 200)]
+    assert results(take_effects(made)) == [(1, 200)]
 
 
 def test_node_paused_during_a_read__probes_the_home_before_suspecting_it() -> None:
     made = agent()
     made.on_operation(fx.Read(1, "k"), 100)
-    made.take_effects()
+    take_effects(made)
     made.on_tick(3_000)
-    effects = made.take_effects()
+    effects = take_effects(made)
     assert not results(effects)
     assert made.next_deadline_ms() == 3_000 + LEASE_MS // 2
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import chain, combinations, product
 
 from dss.core.raft.messages import Configuration, Member
-from dss.core.ring.moves import ADD, REMOVE, TRANSFER, Step, is_settled, next_step
+from dss.core.ring.moves import ADD, REMOVE, TRANSFER, Step, next_step
 
 NAMES = "abcd"
 
@@ -59,8 +59,9 @@ def walk(current: Configuration, desired: tuple[Member, ...], leader: str) -> in
     least = min(len(healthy(current)), len(desired))
     for number in range(20):
         step = next_step(desired, current, leader, all_reachable)
-        assert (step is None) >= is_settled(desired, current)
-        if is_settled(desired, current):
+        is_settled = not current.learners and set(current.voters) == set(desired)
+        assert (step is None) >= is_settled
+        if is_settled:
             return number
         if step is not None and step.kind == TRANSFER:
             assert step.member.node_id == leader
