@@ -22,6 +22,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, Invalid
+from dss.base.slow_links import extension_ms
 from dss.consensus.backlog import Backlog, Batch
 from dss.consensus.forward_messages import (
     FORWARD,
@@ -208,8 +209,9 @@ class Forwarder:
     def _may_be_in_transit(self, out: _Outgoing) -> bool:
         """Return True while a slow link may be carrying the batch, its entry or its responses."""
         stalled_s = min(self._links.stalled_s(out.leader, each) for each in (CALLS, out.group))
-        is_overdue = self._host.now_ms() > out.deadline_ms + limits.PEER_TRANSFER_MS_MAX
-        return bool(out.waiting) and stalled_s < SWEEP_EVERY_S and not is_overdue
+        overdue_ms = self._host.now_ms() - out.deadline_ms
+        left_ms = extension_ms(overdue_ms, 1_000 * stalled_s, 1_000 * SWEEP_EVERY_S)
+        return bool(out.waiting) and left_ms > 0
 
     def role_changed(self, group: int, leader: str | None) -> None:
         """Handle a leader change in `group`, and send waiting commands to the new leader, if any.

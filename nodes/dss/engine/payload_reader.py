@@ -15,6 +15,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import CorruptData
+from dss.base.slow_links import extension_ms
 from dss.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, Payloads, split_payloads
 from dss.core.raft.messages import PayloadMessage, PayloadRequest, PayloadResponse
 from dss.engine.group import Group
@@ -373,9 +374,9 @@ class PayloadReader:
     def expire_requests(self, now_ms: int) -> None:
         hooks = self._engine.hooks
         for key, request in list(self._requests.items()):
-            if now_ms > request.deadline_ms + limits.PEER_TRANSFER_MS_MAX or (
-                request.deadline_ms <= now_ms
-                and hooks.payloads_stalled_ms(request.peer) >= PEER_TIMEOUT_MS
+            overdue_ms = now_ms - request.deadline_ms
+            if overdue_ms >= 0 and not extension_ms(
+                overdue_ms, hooks.payloads_stalled_ms(request.peer), PEER_TIMEOUT_MS
             ):
                 del self._requests[key]
                 request.silent.append(request.peer)

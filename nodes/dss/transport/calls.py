@@ -11,6 +11,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, RemoteError, Unavailable
+from dss.base.slow_links import extension_ms
 from dss.core.machine import DECODE_ERRORS
 from dss.transport.wire import URGENT_METHODS, Return
 
@@ -20,8 +21,8 @@ class _PendingCall(msgspec.Struct):
     node_id: str
     timer: asyncio.TimerHandle
     method: str
-    spare_ms: float = limits.PEER_TRANSFER_MS_MAX
-    """By how much the timeout may still be prolonged."""
+    extended_ms: float = 0
+    """By how much the timeout has been prolonged."""
 
 
 class PendingCalls:
@@ -92,8 +93,8 @@ class PendingCalls:
 
     def _timed_out(self, call_id: int, timeout_ms: int) -> None:
         call = self._pending[call_id]
-        left_ms = min(call.spare_ms, timeout_ms - 1_000 * self._stalled_s(call.node_id))
-        call.spare_ms -= left_ms
+        left_ms = extension_ms(call.extended_ms, 1_000 * self._stalled_s(call.node_id), timeout_ms)
+        call.extended_ms += left_ms
         if left_ms >= 1 and call.method not in URGENT_METHODS and not call.future.done():
             call.timer = self._loop.call_later(left_ms / 1000, self._timed_out, call_id, timeout_ms)
             return

@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, TypeVar, get_args
 import msgspec
 
 from dss.base.errors import DssError
-from dss.base.limits import PEER_TRANSFER_MS_MAX
+from dss.base.slow_links import extension_ms
 from dss.base.tasks import TaskSet
 from dss.observe.logs import log_unexpected
 from dss.transport.ports import Peer, Reply, Transport
@@ -32,11 +32,12 @@ async def stall_timeout(transport: Transport, node: str, timeout_s: float) -> As
     """Like `asyncio.timeout`, but restart while delayed calls move to or from `node`."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
-    latest_s = loop.time() + timeout_s + PEER_TRANSFER_MS_MAX / 1_000
+    deadline_s = loop.time() + timeout_s
 
     def check() -> None:
         nonlocal timer
-        if transport.stalled_s(node) < timeout_s and loop.time() < latest_s:
+        overdue_ms = 1_000 * (loop.time() - deadline_s)
+        if extension_ms(overdue_ms, 1_000 * transport.stalled_s(node), 1_000 * timeout_s):
             timer = loop.call_later(timeout_s, check)
         else:
             limit.reschedule(loop.time())
