@@ -30,6 +30,7 @@ import msgspec
 from dss.base.errors import ConfigProblem, DssError
 from dss.local.options import ServeOptions, UpOptions
 from dss.storage.files import OsFiles
+from dss.storage.identity import write_file
 from dss.storage.seed import has_data, has_only_seed
 from dss.storage.wal import Wal
 
@@ -268,7 +269,7 @@ class DataDir:
             return
         is_fresh = self.is_fresh_restore()
         text = msgspec.json.format(msgspec.json.encode(counts))
-        _write_atomically(self.path / "cluster.json", text + b"\n")
+        write_file(OsFiles(str(self.path)), "cluster.json", text + b"\n")
         if old is not None and is_fresh:  # The remaining nodes have copies of the same backup.
             for name in old.raft_nodes() - counts.raft_nodes():
                 shutil.rmtree(self.path / name)
@@ -282,24 +283,7 @@ class DataDir:
             found = ""
         if not found:
             found = secrets.token_hex(_SECRET_BYTES)
-            _write_atomically(path, found.encode() + b"\n")
+            write_file(OsFiles(str(path.parent)), path.name, found.encode() + b"\n")
         with contextlib.suppress(PermissionError):  # Another user owns the file.
             path.chmod(0o600)
         return found
-
-
-def _write_atomically(path: Path, content: bytes) -> None:
-    """Write a file atomically and durably. A torn file would lock the user out of the data."""
-    temporary = path.with_name(path.name + ".new")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    try:
-        os.write(descriptor, content)
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-    os.replace(temporary, path)
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)

@@ -233,12 +233,16 @@ def create_identity(files: OsFiles, cluster_id: str, node_id: str, incarnation: 
 
 
 def write_json_file(files: OsFiles, name: str, content: msgspec.Struct) -> None:
-    """Replace a small file atomically and durably."""
+    """Replace a small JSON file atomically and durably."""
+    write_file(files, name, msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n")
+
+
+def write_file(files: OsFiles, name: str, data: bytes) -> None:
+    """Replace a small file atomically and durably. Only its owner can read it."""
     tmp = name + ".tmp"
     remove_if_exists(files, tmp)
     file = files.open(tmp, create=True)
     try:
-        data = msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n"
         file.pwrite(data, 0)
         file.datasync()
     finally:
