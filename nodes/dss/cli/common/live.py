@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from dss.cli.common.output import style_of
+from dss.cli.common.output import rich_table
 
 
 class LiveOutput:
@@ -32,13 +32,8 @@ class LiveOutput:
     ) -> None:
         """Redraw the display: `lines`, then the table, then the current time."""
         from rich.console import Group
-        from rich.table import Table
         from rich.text import Text
 
-        table = Table(box=None, pad_edge=False, header_style="bold")
-        for name in header:
-            table.add_column(name, overflow="fold")
-        for row in rows:
-            table.add_row(*(Text(cell, style=style_of(cell)) for cell in row))
+        table = rich_table(header, rows)
         now = Text(time.strftime("%H:%M:%S"), style="dim")
         self._live.update(Group(*(Text(line) for line in lines), table, now), refresh=True)

@@ -74,14 +74,8 @@ class Output:
 
     def _rich(self, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         from rich.console import Console
-        from rich.table import Table
-        from rich.text import Text
 
-        table = Table(box=None, pad_edge=False, header_style="bold")
-        for name in header:
-            table.add_column(Text(name), overflow="fold")
-        for row in rows:
-            table.add_row(*(Text(cell, style=style_of(cell)) for cell in row))
+        table = rich_table(header, rows)
         Console(file=self._out, no_color=bool(os.environ.get("NO_COLOR"))).print(table)
 
     def _write(self, line: str) -> None:
@@ -144,3 +138,16 @@ def duration(ms: float | None) -> str:
     if ms < 7_200_000:
         return f"{ms / 60_000:.0f} min"
     return f"{ms / 3_600_000:.0f} h"
+
+
+def rich_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> Any:
+    """Return a rich `Table` that shows all text literally, even if it looks like markup."""
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for name in header:
+        table.add_column(Text(name), overflow="fold")
+    for row in rows:
+        table.add_row(*(Text(cell, style=style_of(cell)) for cell in row))
+    return table
