@@ -41,7 +41,7 @@ class ScriptedQueue:
 
     async def _call(self, op, args):
         self.heartbeats.append(args)
-        return {"interrupt": []}
+        return {"interrupt": [], "now_ms": 0}
 
     async def _take(self, op, options):
         await self._settle(op, [""], **options)

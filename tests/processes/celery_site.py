@@ -62,7 +62,7 @@ def create_app(settings):
 
     @app.task(name="keyed", bind=True, shared=False)
     def keyed(self, name):
-        record(f"{name}={self.request.get('dss_key')}")
+        record(f"{name}={self.request.get('dss_key') or self.request.get('dss_inherited_key')}")
         if name == "replaced":
             keyed.delay("child")
             raise self.replace(group(keyed.si("part"), keyed.si("part")))

@@ -26,6 +26,8 @@ OTHER = f"{QUEUE}-other"
 QUEUES = [QUEUE, OTHER] if "OTHER" in os.environ else [QUEUE]
 WAIT_S = 90
 leases.LEASE_S = float(os.environ["LEASE"])
+if "CLOCK_BEHIND" in os.environ:
+    time.time = lambda real=time.time: real() - 600
 
 
 def job(name):
@@ -182,8 +184,9 @@ class Dramatiq(Native):
     def send_unknown(self, name, key):
         self.broker.enqueue(self.actor.message_with_options(key=key).copy(actor_name=name))
 
-    def send_chain(self, first, second, key=None):
+    def send_chain(self, first, second, key=None, other=False):
         step = self.actor.message_with_options(args=(second,), pipe_ignore=True)
+        step = step.copy(queue_name=OTHER if other else QUEUE)
         return (self.actor.message_with_options(args=(first,), key=key) | step).run()
 
     def succeeded(self, sent):
@@ -235,8 +238,9 @@ class Celery:
     def send_unknown(self, name, key):
         self.app.send_task(name, key=key)
 
-    def send_chain(self, first, second, key=None):
-        return (self.task.si(first) | self.task.si(second)).apply_async(key=key)
+    def send_chain(self, first, second, key=None, other=False):
+        step = self.task.si(second).set(queue="celery-other" if other else "celery")
+        return (self.task.si(first) | step).apply_async(key=key)
 
     def succeeded(self, sent):
         sent.get(timeout=WAIT_S, propagate=False)

@@ -346,17 +346,28 @@ def test_task_snoozes__it_keeps_its_only_attempt_and_can_pause_others(site, scop
 
 
 @pytest.mark.parametrize("kind", ["dramatiq", "celery-prefork"])
-@pytest.mark.parametrize("ordered", [False, True])
-def test_chain_has_a_key__its_later_steps_inherit_it_unless_ordered(site, ordered):
-    if ordered:
-        site.queue.create()
-        site.queue.delete()
-        site.queue.create(ordered=True)
+@pytest.mark.parametrize(
+    ("target", "key"),
+    [({}, "k"), ({"fair": True}, "k"), ({"ordered": True}, None), ({"partitions": 2}, None)],
+    ids=str,
+)
+def test_chain_has_a_key__a_step_inherits_it_unless_its_queue_orders_by_key(site, target, key):
+    other = site.client.queue(f"{site.queue.name}-other")
+    other.create(**target)
     site.configure(attempts=1)
-    site.call("send_chain", "a", "gated", key="k")
+    site.call("send_chain", "a", "b", key="k", other=True)
     site.worker()
-    site.wait_for_run("gated")
-    assert site.queue.peek(1, newest=True)[0].key == (None if ordered else "k")
+    [step] = other.receive(wait=TIMEOUT_S)
+    assert step.key == key
+
+
+@pytest.mark.parametrize("kind", ["dramatiq", "celery-prefork-early"])
+def test_step_has_an_inherited_key__it_keeps_the_key_when_it_is_requeued(site):
+    site.configure(attempts=1)
+    site.call("send_chain", "a", "pause-key", key="k")
+    site.worker()
+    site.wait_for(delayed=1)
+    assert site.queue.peek(state="delayed")[0].key == "k"
 
 
 @pytest.mark.parametrize("kind", ["worker", "django", "dramatiq"])

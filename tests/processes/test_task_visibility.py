@@ -27,7 +27,7 @@ TASK_APIS = ["worker", "django", "dramatiq", "celery-prefork"]
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    made = Cluster(tmp_path_factory.mktemp("visible") / "data", (1, 3, 1), env={"PARTITIONS": "2"})
+    made = Cluster(tmp_path_factory.mktemp("visible") / "data", (1, 3, 1))
     try:
         made.start()
         yield made
@@ -79,6 +79,36 @@ def test_run_now__the_framework_does_not_wait_for_the_delay_itself(site, option)
     site.wait_for_run("late")
 
 
+@pytest.mark.parametrize("kind", ["celery-solo"])
+def test_workers_clock_is_behind__celery_waits_for_an_eta_that_was_not_waived(site):
+    site.send("scheduled", countdown=3)
+    site.send("promoted", countdown=3_600)
+    site.wait_for(ready=1)
+    site.dss("run-now", site.queue.peek(state="delayed")[0].id)
+    site.worker(CLOCK_BEHIND="1")
+    site.wait_for_run("promoted")
+    assert site.runs() == {"promoted": 1}
+
+
+@pytest.mark.parametrize(
+    "kind", ["consume", "dramatiq", "celery-prefork", "celery-prefork-early", "celery-threads"]
+)
+def test_prefetched_task__can_be_cancelled_and_never_runs(site, kind):
+    site.send("gated", "unwanted")
+    unwanted = site.queue.peek()[1].id
+    site.worker()
+    site.shows("running")
+    site.wait_for(ready=0)
+    wait_until("it is reported", lambda: "waiting" in site.shows("peek", id=unwanted), TIMEOUT_S)
+    assert site.dss("cancel", unwanted)["id"] == unwanted
+    site.open_gate()
+    site.send("next")
+    site.wait_for(acked=2, withdrawn=1, leased=0, delayed=0)
+    site.wait_for_run("next")
+    assert site.runs() == {"gated": 1, "next": 1}
+    assert not (kind.startswith("celery") and site.call("succeeded", "unwanted"))
+
+
 @pytest.mark.parametrize("kind", INTERRUPTIBLE)
 def test_interrupted_task__gets_a_final_result_and_the_next_one_is_unharmed(site, kind):
     site.send("gated", "next")
@@ -107,7 +137,7 @@ def test_uninterruptible_task__says_why_and_its_killed_worker_is_dropped(site, k
     wait_until("the worker is dropped", lambda: not site.dss("workers")["items"], TIMEOUT_S)
 
 
-@pytest.mark.parametrize("kind", TASK_APIS)
+@pytest.mark.parametrize("kind", [*TASK_APIS, "celery-prefork-early"])
 def test_failures_and_snoozes__are_explained_and_a_stopping_worker_is_listed(site, kind):
     site.send("retried")
     site.call("send_unknown", "missing", key=None)
@@ -124,7 +154,7 @@ def test_failures_and_snoozes__are_explained_and_a_stopping_worker_is_listed(sit
     worker.terminate()
     site.shows("workers", state="stopping", used=1)
     site.open_gate()
-    site.shows("finished", field="totals", succeeded=2)
+    site.shows("finished", field="totals", succeeded=2, retried=1, snoozed=1)
 
 
 @pytest.mark.parametrize("kind", [*TASK_APIS[:2], "dramatiq", "celery-prefork-rejecting"])

@@ -18,8 +18,12 @@ from dss.base.limits import (
 IDLE_INTERVAL_S: Final = 10.0
 """The longest time between two heartbeats."""
 UNKNOWN_TASK: Final = "unknown task "
+SNOOZED_REASON: Final = "snoozed"
+"""The reason of a snoozed task's release. It is constant, because a queue stores few reasons."""
+SNOOZED_HEADER: Final = "dss-snoozed"
+"""Marks the new message of a task that has snoozed after its acknowledgement."""
 
-Outcome = Literal["succeeded", "retried", "failed", "cancelled"]
+Outcome = Literal["succeeded", "retried", "snoozed", "failed", "cancelled"]
 _Id = Annotated[str, Meta(max_length=64)]
 _Text = Annotated[str, Meta(max_length=HEARTBEAT_CHARS_MAX)]
 _Number = Annotated[int, Meta(ge=0, le=2**40)]
@@ -47,6 +51,15 @@ class DeliveryId(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=Fal
     """The number of this delivery, starting at 1."""
 
 
+class Interruption(DeliveryId, frozen=True, omit_defaults=True):
+    """A request to a worker to give up one delivery."""
+
+    prefetched: bool = False
+    """If true, a running task is left alone. The worker instead releases a message that it has not
+    started, with a delay of 30 seconds in which the caller can withdraw it.
+    """
+
+
 class RunningAttempt(DeliveryId, frozen=True, omit_defaults=True):
     """An attempt that is in progress."""
 
@@ -72,7 +85,7 @@ class FinishedAttempt(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     task_id: _Text
     """The id that the task's sender got."""
     outcome: Outcome
-    """How the attempt ended. A `retried` task runs again, and a `failed` one does not."""
+    """How the attempt ended. Only a `retried` or `snoozed` task runs again."""
     duration_ms: _Millis
     """How long the attempt took, in ms."""
     ago_ms: _Number
@@ -113,7 +126,7 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """The oldest attempts in progress."""
     prefetched: Annotated[list[DeliveryId], _BOUNDED] = []
     """The messages that the worker has received and not started."""
-    interrupted: Annotated[list[DeliveryId], _BOUNDED] = []
+    interrupted: Annotated[list[Interruption], _BOUNDED] = []
     """The attempts that it has interrupted because of the previous response."""
     counts: Annotated[list[AttemptCount], _BOUNDED] = []
     """The finished attempts, by task and outcome."""
@@ -128,5 +141,7 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 class Interruptions(msgspec.Struct):
     """The response to a heartbeat."""
 
-    interrupt: list[DeliveryId]
+    interrupt: list[Interruption]
     """The attempts that the worker is to cancel."""
+    now_ms: int
+    """The Unix time by which the queue nodes end delays, in ms."""

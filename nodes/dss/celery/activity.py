@@ -93,6 +93,8 @@ def finish(request: Any, failure: Any) -> bool:
     error = error.exc if isinstance(error, ExceptionWithTraceback) else error
     if delivery.is_cancelled and error is not None and not isinstance(error, Retry):
         outcome = "cancelled"
+    elif isinstance(error, Snooze):
+        outcome, delivery.reason = "snoozed", str(error)
     elif error is not None and not isinstance(error, Ignore):
         outcome = "retried" if _runs_again(request, error) else "failed"
         delivery.reason, delivery.traceback = reason_of(error), getattr(failure, "traceback", "")
@@ -107,4 +109,4 @@ def _runs_again(request: Any, error: BaseException) -> bool:
         return bool(request.task.acks_late and request.task.reject_on_worker_lost)
     if isinstance(error, Reject):
         return bool(error.requeue and not request.acknowledged)
-    return isinstance(error, Retry | Snooze)
+    return isinstance(error, Retry)

@@ -15,20 +15,22 @@ from uuid import uuid4
 import kombu
 from kombu.utils import json
 
+from dss.base.heartbeats import SNOOZED_HEADER
 from dss.base.limits import DELAY_MS_MAX, HEADER_CHARS_MAX, MESSAGE_PRIORITY_MAX
 from dss.client.queues.task_options import UniqueSend, id_text, unique_id_text, warn_not_unique
 
 KEY_HEADER: Final = "dss_key"
-"""The task header that holds the key. Celery copies headers to a retry, but not properties. The
-property of this name holds an inherited key (keys.py).
-"""
+"""The task header that holds the key. Celery copies headers to a retry, but not properties."""
+INHERITED_KEY: Final = "dss_inherited_key"
+"""The send option and the task header that hold the key of an earlier step (keys.py)."""
+SNOOZED: Final = "dss_snoozed"
+"""The send option of a task that is sent again, because it snoozed after its acknowledgement."""
 _SEND_ID: Final = "dss_send_id"
 """The property that holds the generated deduplication id of a message without a `dedup_id`."""
 _DELAYED: Final = "dss_delayed"
 """The property that marks a task whose queue delays it for the whole time until its ETA."""
 _DELAY_S_MAX: Final = DELAY_MS_MAX / 1_000 - 3_600
 """The hour allows for a node whose clock is behind."""
-_CLOCK_SKEW_S: Final = 5.0
 _NEVER_MERGED: Final = (
     "callbacks", "chord", "errbacks", "group", "replaced_task_nesting", "retries", "taskset",
 )  # fmt: skip
@@ -73,6 +75,8 @@ class Outgoing(NamedTuple):
     unique: UniqueSend | None = None
     shares_dedup_id: bool = False
     """True if the sender chose `dedup_id`, so that a message with another key may have it too."""
+    inherited_key: str | None = None
+    """Replaces a missing `key` in the queues that accept an inherited one."""
 
     @property
     def options(self) -> dict[str, Any]:
@@ -101,9 +105,13 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
     }
     key = id_text(properties.get("key")) or id_text(properties.get("MessageGroupId"))
     if key is None:
-        key = id_text(envelope.headers.get(KEY_HEADER) or properties.get(KEY_HEADER))
+        key = id_text(envelope.headers.get(KEY_HEADER))
+    inherited = None
     if key is not None:
         envelope = envelope._replace(headers={**envelope.headers, KEY_HEADER: key})
+    elif option := properties.pop(INHERITED_KEY, None) or envelope.headers.get(INHERITED_KEY):
+        inherited = id_text(option)
+        envelope = envelope._replace(headers={**envelope.headers, INHERITED_KEY: inherited})
     unique, unique_id = None, unique_id_text(properties.get("unique_id"))
     if may_merge and unique_id is not None and (task := _independent_task(envelope)):
         unique = UniqueSend(task, unique_id, may_be_resent=may_be_resent)
@@ -116,13 +124,16 @@ def encode(envelope: Envelope, *, may_merge: bool = True) -> Outgoing:
             if at == eta:
                 properties[_DELAYED] = True
         headers = {"task": str(envelope.headers["task"])[:HEADER_CHARS_MAX]}
+        if at is not None and properties.pop(SNOOZED, False):
+            headers[SNOOZED_HEADER] = "true"
     elif properties.get("expiration") is not None:
         ttl = message_ttl(int(properties["expiration"]) / 1_000)
     head = json.dumps(envelope._replace(properties=properties)[:-1])
     body = b"%b\n%b" % (head.encode(), envelope.body)
     return Outgoing(
-        body, at, ttl, priority, dedup_id, headers, envelope.task_id, {}, key, unique, is_shared
-    )
+        body, at, ttl, priority, dedup_id, headers, envelope.task_id, {}, key, unique, is_shared,
+        inherited,
+    )  # fmt: skip
 
 
 def _independent_task(envelope: Envelope) -> str | None:
@@ -175,12 +186,10 @@ def _future_time(eta: object) -> float | None:
     return at if at > time.time() else None
 
 
-def drop_waived_eta(envelope: Envelope) -> None:
-    """Remove the ETA of a task that was promoted ("run now"), or Celery would wait for it."""
-    if envelope.properties.pop(_DELAYED, False):
-        eta = _future_time(envelope.headers.get("eta"))
-        if eta is not None and eta > time.time() + _CLOCK_SKEW_S:
-            envelope.headers["eta"] = None
+def early_eta(envelope: Envelope) -> float | None:
+    """Return the ETA of a received task if its queue's delay has ended early by the local clock."""
+    is_delayed = envelope.properties.pop(_DELAYED, False)
+    return _future_time(envelope.headers.get("eta")) if is_delayed else None
 
 
 def decode(data: bytes) -> Envelope:

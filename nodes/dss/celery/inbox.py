@@ -34,7 +34,7 @@ from dss.base.client_identity import default_name
 from dss.base.errors import DssError
 from dss.celery import activity
 from dss.celery.backlog import Backlog
-from dss.celery.envelope import Envelope, decode, drop_waived_eta
+from dss.celery.envelope import Envelope, decode, early_eta
 from dss.celery.large_messages import LOST_REASON, RETRY_S, LargeMessages
 from dss.celery.outbox import Queues
 from dss.celery.revocations import Revocations
@@ -367,8 +367,9 @@ class Inbox:
             data = await self._large.load(message) if is_reference(message.data) else message.data
             if data is not None:
                 envelope = decode(data)
-                if consumer.runs_tasks:
-                    drop_waived_eta(envelope)
+                eta_s = early_eta(envelope) if consumer.runs_tasks else None
+                if eta_s and await subscription.heartbeats.is_future_at_nodes(eta_s):
+                    envelope.headers["eta"] = None  # A user has ended the delay ("run now").
                 return Delivery(consumer, subscription, message, envelope)
             if not await subscription.leases.is_leased(message):
                 return None  # Another consumer has acknowledged the message, and deleted its body.

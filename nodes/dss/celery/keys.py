@@ -2,27 +2,24 @@
 
 Celery applies the options of `apply_async` only to a chain's first step. Before a task with a key
 runs, its successors therefore get that key as a default. The tasks that its own code sends do not.
-A chord's body gets a key that its whole header shares (chords.py).
+A chord's body gets a key that its whole header shares (chords.py). Whether a step's message has
+the key depends on the step's own queue: see `Layouts.accepts_inherited_key`.
 """
 
 from __future__ import annotations
 
-from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any
 
 from celery import signals
 from celery.app.task import Task
 
-from dss.celery.envelope import KEY_HEADER
-
-is_enabled: ContextVar[bool] = ContextVar("dss_passes_key", default=False)
-"""True while a task runs that passes its key on. See `Subscription.passes_keys`."""
+from dss.celery.envelope import INHERITED_KEY, KEY_HEADER
 
 
 def inheritable_key(request: Any) -> str | None:
     """Return the key that the running task passes on, if any."""
-    return getattr(request, KEY_HEADER, None) if is_enabled.get() else None
+    return getattr(request, KEY_HEADER, None) or getattr(request, INHERITED_KEY, None)
 
 
 @cache
@@ -56,5 +53,5 @@ def set_default_key(canvas: Any, key: str) -> None:
     if canvas.get("subtask_type") in ("chain", "group", "chord"):
         set_default_key(map(canvas["kwargs"].get, ("tasks", "header", "body")), key)
     else:
-        options.setdefault(KEY_HEADER, key)
+        options.setdefault(INHERITED_KEY, key)
     set_default_key(map(options.get, ("link", "link_error")), key)

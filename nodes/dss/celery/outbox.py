@@ -19,13 +19,11 @@ from dss.celery.bindings import OPTIONAL_S, Binding, Bindings
 from dss.celery.envelope import Outgoing
 from dss.celery.large_messages import LargeMessages
 from dss.celery.settings import OUTAGE
-from dss.client.affinity import to_io_thread
 from dss.client.client import Client
-from dss.client.clock import clock_s
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue
 from dss.client.queues.settings import apply_settings, create_queue, warn_if_missing
-from dss.client.queues.task_options import warn_not_unique
+from dss.client.queues.task_options import Layouts, warn_not_unique
 
 EVENTS_MAX: Final = BATCH_ITEMS_MAX
 """The most events that wait to be sent. Beyond that, the oldest are dropped."""
@@ -33,8 +31,6 @@ EVENTS_LINGER_S: Final = 0.02
 """How long events are collected, so that a busy worker sends them in batches."""
 REPLY_S: Final = 300.0
 """The TTL of a reply to a control command. A large one stays in the cache if nobody reads it."""
-LAYOUT_S: Final = 5.0
-"""How long a queue's number of partitions is cached. It changes only if the queue is recreated."""
 
 T = TypeVar("T")
 
@@ -70,8 +66,6 @@ class Queues:
         self.declared: dict[str, Declaration] = {}
         self._incomplete: set[str] = set()
         """The queues whose first declaration has not succeeded yet."""
-        self._partitioned: dict[str, bool] = {}
-        self._partitioned_until_s = 0.0
 
     def __getitem__(self, name: str) -> Queue:
         return self._client.queue(self._prefix + name)
@@ -129,19 +123,6 @@ class Queues:
                 return int((await self[name]._call("queue.consumers", {}))["total"])
         return 0
 
-    async def is_partitioned(self, name: str) -> bool:
-        """Return True if a queue has several partitions, or False if the token may not find out."""
-        if clock_s() >= self._partitioned_until_s:
-            self._partitioned, self._partitioned_until_s = {}, clock_s() + LAYOUT_S
-        known = self._partitioned
-        if name not in known:
-            await to_io_thread()
-            try:
-                known[name] = (await self[name].settings()).get("partitions") != 1
-            except Forbidden:
-                known[name] = False
-        return known[name]
-
     async def create(self, name: str) -> None:
         """Create the queue. Default settings need no right to manage it."""
         expires_s = self.declaration(name).expires_s
@@ -192,6 +173,7 @@ class Outbox:
 
     def __init__(self, queues: Queues, bindings: Bindings, large: LargeMessages) -> None:
         self._large = large
+        self._layouts = Layouts()
         self._queues = queues
         self._bindings = bindings
         self._events: deque[tuple[str, str, Outgoing]] = deque(maxlen=EVENTS_MAX)
@@ -222,12 +204,15 @@ class Outbox:
                 raise
 
     async def _send_once(self, name: str, message: Outgoing, body: bytes) -> str:
+        queue, layouts = self._queues[name], self._layouts
+        if message.inherited_key and await layouts.accepts_inherited_key(queue):
+            message = message._replace(key=message.inherited_key)
         # A key takes precedence in choosing the partition, and each partition deduplicates alone.
-        if message.key and message.shares_dedup_id and await self._queues.is_partitioned(name):
+        if message.key and message.shares_dedup_id and await layouts.is_partitioned(queue):
             message = message._replace(key=None)
         if message.unique is not None:
-            return await message.unique.send(self._queues[name], body, **message.options)
-        return await self._queues[name].send(body, **message.options)
+            return await message.unique.send(queue, body, **message.options)
+        return await queue.send(body, **message.options)
 
     async def publish(
         self, exchange: str, routing_key: str, message: Outgoing, *, is_task: bool

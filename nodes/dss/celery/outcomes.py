@@ -11,18 +11,18 @@ from celery.worker import state
 
 from dss.celery import activity, cancellations, keys
 from dss.celery.backlog import Backlog
+from dss.celery.envelope import SNOOZED
 from dss.celery.outages import Abandoned, Waiter, bound, waiter
 from dss.celery.worker import ACKNOWLEDGED_GRACE_S
 from dss.client.queues.snooze import Snooze, snooze_in
 
 
-def run_task(passes_key: bool, target: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+def run_task(has_key: bool, target: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
     """Run a task, possibly in a child process. Return Celery's outcome, or the task's snooze."""
-    if passes_key:
+    if has_key:
         keys.install()
     try:
-        with bound(keys.is_enabled, passes_key):
-            return target(*args, **options)
+        return target(*args, **options)
     except BaseException as error:
         if (snooze := snooze_in(error)) is None:
             raise
@@ -74,7 +74,7 @@ def _snooze(request: Any, snooze: Snooze) -> None:
         if not request.message.snooze(snooze, request.acknowledged):
             again = request.task.signature_from_request(request._context, countdown=snooze.delay)
             with bound(waiter, Waiter(_is_stopping, ACKNOWLEDGED_GRACE_S)):
-                again.apply_async()
+                again.apply_async(**{SNOOZED: True})
         request.send_event("task-retried", exception=str(snooze), traceback=None)
     except (Exception, Abandoned):  # As in `Task.retry`, a task that cannot be sent again fails.
         request.on_failure(ExceptionInfo())

@@ -21,7 +21,7 @@ from celery.worker import state
 from dss.celery import outcomes
 from dss.celery.backlog import Backlog
 from dss.celery.channel import Message
-from dss.celery.envelope import KEY_HEADER
+from dss.celery.envelope import INHERITED_KEY, KEY_HEADER
 from dss.client.queues.settings import warn_defeated
 from dss.client.queues.subscription import exhausted_reason
 
@@ -74,8 +74,8 @@ class _Guard:
         if not isinstance(getattr(request, "message", None), Message):
             return self._apply(target, args, kwargs, **options)
         delivery = request.message.delivery
-        passes_key = delivery.subscription.passes_keys and KEY_HEADER in request.request_dict
-        target, args = outcomes.run_task, (passes_key, target, *args)
+        has_key = KEY_HEADER in request.request_dict or INHERITED_KEY in request.request_dict
+        target, args = outcomes.run_task, (has_key, target, *args)
         options["callback"] = partial(outcomes.report, request)
         options["error_callback"] = partial(outcomes.report_error, request)
         options["timeout_callback"] = partial(outcomes.report_timeout, request)

@@ -107,7 +107,9 @@ def finish(message: Received) -> None:
     reason = "" if message._exception is None else reason_of(message._exception)
     if message.is_cancelled:
         outcome, reason = "cancelled", ""
-    elif message.retried or message.redelivery or message.snooze:
+    elif message.snooze:
+        outcome, reason = "snoozed", str(message.snooze)
+    elif message.retried or message.redelivery:
         outcome = "retried"
     elif message.failed or reason:
         outcome, reason = "failed", reason or message.rejection

@@ -52,7 +52,7 @@ from dss.client.queues.settings import (
 from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze, snooze_in
 from dss.client.queues.subscription import Subscription
-from dss.client.queues.task_options import UniqueSend, id_text, unique_id_text
+from dss.client.queues.task_options import Layouts, UniqueSend, id_text, unique_id_text
 from dss.dramatiq import activity
 from dss.dramatiq.consumer import DssConsumer, Received, Redelivery
 
@@ -122,6 +122,7 @@ class DssBroker(Broker):
         self._workers: set[Worker] = set()
         """The workers that have booted, and are not stopping."""
         self._threads = 1
+        self._layouts = Layouts()
         self._prefix = "" if namespace is None else prefix_of(namespace)
         self._lease = lease_seconds(lease)
         self._unknown_retries = check_unknown_retries(unknown_retries)
@@ -340,11 +341,15 @@ class DssBroker(Broker):
 
     def _inherited_key(self, message: Message[Any]) -> str | None:
         finishing: Received | None = getattr(self._thread, "finishing", None)
-        if finishing is None:
+        if finishing is None or not finishing.received.key:
             return None
-        source = self._subscriptions.get(finishing.queue_name)
-        is_retry = message.message_id == finishing.message_id
-        return finishing.received.key if is_retry or (source and source.passes_keys) else None
+
+        async def accepts(queue: Queue) -> bool:
+            check = partial(self._layouts.accepts_inherited_key, queue)
+            return await retry_during_outage(queue, check)
+
+        is_accepted = self.ask(message.queue_name, accepts, direct=True)
+        return finishing.received.key if is_accepted else None
 
     def _send(
         self, message: Message[Any], delay_s: float, full_s: float, unique_id: str | None = None

@@ -99,10 +99,11 @@ async def list_queues(service: QueueService, args: ListRequest, caller: Caller) 
     items = []
     for name in page:
         part, settings = stats[name], entries[name].settings
+        is_paused = settings.paused or bool(part.get("pause_left_ms"))
         items.append(
             QueueItem(
                 name, part["ready"], part["leased"], part["delayed"], part["dead"], part["behind"],
-                part["bytes"], part["sent"], part["acked"], part["dead_lettered"], settings.paused,
+                part["bytes"], part["sent"], part["acked"], part["dead_lettered"], is_paused,
                 settings.dead_letter_queue, consumers[name], part.get("oldest_age_ms"),
                 part.get("oldest_ready_age_ms"), part["dead_from_others"],
                 part.get("leaderless_partitions", 0), part["throttled"], part["demand"],

@@ -31,7 +31,7 @@ from dss.api.queues.schemas import (
     render_settled,
 )
 from dss.base.errors import Invalid
-from dss.base.heartbeats import DeliveryId
+from dss.base.heartbeats import Interruption
 from dss.core.machine import Result
 from dss.services.queues.receive.consumers import Consumer
 from dss.services.queues.receive.settlements import Settlements
@@ -116,7 +116,7 @@ async def _withdraw(
 
 
 async def _interrupt(
-    service: QueueService, queue: str, args: DeliveryId, _: BodyRenderer
+    service: QueueService, queue: str, args: Interruption, _: BodyRenderer
 ) -> Result:
     await service.get(queue)
     await service.workers.interrupt(queue, args)
@@ -168,7 +168,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "pause": Operation(controls.PauseRequest, controls.pause, QUEUE_PAUSED),
     "resume": Operation(NoArgs, controls.resume, "queue_resumed"),
     "withdraw": Operation(WithdrawRequest, _withdraw, MESSAGES_WITHDRAWN),
-    "interrupt": Operation(DeliveryId, _interrupt, "task_interrupted"),
+    "interrupt": Operation(Interruption, _interrupt, "task_interrupted"),
     "promote": Operation(PromoteMessagesRequest, _promote),
     "purge": Operation(NoArgs, _purge, "queue_purged"),
     "peek": Operation(browsing.PeekRequest, browsing.list_messages),

@@ -60,7 +60,7 @@ from dss.api.queues.schemas import (
 from dss.api.queues.stream import stream_route
 from dss.api.queues.stream_schemas import SettingsArgs
 from dss.base.client_identity import PROCESS_HEADER, parse_identity
-from dss.base.heartbeats import DeliveryId, Heartbeat, Interruptions
+from dss.base.heartbeats import Heartbeat, Interruption, Interruptions
 from dss.config.scopes import (
     QUEUE_CREATE,
     QUEUE_DESCRIBE,
@@ -361,7 +361,7 @@ def routes(service: QueueService) -> list[Route]:
         ),
         Route(
             method="POST", path=f"{queue}/interrupt", handler=handlers.operation("interrupt"),
-            request=DeliveryId, status=204, errors=write_errors, action=QUEUE_MANAGE, waits=True,
+            request=Interruption, status=204, errors=write_errors, action=QUEUE_MANAGE, waits=True,
             summary="Cancel a running task",
         ),
         Route(

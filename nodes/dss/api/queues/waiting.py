@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.api.queues.workers import running_task, worker_view
+from dss.base.heartbeats import SNOOZED_HEADER
 from dss.core.queues.receipts import message_id
 from dss.services.queues.admin.peek import PeekedItem
 from dss.services.queues.receive.workers import WorkerRecord, WorkerRecords
@@ -78,6 +79,8 @@ def _own_reason(message: PeekedItem, is_paused: bool) -> Waiting | None:
         if text := message.released:
             kinds = (one for one in _RELEASES if text.startswith(one.replace("_", " ")))
             return Waiting(next(kinds, "released"), text)
+        if not message.tries and SNOOZED_HEADER in (message.headers or ()):
+            return _because("snoozed")
         is_retry = message.tries or (message.task and message.task.retries)
         return _because("retry" if is_retry else "delay")
     if message.state == "ready":

@@ -58,7 +58,7 @@ def _interruptible(task: Item) -> str:
 def finished(args: argparse.Namespace) -> int:
     """Print the counts and durations of finished tasks, and the latest ones."""
     found, output = _read(args, "finished"), Output(args.json)
-    counts = ("succeeded", "retried", "failed", "cancelled")
+    counts = ("succeeded", "retried", "snoozed", "failed", "cancelled")
     totals = [
         (one["queue"], one["name"], *map(one.get, counts), duration(one["mean_ms"]),
          duration(one["max_ms"]))
@@ -88,8 +88,7 @@ def interrupt(args: argparse.Namespace) -> int:
     ]
     if not tasks:
         raise CliError(
-            f"no worker reports a running task with the id {args.id}. If it is leased, wait "
-            "until it starts or its lease expires. To cancel a waiting task: "
+            f"no worker reports a running task with the id {args.id}. To cancel a waiting task: "
             f"{command(args, 'queue', 'cancel', args.queue, args.id)}",
             EXIT_FAILED,
             "not_running",

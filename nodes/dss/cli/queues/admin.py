@@ -18,7 +18,7 @@ from dss.cli.common.output import Output, duration
 from dss.cli.common.suggestions import command
 from dss.cli.queues import keys
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, dead_match, summary_of
-from dss.cli.queues.rates import format_setting
+from dss.cli.queues.rates import format_setting, with_timed_pause
 
 _LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
 _PURGED_STATES: Final = ("ready", "delayed", "behind")
@@ -54,6 +54,7 @@ def show(args: argparse.Namespace) -> int:
     except UnsupportedRoute:
         consumers = []
     counts = [f"{stats[state]} {state}" for state in _LIVE_STATES if stats.get(state)]
+    shown = with_timed_pause(settings, stats.get("pause_left_ms"))
     rows = [
         ("messages", ", ".join(counts) or "none"),
         ("oldest", duration(stats.get("oldest_age_ms"))),
@@ -61,12 +62,10 @@ def show(args: argparse.Namespace) -> int:
         *(
             (name.removesuffix("_ms").replace("_", " "),
              duration(value) if name.endswith("_ms") else format_setting(name, value))
-            for name, value in settings.items() if name not in ("name", "version")
+            for name, value in shown.items() if name not in ("name", "version")
         ),
         *(("consumer", _consumer(one)) for one in consumers),
     ]  # fmt: skip
-    if stats.get("pause_left_ms"):
-        rows.insert(1, ("paused for", duration(stats["pause_left_ms"])))
     if stats.get("throttled"):
         rows.insert(1, ("throttled", stats["throttled"]))
     if stats.get("leaderless_partitions"):

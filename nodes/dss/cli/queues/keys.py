@@ -11,7 +11,7 @@ from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.http import CliError, query
 from dss.cli.common.output import Output, duration
 from dss.cli.queues.nodes import QueueClient
-from dss.cli.queues.rates import format_setting
+from dss.cli.queues.rates import format_setting, with_timed_pause
 
 
 def pause(args: argparse.Namespace) -> int:
@@ -61,8 +61,9 @@ def _change(client: QueueClient, args: argparse.Namespace, changes: dict[str, An
 
 def overrides(args: argparse.Namespace) -> int:
     found = QueueClient(args).request("GET", args.queue, "/overrides").json()
-    header = ("key", "paused", "pause_left_ms", "max_in_flight", "rate")
-    rows = [[format_setting(name, one[name]) for name in header] for one in found["items"]]
+    header = ("key", "paused", "max_in_flight", "rate")
+    shown = [with_timed_pause(one, one["pause_left_ms"]) for one in found["items"]]
+    rows = [[format_setting(name, one[name]) for name in header] for one in shown]
     Output(args.json).table(found, header, rows, "no key is paused or has limits of its own")
     return 0
 
@@ -71,7 +72,8 @@ def stats(args: argparse.Namespace) -> int:
     if not args.queue:
         raise CliError("--key needs the name of a queue", EXIT_USAGE)
     found = _stats(args)
-    rows = [(name, format_setting(name, value)) for name, value in found.items()]
+    shown = with_timed_pause(found, found["pause_left_ms"])
+    rows = [(name, format_setting(name, value)) for name, value in shown.items()]
     Output(args.json).table(found, ("", args.queue), rows, "")
     return 0
 

@@ -7,6 +7,7 @@ import re
 from typing import Any, Final
 
 from dss.base.limits import FLOW_LIMIT_MAX, RATE_PERIOD_MS_MAX
+from dss.cli.common.output import duration
 
 _UNIT_MS: Final = {
     **dict.fromkeys(("d", "day"), 86_400_000),
@@ -40,3 +41,10 @@ def format_setting(name: str, value: Any) -> Any:
     units = value["per_ms"] // _UNIT_MS[unit]
     burst = f", burst {value['burst']}" if value.get("burst") else ""
     return f"{value['count']}/{units if units > 1 else ''}{unit}{burst}"
+
+
+def with_timed_pause(fields: dict[str, Any], left_ms: int | None) -> dict[str, Any]:
+    """Return a queue's or key's fields for display, with a timed pause as the value of `paused`."""
+    if left_ms and not fields.get("paused"):
+        return fields | {"paused": f"for {duration(left_ms)} more"}
+    return fields

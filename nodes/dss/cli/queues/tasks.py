@@ -44,10 +44,14 @@ def cancel(args: argparse.Namespace) -> int:
         size = str(celery_results.NOTICE_MESSAGE_BYTES_MAX)
         page = read_page(args, "/messages", 1, None, id=message["id"], body_bytes_max=size)
         message = next(iter(page["items"]), message)
+    client = QueueClient(args)
     try:
-        QueueClient(args).request("POST", args.queue, "/withdraw", {"id": message["id"]})
+        if message.get("waiting", {}).get("reason") == "prefetched":
+            recall = {"id": message["id"], "deliveries": message["deliveries"], "prefetched": True}
+            client.request("POST", args.queue, "/interrupt", recall, wait_ms=10_000)
+        client.request("POST", args.queue, "/withdraw", {"id": message["id"]})
     except Problem as problem:
-        if problem.code == "leased":
+        if problem.code in ("leased", "not_prefetched"):
             advice = command(args, "queue", "interrupt", args.queue, message["id"])
             problem.args = (f"message {message['id']} was not cancelled: {_RUNNING}: {advice}",)
         raise

@@ -8,15 +8,15 @@ From level 6 on, the nodes end the delay for a worker whose heartbeat names the 
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections import OrderedDict
+from contextlib import suppress
 from typing import Final
-from weakref import WeakKeyDictionary
 
 from dss.base.backoff import Backoff
-from dss.base.errors import Invalid
+from dss.base.errors import DssError, Invalid
+from dss.base.heartbeats import SNOOZED_REASON
 from dss.base.limits import QUEUE_DELIVERIES_MAX
-from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import _sendable
@@ -29,10 +29,8 @@ BACKOFF: Final = Backoff(0.25, 30.0, factor=1.2, jitter=True)
 """The delay before a message for an unknown task is requeued. It grows slowly, because in a rolling
 deploy old workers may receive the message many times before a new worker does.
 """
-TRACKED_MAX: Final = 50_000
-"""For how many messages of a queue a worker remembers when it first deferred them."""
+PEEK_S: Final = 2.0
 
-_first_deferred_s = WeakKeyDictionary[Leases, OrderedDict[str, float]]()
 _log = logging.getLogger("dss.worker")
 
 
@@ -50,15 +48,7 @@ async def defer(leases: Leases, message: Message, reason: str, retries: int) -> 
     """
     # A redrive resets `tries` but not `deliveries`. The modulo restarts the count in that case.
     offers = (message.deliveries - message.tries - (message.lost_leases or 0)) % (retries + 1)
-    first_s, now_s = _first_deferred_s.setdefault(leases, OrderedDict()), clock_s()
-    stale_s = now_s - 4 * retries * BACKOFF.max_s
-    if len(first_s) == TRACKED_MAX and next(iter(first_s.values())) < stale_s:
-        first_s.popitem(last=False)
-    if len(first_s) < TRACKED_MAX:
-        first_s.setdefault(message.id, now_s)
-    # The count includes snoozes and other releases, so the retries' time must have passed too.
-    if offers == retries and now_s - first_s.get(message.id, now_s) >= _shortest_s(retries):
-        first_s.pop(message.id, None)
+    if offers == retries and not (retries and await _is_premature(leases, message, retries)):
         return False
     _log.log(
         logging.DEBUG if offers else logging.WARNING,
@@ -69,9 +59,21 @@ async def defer(leases: Leases, message: Message, reason: str, retries: int) -> 
     return True
 
 
-def _shortest_s(retries: int) -> float:
-    """Return the least time that the delays of `retries` requeues take, given their jitter."""
-    return sum(map(BACKOFF._replace(jitter=False).delay_s, range(retries))) / 2
+async def _is_premature(leases: Leases, message: Message, retries: int) -> bool:
+    """Return True if snoozes or other releases, and not deferrals, have completed the count.
+
+    The evidence comes from the queue, because a worker may live for less than the deferrals take.
+    """
+    shortest_s = sum(map(BACKOFF._replace(jitter=False).delay_s, range(retries))) / 2
+    with suppress(DssError, TimeoutError):
+        async with asyncio.timeout(PEEK_S):
+            page = await leases.queue._call("peek", {"id": message.id, "body_bytes_max": 0})
+        return any(
+            one.get("release_reason") == SNOOZED_REASON or one["age_ms"] < 1_000 * shortest_s
+            for one in page["items"]
+            if one["id"] == message.id  # Over HTTP, an older node ignores the filter.
+        )
+    return False
 
 
 async def postpone(leases: Leases, message: Message, delay_s: float, reason: str) -> None:

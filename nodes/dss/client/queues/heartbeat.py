@@ -27,6 +27,7 @@ from dss.base.heartbeats import (
     DeliveryId,
     FinishedAttempt,
     Heartbeat,
+    Interruption,
     Interruptions,
     Outcome,
     RunningAttempt,
@@ -54,6 +55,10 @@ BLOCKED_S: Final = 2.0
 """An event loop counts as blocked once a timer is this late."""
 FINISHED_MAX: Final = 50_000
 """How many finished attempts wait for the next heartbeat. Older ones are not counted."""
+RECALL_MS: Final = 30_000
+"""The delay of a prefetched message that is released so that a user can withdraw it."""
+CLOCK_ERROR_S: Final = REQUEST_S
+"""How far the estimate of the nodes' clock can be behind, because its response took time."""
 CANCELLED_REASON: Final = "it was cancelled"
 _LEASE_LOST: Final = "its lease may have expired, so its result may belong to a later attempt"
 _BLOCKED: Final = "its worker's event loop is blocked. Wait for it, or kill the process"
@@ -100,11 +105,13 @@ class Heartbeats:
         self._timer: asyncio.TimerHandle | None = None
         self._request: asyncio.Task[None] | None = None
         self._ticked_s = clock_s()
-        self._interrupted: list[DeliveryId] = []
+        self._interrupted: list[Interruption] = []
         """The interruptions that no node has learned of yet."""
         self._sent: tuple[object, Heartbeat] | None = None
         """The last heartbeat that a node has confirmed, and the connection that was in use."""
         self._sent_s = self._refused_s = -math.inf
+        self._clock_offset_s = math.inf
+        """The nodes' Unix time minus `clock_s`, once a node has responded."""
 
     def start(self, sample: Callable[[], Sample], delay_s: float = 0.0) -> None:
         """Start reporting. Another thread calls `sample` while a handler blocks the loop."""
@@ -140,6 +147,12 @@ class Heartbeats:
             with suppress(DssError, TimeoutError):
                 await self._call(last, END_S)
 
+    async def is_future_at_nodes(self, unix_s: float) -> bool:
+        """Return True if the clock of the queue nodes has certainly not reached a time."""
+        if self._clock_offset_s == math.inf and self._timer and not self._is_refused():
+            await self._send(self._heartbeat())
+        return unix_s > clock_s() + self._clock_offset_s + CLOCK_ERROR_S
+
     def _is_refused(self) -> bool:
         return clock_s() < self._refused_s + OLDER_NODE_S
 
@@ -150,7 +163,8 @@ class Heartbeats:
             self._finished.clear()
         elif self._request is None or self._request.done():
             heartbeat = self._heartbeat()
-            is_due = self._ticked_s >= self._sent_s + IDLE_INTERVAL_S
+            # A request to recall a prefetched message can arrive only in a response.
+            is_due = heartbeat.prefetched or self._ticked_s >= self._sent_s + IDLE_INTERVAL_S
             if is_due or self._sent != (self._link(), heartbeat):
                 self._request = self._loop.create_task(self._send(heartbeat), name="dss-heartbeat")
 
@@ -161,7 +175,7 @@ class Heartbeats:
     async def _send(self, heartbeat: Heartbeat) -> None:
         self._sent_s, link = clock_s(), self._link()
         try:
-            while interrupted := self._interrupt(await self._call(heartbeat, REQUEST_S)):
+            while interrupted := await self._interrupt(await self._call(heartbeat, REQUEST_S)):
                 self._interrupted = interrupted
                 heartbeat = self._heartbeat()
             self._sent, self._interrupted = (link, heartbeat), []
@@ -173,18 +187,31 @@ class Heartbeats:
             if isinstance(error, Closed):
                 self.stop()
 
-    async def _call(self, heartbeat: Heartbeat, timeout_s: float) -> list[DeliveryId]:
+    async def _call(self, heartbeat: Heartbeat, timeout_s: float) -> list[Interruption]:
         heartbeat.interrupted = self._interrupted
         async with asyncio.timeout(timeout_s):
-            response = await self._queue._call("heartbeat", msgspec.to_builtins(heartbeat))
-        return msgspec.convert(response, Interruptions).interrupt
+            body = await self._queue._call("heartbeat", msgspec.to_builtins(heartbeat))
+        response = msgspec.convert(body, Interruptions)
+        self._clock_offset_s = response.now_ms / 1_000 - clock_s()
+        return response.interrupt
 
-    def _interrupt(self, requested: list[DeliveryId]) -> list[DeliveryId]:
-        """Interrupt those of the requested attempts that still run, and return them."""
-        return [
+    async def _recall(self, delivery: Interruption) -> bool:
+        """Release a message with a delay. Return False instead if it has started."""
+        wanted = delivery.id, delivery.deliveries
+        taken = self._leases.take_unstarted(lambda one: (one.id, one.deliveries) == wanted)
+        if taken:
+            await self._queue._release(
+                *taken, unstarted=True, delay_ms=RECALL_MS, reason="it is being cancelled"
+            )
+        return bool(taken)
+
+    async def _interrupt(self, requested: list[Interruption]) -> list[Interruption]:
+        """Execute those of the requests that still apply, and return them."""
+        recalled = [one for one in requested if one.prefetched and await self._recall(one)]
+        return recalled + [
             delivery
             for one in (self._sample().running if requested else ())
-            if (delivery := DeliveryId(one.message.id, one.message.deliveries)) in requested
+            if (delivery := Interruption(one.message.id, one.message.deliveries)) in requested
             and (
                 one.cancelling
                 or (not self._refusal(one) and callable(one.interrupt) and one.interrupt())

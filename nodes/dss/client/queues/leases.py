@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from _thread import RLock  # unlike that of `threading`, gevent does not replace it
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -111,6 +112,8 @@ class Leases:
         self.queue = queue
         self.unstarted: set[str] = set()
         """The receipts of the messages that have not started. Settling one refunds its token."""
+        self.start_mutex = RLock()
+        """Keeps other threads from starting a message while it is being released."""
         self.throttled: set[str] = set()
         """The receipts of the messages that pass through a framework's own rate limit."""
         self._fresh_until_s = math.inf
@@ -291,6 +294,13 @@ class Leases:
                 self._settling.pop(receipt, None)
                 if receipt in self._postponed:
                     self._postponed.pop(receipt).cancel()
+
+    def take_unstarted(self, is_selected: Callable[[Message], bool]) -> list[Message]:
+        """Drop and return some of the messages that have not started. They cannot start later."""
+        with self.start_mutex:
+            taken = list(filter(is_selected, self.unsettled(self.unstarted.copy())))
+            self.drop(*taken)
+        return taken
 
     def release(self, *messages: Message) -> Coroutine[Any, Any, None]:
         """Drop messages now, and return the request that requeues them without using an attempt."""

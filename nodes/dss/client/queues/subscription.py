@@ -23,13 +23,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from _thread import RLock  # unlike that of `threading`, gevent does not replace it
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any, Final, Literal
 
 from dss.base.errors import DssError, Indeterminate, Invalid
+from dss.base.heartbeats import SNOOZED_REASON
 from dss.base.limits import PAUSE_MS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
@@ -88,10 +88,6 @@ class Subscription:
         self.requests: set[Request] = set()
         self.limits: dict[str, Any] = {}
         """The queue's flow control settings. It is empty for a plain queue."""
-        self.passes_keys = False
-        """True if a task's successors inherit its key. They do not where a shared key would make
-        them run in sequence, or put them into one of several partitions.
-        """
         self._reads_limits = reads_limits or attempts_of is None
         self._is_active = True
         """False if no message has arrived since the settings were read."""
@@ -116,7 +112,7 @@ class Subscription:
         self._unrecorded: deque[str] = deque()
         """The receipts of the messages that `try_start` has let start since the last record."""
         self._is_lingering = False
-        self._start_mutex = RLock()
+        self._start_mutex = leases.start_mutex
         leases.start()
         self._members = set() if slots is None else slots.members
         """The subscriptions of the worker, including this one."""
@@ -173,8 +169,6 @@ class Subscription:
             settings = await (retry_during_outage(self.queue, call) if wait is None else call())
         self._max_deliveries, self._settings_s = settings["max_deliveries"], clock_s()
         self.limits, self._is_active = limits_of(settings), False
-        has_one_partition = "fair" in self.limits or settings.get("partitions") == 1
-        self.passes_keys = has_one_partition and not settings.get("ordered")
         self._may_expire = bool(settings.get("expires_ms"))
         self._expects_suspect |= self._isolation is None and self._max_deliveries == 1
 
@@ -382,8 +376,7 @@ class Subscription:
 
         async def settle(message: Message) -> None:
             await self._pause(message, snooze)
-            # The reason is constant, because a queue stores few distinct ones.
-            await self.queue.snooze(message, delay=snooze.delay, reason="snoozed")
+            await self.queue.snooze(message, delay=snooze.delay, reason=SNOOZED_REASON)
 
         _log.info("message %s of queue %r is %s", message.id, self.queue.name, snooze)
         self.leases.unstarted.discard(message.receipt)  # A middleware can snooze before the start.

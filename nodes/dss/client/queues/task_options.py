@@ -12,12 +12,16 @@ from hashlib import sha256
 from typing import Any, Final
 from uuid import UUID
 
-from dss.base.errors import DssError, Invalid, TooLarge
+from dss.base.errors import DssError, Forbidden, Invalid, TooLarge
 from dss.base.limits import DEDUP_ID_CHARS_MAX
+from dss.client.affinity import to_io_thread
+from dss.client.clock import clock_s
 from dss.client.queues.queue import Queue
 
 LOGGED_MAX: Final = 1_024
 """How many warnings a process remembers, so that it logs each of them only once."""
+LAYOUT_S: Final = 5.0
+"""How long `partitions` and `ordered` are cached. They change only if the queue is recreated."""
 
 _log = logging.getLogger("dss.client")
 
@@ -37,6 +41,36 @@ def unique_id_text(option: object) -> str | None:
 
 def _digest(text: str) -> str:
     return sha256(text.encode(errors="surrogatepass")).hexdigest()
+
+
+class Layouts:
+    """Looks up what a key does in each queue. Both checks are False if the token may not do so."""
+
+    def __init__(self) -> None:
+        self._settings: dict[str, dict[str, Any]] = {}
+        self._until_s = 0.0
+
+    async def is_partitioned(self, queue: Queue) -> bool:
+        """Return True if the queue has several partitions."""
+        settings = await self._settings_of(queue)
+        return bool(settings) and settings.get("partitions") != 1
+
+    async def accepts_inherited_key(self, queue: Queue) -> bool:
+        """Return False if tasks that share a key would run in sequence, or fill one partition."""
+        settings = await self._settings_of(queue)
+        return settings.get("partitions") == 1 and not settings.get("ordered")
+
+    async def _settings_of(self, queue: Queue) -> dict[str, Any]:
+        if clock_s() >= self._until_s:
+            self._settings, self._until_s = {}, clock_s() + LAYOUT_S
+        known = self._settings
+        if queue.name not in known:
+            await to_io_thread()
+            try:
+                known[queue.name] = await queue.settings()
+            except Forbidden:
+                known[queue.name] = {}
+        return known[queue.name]
 
 
 class UniqueSend:

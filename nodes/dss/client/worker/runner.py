@@ -398,7 +398,7 @@ class QueueRunner:
                     return
             self._end_attempt(message)
             if snooze := snooze_in(error):
-                self._count(attempt, "retried", str(snooze))
+                self._count(attempt, "snoozed", str(snooze))
                 await self._confirmed(self._subscription.snooze(message, snooze))
                 return
             await self._fail(attempt, task, error)

@@ -343,7 +343,7 @@ class QueueService:
         """Store a worker's heartbeat, and return the attempts that it is to cancel."""
         await self._registry.get(queue)
         self.finished.record(queue, client.process or client.host, heartbeat)
-        return Interruptions(self.workers.record(queue, client, heartbeat))
+        return Interruptions(self.workers.record(queue, client, heartbeat), self.unix_ms())
 
     def release_undelivered(self, queue: str, leased: Sequence[Leased]) -> None:
         """Requeue messages that `receive` leased but that never reached the client."""

@@ -176,7 +176,7 @@ def test_attempt_that_ends_during_its_cancellation__is_not_reported_as_cancelled
         request = asyncio.create_task(interrupt(setting, DELIVERY))
         await until(is_requested)
         retry = BUSY | {"running": [BUSY["running"][0] | {"deliveries": 2}]}
-        assert await setting.post("jobs/heartbeat", retry) == (200, {"interrupt": []})
+        assert (await setting.post("jobs/heartbeat", retry))[1]["interrupt"] == []
         assert await request == "not_running"
 
     with_queue(scenario)

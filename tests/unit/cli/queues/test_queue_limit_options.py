@@ -115,7 +115,8 @@ def test_key_option__selects_one_tenant_in_each_command(queue_command):
         assert "1 deleted" in dss("purge jobs --key globex --yes")
         dss("resume jobs --key acme")
         dss("pause jobs --for 600")
-        assert "paused for" in dss("show jobs")
+        [paused] = [one for one in dss("show jobs").splitlines() if one.startswith("paused")]
+        assert paused.split()[1] == "for"
         dss("resume jobs")
         assert "first" in dss("receive jobs")
         assert "must stay fair" in dss("create jobs --no-fair", 1)

@@ -62,3 +62,20 @@ def test_earlier_releases__do_not_shorten_the_wait_for_a_new_worker() -> None:
             await counts(queue, delayed=1, dead=0)
 
     with_worker(scenario, unknown_retries=3)
+
+
+@pytest.mark.parametrize(("reason", "released"), [("unknown task 'new'", 3), ("snoozed", 7)])
+def test_other_workers_have_requeued_a_task__a_new_one_continues_their_count_of_deferrals(
+    monkeypatch, reason, released
+) -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        await queue.create()
+        await queue.send({"task": "new"})
+        for _ in range(3):
+            await queue.snooze(*await queue.receive(wait=None), delay=0.02, reason=reason)
+        async with running(worker):
+            await counts(queue, dead=1)
+        assert (await queue.stats())["released"] == released
+
+    monkeypatch.setattr(deferrals, "BACKOFF", Backoff(0.02, 0.02))
+    with_worker(scenario, unknown_retries=3)

@@ -16,8 +16,8 @@ _WORKER: Final = {
 }  # fmt: skip
 _RUNNING: Final = {**_DELIVERY, **_TASK, **_PROCESS, "running_ms": 61_000, "worker": _WORKER["id"]}
 _TOTALS: Final = {
-    **_TASK, "succeeded": 1_000, "retried": 5, "failed": 1, "cancelled": 0, "mean_ms": 84.5,
-    "max_ms": 912.0,
+    **_TASK, "succeeded": 1_000, "retried": 5, "snoozed": 0, "failed": 1, "cancelled": 0,
+    "mean_ms": 84.5, "max_ms": 912.0,
 }  # fmt: skip
 _RECENT: Final = {
     **_TASK, **_PROCESS, "task_id": "7-1041", "outcome": "retried", "duration_ms": 912.0,
@@ -40,7 +40,7 @@ OPERATIONS: Final = {
     "POST /v1/queues/{name}/heartbeat": OperationDoc(
         "The SDK's workers send this every second while they have work, and otherwise every ten "
         "seconds. It extends no lease, and is not replicated.",
-        {200: Reply("The attempts to cancel.", {"interrupt": [_DELIVERY]})},
+        {200: Reply("What to cancel.", {"interrupt": [_DELIVERY], "now_ms": 1_790_000_000_000})},
         request={"worker": _WORKER["id"], **_SLOTS},
     ),
     "POST /v1/queues/{name}/interrupt": OperationDoc(
@@ -48,7 +48,7 @@ OPERATIONS: Final = {
         "affect a later attempt. The task gets a final result, and is not retried.",
         {204: Reply("The worker has interrupted the task, which may still be cleaning up.")},
         request=_DELIVERY,
-        errors={409: "`not_running`, or `uninterruptible` with the reason in `detail`."},
+        errors={409: "`not_running`, `not_prefetched`, or `uninterruptible` with the reason."},
     ),
     "POST /v1/queues/{name}/promote": OperationDoc(
         "Limits, pauses and the order of a key still apply. Other messages than delayed ones are "

@@ -144,8 +144,9 @@ function stateOf(message) {
 }
 
 function actionsOf(message, queue) {
-  const { id, gone, state, running } = message;
-  if (gone || state === "leased") return !gone && running && interruptAction(running);
+  const { id, gone, state, running, waiting } = message;
+  if (gone) return false;
+  if (state === "leased" && !waiting) return running && interruptAction(running);
   async function promote() {
     const { count } = await queues.post(`${queue.route}/promote`, { ids: [id] });
     return `Message ${id} is ${count ? "due now" : "no longer delayed"}`;

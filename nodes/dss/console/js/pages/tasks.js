@@ -144,9 +144,9 @@ async function notifyCallers({ notify }, message) {
   }
 }
 
-/** A button that deletes a message which no consumer has leased. */
+/** A button that deletes a message which no consumer has started. */
 export function Cancel({ queue, message }) {
-  const { id, task, source } = message;
+  const { id, deliveries, state, task, source } = message;
   const notifiers = notifiersOf(source ?? queue.name, message);
   const allows = useScope();
   const isAllowed = ({ scopes, target }) => scopes.every((scope) => allows(scope, target));
@@ -158,6 +158,9 @@ export function Cancel({ queue, message }) {
   const effect = [notifiers.length && result, CAVEATS[task?.framework]].filter(Boolean).join(" ");
   async function run() {
     const whole = await withWorkflow(queue, message);
+    if (state === "leased") {
+      await queues.post(`${queue.route}/interrupt`, { id, deliveries, prefetched: true });
+    }
     await queues.post(`${queue.route}/withdraw`, { id });
     const steps = notifiers.filter(isAllowed).map((one) => notifyCallers(one, whole));
     const failure = (await Promise.allSettled(steps)).find((step) => step.reason)?.reason;

@@ -29,6 +29,7 @@ const STATES = {
 const OUTCOMES = {
   succeeded: ["Succeeded", "good"],
   retried: ["Retried", "warn"],
+  snoozed: ["Snoozed", "info"],
   failed: ["Failed", "bad"],
   cancelled: ["Cancelled", ""],
 };
@@ -101,6 +102,7 @@ function Tasks({ name }) {
     queue,
     count("succeeded", "number"),
     count("retried", "number wide"),
+    count("snoozed", "number wide"),
     count("failed", "number"),
     count("cancelled", "number wide"),
     ["Mean", (one) => duration(one.mean_ms), "number"],

@@ -28,7 +28,9 @@ class TaskTotals(msgspec.Struct, gc=False):
     succeeded: int = 0
     """The number of attempts that succeeded."""
     retried: int = 0
-    """The number of attempts after which the task was queued again."""
+    """The number of attempts that failed, and were retried."""
+    snoozed: int = 0
+    """The number of runs that ended with `Snooze`."""
     failed: int = 0
     """The number of attempts that failed, and were not retried."""
     cancelled: int = 0
@@ -40,11 +42,12 @@ class TaskTotals(msgspec.Struct, gc=False):
 
     @property
     def count(self) -> int:
-        return self.succeeded + self.retried + self.failed + self.cancelled
+        return self.succeeded + self.retried + self.snoozed + self.failed + self.cancelled
 
     def add(self, other: TaskTotals) -> None:
         self.succeeded += other.succeeded
         self.retried += other.retried
+        self.snoozed += other.snoozed
         self.failed += other.failed
         self.cancelled += other.cancelled
         self.mean_ms += (other.mean_ms - self.mean_ms) * other.count / self.count

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dss.base.errors import Conflict, DssError, Indeterminate
-from dss.base.heartbeats import IDLE_INTERVAL_S, DeliveryId, Heartbeat, RunningAttempt
+from dss.base.heartbeats import IDLE_INTERVAL_S, DeliveryId, Heartbeat, Interruption, RunningAttempt
 from dss.base.limits import CONSUMERS_MAX, HEARTBEATS_BYTES_MAX
 from dss.base.tasks import TaskSet
 from dss.services.metadata.view import MetadataView
@@ -86,7 +86,7 @@ class _Entry(NamedTuple):
 
 
 LIST: Final = Method[list[str], list[WorkerRecord]]("queue.workers", 1_500)
-INTERRUPT: Final = Method[tuple[str, str, DeliveryId], bool | None]("queue.interrupt", 8_000)
+INTERRUPT: Final = Method[tuple[str, str, Interruption], bool | None]("queue.interrupt", 8_000)
 
 
 class Workers:
@@ -99,13 +99,13 @@ class Workers:
         self._entries = OrderedDict[tuple[str, str], _Entry]()
         """The heartbeats by (queue, worker), oldest first."""
         self._bytes = 0
-        self._interrupts: dict[asyncio.Future[bool], tuple[str, str, DeliveryId]] = {}
+        self._interrupts: dict[asyncio.Future[bool], tuple[str, str, Interruption]] = {}
 
     def start(self) -> None:
         LIST.serve(self._transport, lambda _, queues: list(self._local(set(queues))))
         INTERRUPT.serve(self._transport, lambda _, request: self._interrupt_local(request))
 
-    def record(self, queue: str, client: Client, heartbeat: Heartbeat) -> list[DeliveryId]:
+    def record(self, queue: str, client: Client, heartbeat: Heartbeat) -> list[Interruption]:
         """Store a heartbeat, and return the attempts that its worker is to interrupt."""
         now_s, key, entries = monotonic(), (queue, heartbeat.worker), self._entries
         consumer = self._consumers.of(queue, client)
@@ -133,10 +133,10 @@ class Workers:
         self._bytes += size
         return list(set(self._pending_interrupts(queue, heartbeat)))
 
-    def _pending_interrupts(self, queue: str, heartbeat: Heartbeat) -> Iterator[DeliveryId]:
+    def _pending_interrupts(self, queue: str, heartbeat: Heartbeat) -> Iterator[Interruption]:
         for confirmed, (*worker, delivery) in self._interrupts.items():
             if worker == [queue, heartbeat.worker] and not confirmed.done():
-                attempt = _attempt_of(heartbeat.running, delivery)
+                attempt = _attempt_of(heartbeat, delivery)
                 if delivery in heartbeat.interrupted or attempt is None:
                     confirmed.set_result(delivery in heartbeat.interrupted)
                 else:
@@ -175,12 +175,12 @@ class Workers:
             [node for node in nodes if node not in responses],
         )
 
-    async def interrupt(self, queue: str, delivery: DeliveryId) -> None:
-        """Have a worker cancel a running attempt, and wait until it has interrupted the task."""
+    async def interrupt(self, queue: str, delivery: Interruption) -> None:
+        """Have a worker cancel an attempt or release a prefetched message, and wait for that."""
         for worker in (await self.collect([queue])).items:
-            if (attempt := _attempt_of(worker.running, delivery)) is None:
+            if (attempt := _attempt_of(worker.heartbeat, delivery)) is None:
                 continue
-            if attempt.uninterruptible:
+            if isinstance(attempt, RunningAttempt) and attempt.uninterruptible:
                 raise Conflict(
                     "uninterruptible", f"the task was not cancelled: {attempt.uninterruptible}"
                 )
@@ -191,13 +191,19 @@ class Workers:
                     f"worker {worker.process} has not confirmed the cancellation within "
                     f"{INTERRUPT_S:g} s. Check whether the task still runs, and try again"
                 )
+        if delivery.prefetched:
+            raise Conflict(
+                "not_prefetched",
+                f"nothing was cancelled: no worker reports message {delivery.id} as waiting. It "
+                "may have started: list the running tasks",
+            )
         raise Conflict(
             "not_running",
             f"nothing was cancelled: no worker reports delivery {delivery.deliveries} of message "
             f"{delivery.id} as running. The attempt may have ended: list the running tasks again",
         )
 
-    async def _relay(self, request: tuple[str, str, DeliveryId]) -> bool | None:
+    async def _relay(self, request: tuple[str, str, Interruption]) -> bool | None:
         """Do as `_interrupt_local` on all nodes, because the next heartbeat may reach any."""
 
         async def call(node: str) -> bool | None:
@@ -216,7 +222,7 @@ class Workers:
         finally:
             calls.cancel()
 
-    async def _interrupt_local(self, request: tuple[str, str, DeliveryId]) -> bool | None:
+    async def _interrupt_local(self, request: tuple[str, str, Interruption]) -> bool | None:
         """Return False if the attempt ended first, and None if the worker does not confirm."""
         confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._interrupts[confirmed] = request
@@ -228,6 +234,9 @@ class Workers:
             del self._interrupts[confirmed]
 
 
-def _attempt_of(running: list[RunningAttempt], delivery: DeliveryId) -> RunningAttempt | None:
+def _attempt_of(heartbeat: Heartbeat | None, delivery: Interruption) -> DeliveryId | None:
+    if heartbeat is None:
+        return None
+    reported = heartbeat.prefetched if delivery.prefetched else heartbeat.running
     wanted = delivery.id, delivery.deliveries
-    return next((one for one in running if (one.id, one.deliveries) == wanted), None)
+    return next((one for one in reported if (one.id, one.deliveries) == wanted), None)
