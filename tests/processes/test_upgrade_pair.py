@@ -1,13 +1,19 @@
-"""A Redis pair of 0.2.0 keeps its data, and heals by itself, through an upgrade and a rollback."""
+"""A cluster of 0.2.0 with a Redis pair keeps its data through an upgrade and a rollback."""
 
+import subprocess
+import sys
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import pytest
 import redis
-from cluster_process import request
+from cluster_process import environment, request
 from node_processes import NodeProcesses
 from redis_process import RedisProcess
 
+from dss.base.levels import FEATURE_LEVEL
+
+RELEASED_LEVEL = 5
 CACHES = ("cache-1", "cache-2")
 
 
@@ -54,3 +60,60 @@ def test_every_mix_of_releases__survives_a_failover_and_a_power_loss(released, t
                 nodes.start_node(name)
             assert {call("GET", earlier) for earlier in range(key + 1)} == {200}
         nodes.until(lambda: replicating(nodes, servers), "the pair heals", 60)
+
+
+def feature_levels(nodes):
+    urls = nodes.urls("lock") + nodes.urls("queue")
+    reports = [request("GET", f"{url}/v1/raft/status").body for url in urls]
+    return {group["feature_level"] for report in reports for group in report["groups"]}
+
+
+def start_load(stack, package, *arguments):
+    command = [sys.executable, Path(__file__).with_name("upgrade_load.py"), *arguments]
+    env, pipe = environment() | {"PYTHONPATH": str(package)}, subprocess.PIPE
+    load = stack.enter_context(
+        subprocess.Popen(command, env=env, stdin=pipe, stdout=pipe, text=True)
+    )
+    stack.callback(load.kill)
+    return load
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("released", ["d3ef886"], indirect=True)
+def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(released, tmp_path):
+    def wait_for_progress():
+        for load in loads:
+            print(file=load.stdin, flush=True)
+        assert all(load.stdout.readline() for load in loads), nodes.report()
+
+    with ExitStack() as stack:
+        servers = [stack.enter_context(RedisProcess(tmp_path / name)) for name in "ab"]
+        url = f"redis+pair://{servers[0].address},{servers[1].address}/0"
+        env = {"MEMORY_URL": url, "PYTHONPATH": str(released), "PARTITIONS": "3"}
+        nodes = NodeProcesses(tmp_path / "data", (3, 3, 3), env)
+        stack.callback(nodes.stop)
+        nodes.start()
+        nodes.until(lambda: replicating(nodes, servers), "the pair forms", 60)
+        nodes.until(lambda: feature_levels(nodes) == {RELEASED_LEVEL}, "the released level", 60)
+        token_file = tmp_path / "token"
+        token_file.write_text("0")
+        loads = [
+            start_load(stack, package, nodes.endpoints(), name, token_file)
+            for name, package in (("old", released), ("new", ""))
+        ]
+        for name in nodes.all_names():
+            wait_for_progress()
+            nodes.env_of(name)["PYTHONPATH"] = ""
+            nodes.restart(name)
+            nodes.wait_ready()
+        nodes.until(lambda: feature_levels(nodes) == {FEATURE_LEVEL}, "the level rises", 60)
+        wait_for_progress()
+        # The standby must have every value too.
+        nodes.until(lambda: replicating(nodes, servers), "a standby", 60).stop(lose_disk=True)
+        wait_for_progress()
+        for load in loads:
+            print(load.communicate(timeout=300)[0])
+            assert load.returncode == 0, nodes.report()
+    assert not [line for lines in nodes.logs.values() for line in lines if "Traceback" in line]
+    for name in ("lock-1", "queue-1"):
+        assert any(f"FEATURE_LEVEL_MAX={RELEASED_LEVEL} " in line for line in nodes.logs[name])
