@@ -66,7 +66,6 @@ nav:
       - guides/celery.md
       - guides/dramatiq.md
       - guides/flow-control.md
-      - guides/recipes.md
   - Running a cluster:
       - operations/production.md
       - operations/backing-store.md

@@ -4,7 +4,7 @@ The opening fence of an example has the form ` ```LANGUAGE [needs=WORD] [FILE]`.
 
 * `sh`: commands that a reader pastes. Every command must succeed.
 * `console`: commands after `$ `, each followed by its output. `…` matches any text.
-* `python`: runs with a connected `client` and the names that the page's earlier examples defined.
+* `python`: runs with the names that the page's earlier examples defined.
 * The languages listed in the constant `READ`, such as `yaml`, are not run.
 
 An example with a FILE is saved under that name instead of being run, so that later examples can use

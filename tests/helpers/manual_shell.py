@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,6 +28,9 @@ def rewrite_ports(text: str, base_port: int) -> str:
 
 class Shell:
     """The bash process of one page. `make` is a no-op, because DSS is already installed."""
+
+    timeout_s = TIMEOUT_S
+    """The shell is killed if one example takes longer."""
 
     def __init__(self, folder: Path, base_port: int, env: dict[str, str]) -> None:
         self.base_port = base_port
@@ -49,16 +53,25 @@ class Shell:
         self._write(f". {shlex.quote(str(self.script))} </dev/null; echo; echo '{DONE}' $?\n")
         lines: list[str] = []
         assert self.process.stdout is not None
-        for line in self.process.stdout:
-            if line.startswith(DONE):
-                return int(line.removeprefix(DONE)), "".join(lines).strip("\n")
-            lines.append(line)
+        watchdog = threading.Timer(self.timeout_s, self._kill)
+        watchdog.start()
+        try:
+            for line in self.process.stdout:
+                if line.startswith(DONE):
+                    return int(line.removeprefix(DONE)), "".join(lines).strip("\n")
+                lines.append(line)
+        finally:
+            watchdog.cancel()
+            watchdog.join()
         return self.process.wait(), "".join(lines)
+
+    def _kill(self) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
 
     def close(self) -> None:
         """End the shell and its background jobs, which would otherwise keep its output open."""
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
+        self._kill()
         self.process.communicate()
 
 

@@ -46,6 +46,7 @@ def follow_tutorial(folder: Path, requirement: str | None = None) -> Path:
     # As in pyproject.toml, turn off the plugins of the development tools.
     env["PYTEST_ADDOPTS"] = "-p no:kmock -p no:locust -p no:schemathesis"
     shell = Shell(folder, base_port, env)
+    shell.timeout_s = 900  # for pip
     install, *steps = examples(TUTORIAL)
     try:
         if requirement:

@@ -1,7 +1,7 @@
 """Run the examples of README.md and docs/, one page at a time.
 
-Each page gets one shell, one directory that looks like a checkout, and one Python namespace with a
-connected `client`. All pages use the shared test cluster. tests/helpers/manual.py explains how an
+Each page gets one shell, one directory that looks like a checkout, and one Python namespace.
+All pages use the shared test cluster. tests/helpers/manual.py explains how an
 example declares that it cannot run here.
 """
 
@@ -10,7 +10,6 @@ from __future__ import annotations
 import ast
 import asyncio
 import importlib.util
-import inspect
 import re
 import socket
 import subprocess
@@ -27,7 +26,7 @@ from manual import GUIDES, PAGES, ROOT, RUN, TUTORIAL, Example, examples
 from manual_shell import PATH, TIMEOUT_S, Shell, assert_printed, rewrite_ports, run_shell, save
 from waiting import wait_until
 
-from dss.client import connect, sync
+from dss.client import sync
 
 SETUP = ("installation", "docker", "kubernetes")
 """The requirements of the commands that start a cluster, which may precede a first example."""
@@ -43,13 +42,10 @@ def checkout_shell(cluster: Cluster, folder: Path) -> Shell:
     return Shell(folder, cluster.base_port, environment() | env)
 
 
-async def run_python(example: Example, names: dict[str, Any], base_port: int) -> None:
-    flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
+def compile_example(example: Example, base_port: int) -> types.CodeType:
+    """Compile an example so that tracebacks show the page's line numbers."""
     text = "\n" * example.line + rewrite_ports(example.text, base_port)
-    code = compile(text, str(example.page), "exec", flags=flags)
-    result = types.FunctionType(code, names)()
-    if inspect.iscoroutine(result):
-        await asyncio.wait_for(result, TIMEOUT_S)
+    return compile(text, str(example.page), "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
 def cannot_run(example: Example) -> bool:
@@ -59,23 +55,22 @@ def cannot_run(example: Example) -> bool:
     return example.language != "python" or importlib.util.find_spec(example.needs) is None
 
 
-async def run_page(page: Path, cluster: Cluster, folder: Path) -> None:
+def run_page(page: Path, cluster: Cluster, folder: Path) -> None:
     shell = checkout_shell(cluster, folder)
+    names: dict[str, Any] = {}
     try:
-        async with connect(cluster.endpoints()) as client:
-            names: dict[str, Any] = {"client": client}
-            for example in examples(page):
-                if example.language == "python" and (example.file or cannot_run(example)):
-                    compile(example.text, example.location, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-                if example.file:
-                    save(example, folder)
-                elif cannot_run(example):
-                    continue
-                elif example.language == "python":
-                    await run_python(example, names, cluster.base_port)
-                    names["client"] = client  # an example may have made and closed its own
-                elif example.language in RUN:
-                    await asyncio.wait_for(asyncio.to_thread(run_shell, shell, example), TIMEOUT_S)
+        for example in examples(page):
+            if example.language == "python":
+                code = compile_example(example, cluster.base_port)
+            if example.file:
+                save(example, folder)
+            elif cannot_run(example):
+                continue
+            elif example.language == "python":
+                if coroutine := eval(code, names):  # an example with a top-level `await`
+                    asyncio.run(asyncio.wait_for(coroutine, TIMEOUT_S))
+            elif example.language in RUN:
+                run_shell(shell, example)
     finally:
         shell.close()
 
@@ -92,13 +87,14 @@ def test_page__examples_run_and_print_what_is_shown(
 ) -> None:
     monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
     monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
     # Examples keep a blocking client open until the program exits. Its thread must end here.
     with ExitStack() as clients:
         opened = sync.connect
         monkeypatch.setattr(
             sync, "connect", lambda *args, **named: clients.enter_context(opened(*args, **named))
         )
-        asyncio.run(run_page(page, cluster, tmp_path))
+        run_page(page, cluster, tmp_path)
 
 
 def run_as_program(example: Example, cluster: Cluster, folder: Path) -> tuple[int, str]:
@@ -130,7 +126,7 @@ def test_first_example_of_a_guide__runs_when_pasted_into_a_file(
 
 
 @pytest.mark.parametrize("text", ["client.cache", "import asyncio\nawait asyncio.sleep(0)"])
-def test_example_that_relies_on_the_page_test__fails_as_a_program(
+def test_example_that_is_only_a_fragment__fails_as_a_program(
     text: str, cluster: Cluster, tmp_path: Path
 ) -> None:
     code, output = run_as_program(Example(ROOT, 1, "python", "", "", text), cluster, tmp_path)
