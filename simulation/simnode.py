@@ -421,7 +421,7 @@ class SimNode:
 
     def schedule_tick(self) -> None:
         assert self.engine is not None
-        at = (self.engine.next_tick_ms() - self.offset_ms) / self.drift
+        at = (self.engine.ticker.next_tick_ms() - self.offset_ms) / self.drift
         if self._overlaps:
             at = max(at, self.sim.world.now + OVERLAP_TICK_MS)
         if self._tick_at is not None and self._tick_at <= at:

@@ -443,10 +443,6 @@ class Engine:
         self.payloads.tick()
         self.ticker.tick()
 
-    def next_tick_ms(self) -> int:
-        """Return the monotonic time at which `tick` should be called next."""
-        return self.ticker.next_tick_ms()
-
     def reclaim(self, *, early: bool = False) -> None:
         """Keep the Raft logs within their memory limit, and free old WAL segments and snapshots.
 

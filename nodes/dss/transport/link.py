@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import logging
 import socket
 import ssl
 from typing import TYPE_CHECKING, Final
@@ -39,7 +38,6 @@ from dss.transport.wire import LENGTH, Call, Cast, Message, Return
 if TYPE_CHECKING:
     from dss.transport.links import Links
 
-log = logging.getLogger("dss.transport")
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0
 TAKE_OVER_TIMEOUT_S: Final = 10.0

@@ -22,7 +22,7 @@ def test_wal_cannot_grow__commands_are_refused_until_there_is_space():
     assert [status == 503 for status in loop.responses.statuses] == [False] * 10 + [True] * 2
     loop.now += 100_000
     loop.run()
-    assert loop.engine.next_tick_ms() > loop.now, "a due timer must not spin"
+    assert loop.engine.ticker.next_tick_ms() > loop.now, "a due timer must not spin"
     loop.files.capacity_bytes = None
     loop.engine.space.update(TOTAL, TOTAL)
     loop.do(LARGE)
