@@ -118,6 +118,3 @@ class SampleWindow:
     def latest(self, member: str) -> Sample | None:
         kept = self._by_member.get(member)
         return kept[-1] if kept else None
-
-    def clear(self) -> None:
-        self._by_member.clear()

@@ -99,5 +99,5 @@ def test_window__forgets_members_that_are_gone() -> None:
         window.add(sample_at(1, member))
     window.retain(["lock-2"])
     assert [s.member for s in window.samples()] == ["lock-2"]
-    window.clear()
+    window.retain([])
     assert window.samples() == []
