@@ -66,7 +66,7 @@ def test_django_rediss_own_tests__pass(cluster, pytestconfig):
         [sys.executable, "-m", "pytest", "-c", "dss.ini", "tests/test_backend.py", "-k", SELECTED],
         cwd=tree, env=environment() | env, capture_output=True, text=True, timeout=120,
     ).stdout  # fmt: skip
-    assert "= 37 passed" in output, output
+    assert "= 38 passed" in output, output
 
 
 def test_lock__excludes_other_threads_even_if_they_share_the_object(cache):
