@@ -92,6 +92,7 @@ nav:
       - reference/spans.md
       - Command line: reference/cli.md
       - reference/http.md
+      - reference/routes.md
       - reference/streams.md
       - Configuration: configuration.md
       - Limits: reference/limits.md

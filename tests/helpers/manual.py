@@ -51,6 +51,7 @@ it. `installation` means that it changes the machine. `trouble` means that it ne
 cluster, or would damage the shared one. `server` means that it runs until it is stopped.
 """
 
+
 class Example(NamedTuple):
     page: Path
     line: int
@@ -62,6 +63,7 @@ class Example(NamedTuple):
     @property
     def location(self) -> str:
         return f"{self.page.relative_to(ROOT)}:{self.line}"
+
 
 def examples(page: Path) -> list[Example]:
     """Return the code blocks of a docs page in order, or [] if the page is generated from code."""
@@ -79,11 +81,13 @@ def examples(page: Path) -> list[Example]:
         found.append(Example(page, line, language, "".join(needs), "".join(files), body))
     return found
 
+
 class Command(NamedTuple):
     """A command in a shell session in the docs, and the output that the docs show for it."""
 
     text: str
     shown: str
+
 
 def commands(example: Example) -> list[Command]:
     """Split a shell session from the docs (a `console` code block) into its commands."""

@@ -151,7 +151,7 @@ def test_http_page__lists_every_route(cluster: Cluster) -> None:
     }
     listed: set[tuple[str, str]] = set()
     for row in re.findall(
-        r"^\| (`.*?) \|", (ROOT / "docs/reference/http.md").read_text(), re.MULTILINE
+        r"^\| (`.*?) \|", (ROOT / "docs/reference/routes.md").read_text(), re.MULTILINE
     ):
         methods: list[str] = []
         for method, path in re.findall(r"`([A-Z]+)(?: (/[^`]*))?`", row):
@@ -159,8 +159,7 @@ def test_http_page__lists_every_route(cluster: Cluster) -> None:
             if path:
                 listed |= {(each, path) for each in methods}
                 methods = []
-    unlisted_by_nodes = {("GET", path) for path in ("/docs", "/metrics", "/openapi.json")}
-    assert listed - unlisted_by_nodes == routes
+    assert listed == routes
 
 
 def test_assert_printed__compares_words_and_ignores_numbers() -> None:

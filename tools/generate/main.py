@@ -38,6 +38,7 @@ from tools.generate.render_limits import render_limits_page
 from tools.generate.render_manifests import manifest_files
 from tools.generate.render_metrics import render_metrics_page
 from tools.generate.render_python import render_python_page
+from tools.generate.render_routes import render_routes_page
 from tools.generate.render_runbook import render_runbook, render_runbook_links
 
 
@@ -61,6 +62,7 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
             "docs/operations/runbook.md": render_runbook_links(cluster),
             "docs/reference/runbook.md": render_runbook(cluster),
             "docs/reference/cli.md": render_cli_page(),
+            "docs/reference/routes.md": render_routes_page(),
             # The release compatibility check reads the variables from this path.
             "docs/configuration.md": render_configuration_page(),
             "docs/reference/dsscluster.md": render_fields_page(),

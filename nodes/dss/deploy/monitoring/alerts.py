@@ -154,7 +154,7 @@ ALERTS: Final = (
         "stopped.",
         action="Start the missing lock nodes with their data directories. A node with an empty "
         "directory does not count towards the quorum. If a majority of the disks is lost, "
-        "[restore a backup](backup.md#restore).",
+        "[recover the cluster](recovery.md) from the surviving nodes.",
     ),
     Alert(
         name="DssNoLeader",
