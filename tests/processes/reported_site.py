@@ -74,7 +74,7 @@ def set_up():
         SESSION_CACHE_ALIAS=first,
         CACHES={name: cache_settings(name) for name in TARGETS}
         | {f"{name} miss": cache_settings(name, on_error="miss") for name in TARGETS}
-        | {"typo": cache_settings(first, PASSWORD=MARK)}
+        | {"typo": cache_settings(first, tokne=MARK, PASSWORD=MARK)}
         | {"redis": cache_settings(first) | {"LOCATION": f"redis://:{MARK}@redis"}},
         TASKS={name: task_settings(name) for name in TARGETS} | {"typo": task_settings(first, x=1)},
     )

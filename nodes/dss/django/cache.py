@@ -79,7 +79,8 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             super().__init__(params)
             self._configure(location, params)
         except Exception:
-            params.update(conceal(params))  # Django's own frame shows them, too
+            # Django's own frame shows them, too. A misspelled option may also hold a secret.
+            params.update(conceal(params), OPTIONS=conceal(params.get("OPTIONS", {}), True))
             raise
 
     def _configure(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
