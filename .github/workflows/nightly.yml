@@ -49,6 +49,24 @@ jobs:
           path: build/
           if-no-files-found: ignore
 
+  celery-prerelease:
+    if: github.event_name == 'schedule' # another project's prerelease must not block a release
+    runs-on: ubuntu-latest
+    container:
+      image: python:3.14-bookworm
+      options: --init
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/install
+      - run: .venv/bin/pip install --pre --upgrade celery kombu billiard
+      - run: >-
+          .venv/bin/python -m pytest -m "not celery_suites"
+          tests/unit/celery tests/processes/test_celery_*.py
+
   compose:
     runs-on: ubuntu-latest
     timeout-minutes: 90

@@ -26,7 +26,10 @@ pytestmark = [
 def lowest(*extras: str) -> list[str]:
     """Return the requirements of DSS and of these extras, pinned to their lower bounds."""
     optional = [each for extra in extras for each in PROJECT["optional-dependencies"][extra]]
-    pins = [each.replace(">=", "==") for each in (*PROJECT["dependencies"], *optional)]
+    pins = [
+        re.sub(r",<[\d.]+", "", each).replace(">=", "==")
+        for each in (*PROJECT["dependencies"], *optional)
+    ]
     assert all(re.match(r"[\w-]+==\d", pin) for pin in pins), f"a bound is missing: {pins}"
     return pins
 

@@ -12,8 +12,7 @@ from celery.worker import state
 from dss.celery import activity, cancellations, keys
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import SNOOZED
-from dss.celery.outages import Abandoned, Waiter, bound, waiter
-from dss.celery.worker import ACKNOWLEDGED_GRACE_S
+from dss.celery.outages import ACKNOWLEDGED_GRACE_S, Abandoned, Waiter, bound, waiter
 from dss.client.queues.snooze import Snooze, snooze_in
 
 

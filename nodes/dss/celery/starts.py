@@ -1,7 +1,7 @@
 """Checks each task's lease when Celery's pool starts it, and fails the tasks that cannot start.
 
 A transport sees a task only when the worker prefetches it. Celery has no hook before a task starts
-that runs in the worker's main process, so this module wraps the pool's `on_apply`. Tasks from other
+that runs in the worker's main process, so worker.py guards the pool's `on_apply`. Tasks from other
 brokers pass through unchanged.
 """
 
@@ -29,7 +29,7 @@ _log = logging.getLogger("dss.client")
 
 
 def install() -> None:
-    """Guard the pool of every worker in this process that receives a task from DSS."""
+    """Observe the tasks that the workers of this process receive from DSS."""
     signals.task_received.connect(_on_task_received)
     signals.task_unknown.connect(_on_task_unknown)
 
@@ -46,8 +46,6 @@ def _on_task_unknown(sender: Any, message: Any, name: str, **_: Any) -> None:
 def _on_task_received(sender: Any, request: Any, **_: Any) -> None:
     if isinstance(request.message, Message):
         request.message.is_guarded = True
-        if not isinstance(sender.pool.on_apply, _Guard):
-            sender.pool.on_apply = _Guard(sender)
         subscription = request.message.delivery.subscription
         if subscription.limits and sender.task_buckets.get(request.task.name):
             # It waits for Celery's `rate_limit`. Releasing it for lack of a slot would starve it.
@@ -60,12 +58,12 @@ def _on_task_received(sender: Any, request: Any, **_: Any) -> None:
             )
 
 
-class _Guard:
+class Guard:
     """Replaces a pool's `on_apply`, and skips the tasks that must not start."""
 
-    def __init__(self, consumer: Any) -> None:
+    def __init__(self, consumer: Any, apply: Callable[..., Any]) -> None:
         self._consumer = consumer
-        self._apply = consumer.pool.on_apply
+        self._apply = apply
         self._pool_waits = consumer.pool.is_green or isinstance(consumer.pool, ThreadPool)
         """True if tasks wait inside the pool. Other pools get a task once they have a free slot."""
 
@@ -119,7 +117,7 @@ def _may_start(request: Any) -> bool:
     if request.message.start():
         return True
     _log.warning(
-        "task %s[%s] is requeued instead of started: its lease was released or may have expired",
+        "task %s[%s] is not started: it was cancelled or requeued, or its lease may have expired",
         request.name, request.id,
     )  # fmt: skip
     _forget(request)

@@ -85,7 +85,7 @@ def extend_in_prefork(pool: Any, timer: Any, clock_of: Callable[[int], WaitClock
 
     # The handler enforces the limits during a shutdown, when the pool's event loop has ended.
     for owner in (pool, pool._timeout_handler):
-        if hasattr(owner, "on_hard_timeout"):
+        if hasattr(owner, "on_hard_timeout"):  # A pool may have no handler, or no event loop.
             owner.on_soft_timeout = partial(on_due, owner.on_soft_timeout, "_soft_timeout")
             owner.on_hard_timeout = partial(on_due, owner.on_hard_timeout, "_timeout")
 

@@ -22,17 +22,21 @@ from celery.concurrency import prefork
 from celery.worker import state
 from celery.worker.consumer import Consumer
 
-from dss.celery import time_limits
+from dss.celery import compat, time_limits
 from dss.celery.backlog import Backlog
-from dss.celery.outages import Abandoned, Waiter, bound, in_main_loop, waiter
+from dss.celery.outages import (
+    ACKNOWLEDGED_GRACE_S,
+    GRACE_S,
+    Abandoned,
+    Waiter,
+    bound,
+    in_main_loop,
+    waiter,
+)
 from dss.celery.outbox import applied_settings
 from dss.celery.settings import BEAT_NAME, DRIVER, name_process
 from dss.celery.time_limits import WaitClock
 
-GRACE_S: Final = 10.0
-"""How long a task's request is retried during a shutdown. It covers the failover of a node."""
-ACKNOWLEDGED_GRACE_S: Final = 30.0
-"""The same for a task without `acks_late`, whose result is lost if the worker gives up."""
 CHILDREN_MAX: Final = 4_096
 """The most prefork children whose time limits are extended. It sizes the shared memory."""
 
@@ -126,13 +130,18 @@ class _Worker:
     """Runs the tasks of a worker's pool as waiters, and ends their waits at shutdown."""
 
     def __init__(self, consumer: Any) -> None:
+        from dss.celery.starts import Guard  # It depends on the backend, which imports this module.
+
         self._app = consumer.app
         self._pool = pool = consumer.pool
         self._stopped = False
         self._backlog = Backlog(consumer, self._is_stopping)
         self._shared: _Shared | None = None
         self._is_gevent = type(pool).__module__ == "celery.concurrency.gevent"
-        self._on_apply, pool.on_apply = pool.on_apply, self._apply
+        compat.check(is_gevent=self._is_gevent)
+        # A task passes the guard, then `_apply`, and then enters the pool. `_apply` must wrap the
+        # guard's callbacks, so that they get no outcome for an abandoned task.
+        self._on_apply, pool.on_apply = pool.on_apply, Guard(consumer, self._apply)
         if isinstance(pool, prefork.TaskPool):
             self._shared = _Shared.create()
             time_limits.extend_in_prefork(pool._pool, consumer.timer, self._shared.clock)

@@ -1,0 +1,108 @@
+"""Lists the internals of Celery, kombu and billiard that DSS replaces or uses, and checks them.
+
+Most of them are needed only in an outage, at a time limit or for a cancellation. A worker therefore
+checks them when it starts, so that an incompatible version is noticed before such an event.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from inspect import unwrap
+from pkgutil import resolve_name
+from typing import Final, NamedTuple
+
+import celery
+
+OLDEST: Final = (5, 3)
+NEWEST: Final = (5, 7)
+"""The newest version of Celery with which DSS is tested."""
+
+_log = logging.getLogger("dss.client")
+
+
+class Internal(NamedTuple):
+    """Attributes of a module or class, and the feature of DSS that needs them."""
+
+    owner: str
+    names: str
+    """The attributes, separated by spaces."""
+    feature: str
+
+
+_REQUEST: Final = "celery.worker.request:Request"
+_CONSUMER: Final = "celery.worker.consumer:Consumer"
+_GEVENT: Final = "celery.concurrency.gevent:TaskPool"
+_TIMEOUTS: Final = "on_soft_timeout on_hard_timeout"
+
+REPLACED: Final = (
+    # worker.py
+    Internal(_CONSUMER, "start", "outage handling"),
+    Internal("kombu:Message", "ack_log_error", "outage handling"),
+    Internal("celery.concurrency.base:BasePool", "on_apply", "lease checks and outage handling"),
+    Internal(_GEVENT, "spawn_n", "control commands in an outage"),
+    Internal("celery.worker:WorkController", "wait_for_soft_shutdown", "soft shutdowns"),
+    # time_limits.py
+    Internal("billiard.pool:TimeoutHandler", _TIMEOUTS, "time limits"),
+    Internal("celery.concurrency.asynpool:AsynPool", _TIMEOUTS, "time limits"),
+    # outcomes.py and cancellations.py
+    Internal(_REQUEST, "_on_ack _on_reject", "acknowledgements during a shutdown"),
+    # keys.py
+    Internal("celery.app.task:Task", "replace", "key inheritance"),
+    # backports.py
+    Internal("celery.app.utils:Settings", "__repr__", "token masking"),
+)
+BACKPORTED: Final = (
+    Internal(_REQUEST, "on_failure", "results of rejected tasks"),
+    Internal(_CONSUMER, "call_soon", "acknowledgements in the gevent pool"),
+    Internal("celery.app.utils", "maybe_sanitize_url filter_hidden_settings", "token masking"),
+)
+"""What backports.py also replaces before Celery 5.7."""
+USED: Final = (
+    Internal("celery._state", "_get_active_apps", "broadcasts and merged tasks"),
+    Internal("celery:Celery", "_tasks", "results of merged and cancelled tasks"),
+    Internal("celery.backends.rpc:RPCBackend", "_to_result", "results of merged tasks"),
+    Internal("celery.result:AsyncResult", "_get_task_meta _maybe_set_cache", "waiting for results"),
+    Internal(_REQUEST, "_context _announce_revoked", "dead letters, snoozes and cancellations"),
+    Internal("celery.concurrency.base:BasePool", "_pool", "time limits and flow control"),
+    Internal("celery.concurrency.asynpool:AsynPool", "sched_strategy", "cancellations"),
+    Internal(_GEVENT, "_pool_map", "cancellations"),
+    Internal("kombu:Connection", "_default_channel", "lease checks and flow control"),
+    Internal("kombu:Message", "_state", "lease checks"),
+    Internal("billiard.pool:Pool", "_process_by_pid _timeout_handler", "time limits"),
+    Internal("billiard.pool:ApplyResult", "_worker_pid _time_accepted", "time limits"),
+    Internal("billiard.pool:ApplyResult", "_soft_timeout _timeout", "time limits"),
+)
+_ADDED_IN: Final = {"wait_for_soft_shutdown": (5, 5), "_pool_map": (5, 5)}
+
+
+def check(*, is_gevent: bool) -> None:
+    """Log an untested version of Celery, and each missing attribute. The worker still starts."""
+    advice = "Install Celery {}.{} to {}.{}, or upgrade DSS".format(*OLDEST, *NEWEST)
+    if not OLDEST <= celery.VERSION[:2] <= NEWEST:
+        _log.warning("DSS is not tested with Celery %s. %s", celery.__version__, advice)
+    for name, feature in _missing(is_gevent):
+        _log.error("%s is missing, which DSS needs for %s. %s", name, feature, advice)
+
+
+def _missing(is_gevent: bool) -> Iterator[tuple[str, str]]:
+    version = celery.VERSION[:2]
+    for owner, names, feature in (*REPLACED, *USED, *(BACKPORTED if version < (5, 7) else ())):
+        if owner != _GEVENT or is_gevent:  # Other pools must not import gevent.
+            present = _attributes_of(owner)
+            for name in names.split():
+                if name not in present and version >= _ADDED_IN.get(name, version):
+                    yield f"{owner}.{name}", feature
+
+
+def _attributes_of(path: str) -> set[str]:
+    """Return the attributes of a module or class, including the names in its constructors."""
+    try:
+        owner = resolve_name(path)
+    except (ImportError, AttributeError):
+        return set()
+    names = set(dir(owner))
+    for base in getattr(owner, "__mro__", ()):
+        if code := getattr(unwrap(base.__init__), "__code__", None):
+            names.update(code.co_names)
+    return names
