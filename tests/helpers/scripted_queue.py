@@ -1,4 +1,4 @@
-"""A stand-in for the SDK's `Queue`, which records requests and fails them on demand."""
+"""A stand-in for the SDK's `QueueRequests`, which records requests and fails them on demand."""
 
 from __future__ import annotations
 
@@ -29,26 +29,23 @@ class ScriptedQueue:
 
     def __init__(self, name="jobs"):
         self.name, self.ready, self.delay_s = name, [], 0
-        self._installation = Installation()
-        self._channel, self.heartbeats = Mock(), []
+        self.installation, self._requests = Installation(), self
+        self.channel, self.stream, self.heartbeats = Mock(), Mock(), []
         self.errors, self.requests, self.options = {}, defaultdict(list), {}
 
-    async def receive(self, max, **options):
-        return await self._take("receive", options)
+    async def receive(self, args, wait, visibility):
+        return await self._take("provisional" if "provisional" in args else "receive", args)
 
-    async def _receive(self, args, wait, visibility):
-        return await self._take("provisional", args)
-
-    async def _call(self, op, args):
+    async def call(self, op, args):
         self.heartbeats.append(args)
         return {"interrupt": [], "now_ms": 0}
 
     async def _take(self, op, options):
-        await self._settle(op, [""], **options)
+        await self.settle(op, [""], **options)
         messages, self.ready = self.ready, []
         return messages
 
-    async def _settle(self, op, items, check=True, **options):
+    async def settle(self, op, items, check=True, **options):
         receipts = [getattr(item, "receipt", item) for item in items]
         self.requests[op].append(sorted(receipts))
         self.options[op] = options
@@ -59,11 +56,13 @@ class ScriptedQueue:
         return list(map(Result, items, errors))
 
     async def _request(self, op, *items, **options):
-        return await self._settle(op, items, **options)
+        return await self.settle(op, items, **options)
 
     ack = partialmethod(_request, "ack")
     nack = partialmethod(_request, "nack")
     reject = partialmethod(_request, "reject")
     extend = partialmethod(_request, "extend")
-    release = partialmethod(_request, "release")
-    _release = partialmethod(_request, "interrupt")
+
+    async def release(self, *items, **options):
+        op = "interrupt" if options.get("interrupted") else "release"
+        return await self.settle(op, items, **options)

@@ -22,6 +22,7 @@ from typing import Any, Final
 from dss.client import DssError, Message, Queue, Worker, connect
 from dss.client.queues import leases
 from dss.client.queues.batches import Result
+from dss.client.queues.requests import QueueRequests
 
 LEASE_S: Final = 3.0
 """Replaces the SDK's 15 s lease, so that a killed process's messages are redelivered sooner."""
@@ -47,10 +48,12 @@ class Journal:
         os.write(self._file, line.encode() + b"\n")
 
     def instrument(self) -> None:
-        """Patch `Queue` to record each received message, ack, nack, reject, release and extend."""
-        receive = Queue._receive
+        """Record each received message, ack, nack, reject, release and extend."""
+        receive = QueueRequests.receive
 
-        async def recording_receive(queue: Queue, *args: Any, **kwargs: Any) -> list[Message]:
+        async def recording_receive(
+            queue: QueueRequests, *args: Any, **kwargs: Any
+        ) -> list[Message]:
             requested_s = time.monotonic()
             messages = await receive(queue, *args, **kwargs)
             for one in messages:
@@ -59,13 +62,13 @@ class Journal:
                 self.record("receive", one.receipt, **fields, tries=one.tries, nth=one.deliveries)
             return messages
 
-        Queue._receive = recording_receive
+        QueueRequests.receive = recording_receive
         for op in (*SETTLED, "extend"):
-            setattr(Queue, op, self._wrap(op, getattr(Queue, op)))
+            setattr(QueueRequests, op, self._wrap(op, getattr(QueueRequests, op)))
 
     def _wrap(self, op: str, method: Callable[..., Awaitable[list[Result]]]) -> Any:
         async def recording_call(
-            queue: Queue, *messages: Message | str, **kwargs: Any
+            queue: QueueRequests, *messages: Message | str, **kwargs: Any
         ) -> list[Result]:
             requested_s = time.monotonic()
             if op == "release":

@@ -17,6 +17,7 @@ from waiting import wait_until
 
 from dss.client import Rate
 from dss.client.queues.leases import Leases
+from dss.client.queues.queue import requests_of
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +72,9 @@ def test_response_never_reaches_the_worker__the_task_keeps_its_only_attempt(site
     frozen = site.worker(lease_s=2)
 
     def is_polling():
-        found = site.client.run(lambda aio: aio.queue(site.queue.name)._call("queue.consumers", {}))
+        found = site.client.run(
+            lambda aio: requests_of(aio.queue(site.queue.name)).call("queue.consumers", {})
+        )
         return any(one["waiting"] for one in found["items"])
 
     wait_until("the worker waits for a task", is_polling, TIMEOUT_S)
@@ -206,7 +209,9 @@ def test_stopping_worker_is_killed__its_task_is_not_suspected_of_a_crash(site):
     time.sleep(3)  # No response shows the mark. A worker that needs longer also loses its lease.
     os.killpg(stopping.pid, signal.SIGKILL)
     site.wait_for(leased=0)
-    [again] = site.client.run(lambda aio: Leases(aio.queue(site.queue.name)).receive(1, TIMEOUT_S))
+    [again] = site.client.run(
+        lambda aio: Leases(requests_of(aio.queue(site.queue.name))).receive(1, TIMEOUT_S)
+    )
     assert (again.tries, again.interruptions) == (2, 0)
 
 
@@ -378,7 +383,9 @@ def test_task_deferred_as_unknown__a_worker_that_knows_it_skips_the_delay(site):
     body = json.loads(message.data)
     reason = f"unknown task {body.get('task') or body['actor_name']!r}"
     site.client.run(
-        lambda aio: aio.queue(site.queue.name)._release(message, delay_ms=3_600_000, reason=reason)
+        lambda aio: requests_of(aio.queue(site.queue.name)).release(
+            message, delay_ms=3_600_000, reason=reason
+        )
     )
     site.wait_for(delayed=1)
     site.worker()

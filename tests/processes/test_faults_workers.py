@@ -60,7 +60,7 @@ def test_killed_queue_and_cache_nodes__lose_no_result_and_repeat_no_run(own_clus
         while not stop.is_set():
             number = next(numbers)
             send = square.with_options(dedup_id=str(number)).send
-            message_id = await retry_during_outage(queue, lambda: send(number))  # noqa: B023
+            message_id = await retry_during_outage(queue.name, lambda: send(number))  # noqa: B023
             squares[number] = await square.result(message_id, wait=None)
             await asyncio.sleep(0.05)
 

@@ -18,8 +18,8 @@ from cluster_process import environment
 from dramatiq.middleware import Pipelines, Retries
 from waiting import wait_until
 
-from dss.client import Queue
 from dss.client.queues import subscription
+from dss.client.queues.requests import QueueRequests
 from dss.client.queues.slots import SLOT_WAIT_S
 from dss.client.sync import Conflict, Invalid, NewMessage, Rate, Worker, connect
 from dss.dramatiq import DssBroker
@@ -331,8 +331,8 @@ def test_idle_consumer__does_not_poll_the_settings(client, queue, monkeypatch):
     broker = DssBroker(client, middleware=[])
     broker.declare_queue(queue.name)
     consumer = broker.consume(queue.name, timeout=1)
-    reads, read = [], Queue.settings
-    monkeypatch.setattr(Queue, "settings", lambda self: reads.append(self) or read(self))
+    reads, read = [], QueueRequests.settings
+    monkeypatch.setattr(QueueRequests, "settings", lambda self: reads.append(self) or read(self))
     assert [next(consumer) for _ in range(5)] == [None] * 5
     broker.close()
     assert len(reads) == 1

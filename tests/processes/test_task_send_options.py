@@ -26,7 +26,8 @@ from node_processes import NodeProcesses
 from dss.base.errors import Indeterminate, TooLarge, Unavailable
 from dss.base.limits import BODY_BYTES_MAX
 from dss.cli.main import main
-from dss.client import Queue, sync
+from dss.client import sync
+from dss.client.queues.requests import QueueRequests
 from dss.client.transport.channel import Channel
 from dss.client.transport.send_batcher import SendBatcher
 from dss.dramatiq import DssBroker
@@ -267,7 +268,7 @@ def test_merged_task__is_revoked(lab, settings):
 def test_duplicate_response__revokes_only_a_task_that_will_not_run(
     lab, monkeypatch, cause, is_consumed
 ):
-    task_id, call, attempt = uuid4().hex, Queue._call, SendBatcher.request
+    task_id, call, attempt = uuid4().hex, QueueRequests.call, SendBatcher.request
     losses = [cause]
 
     def lose_response(op, layer):
@@ -292,7 +293,7 @@ def test_duplicate_response__revokes_only_a_task_that_will_not_run(
         )
     monkeypatch.setattr(Channel, "request_directly", lambda *_: None)
     monkeypatch.setattr(SendBatcher, "request", lossy_attempt)
-    monkeypatch.setattr(Queue, "_call", lossy_call)
+    monkeypatch.setattr(QueueRequests, "call", lossy_call)
     result = lab.app.send_task("add", unique_id="x", task_id=task_id)
     assert (losses, ready(lab)) == ([], 1)
     assert result.state == ("REVOKED" if cause == "merge" else "PENDING")

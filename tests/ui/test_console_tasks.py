@@ -14,6 +14,7 @@ from celery.exceptions import TaskRevokedError
 from console_page import HTML, TOKENS, expect
 
 from dss.base.celery_results import notice
+from dss.client.queues.queue import requests_of
 from dss.client.sync import Reject, TaskFailed, Worker
 
 pytestmark = pytest.mark.ui
@@ -95,7 +96,7 @@ def test_cancelled_celery_task_with_another_backend__queues_the_notice_of_the_cl
     with Celery(broker="dss:///note", backend="cache+memory://", set_as_current=False) as app:
         app.conf.broker_transport = "dss.celery:Transport"
         app.send_task("shop.remind", ("x" * 20_000,), link=app.signature("shop.log"))
-    [peeked] = client.run(lambda dss: dss.queue(queue.name)._call("peek", {}))["items"]
+    [peeked] = client.run(lambda dss: requests_of(dss.queue(queue.name)).call("peek", {}))["items"]
     expected = notice(peeked | {"body_base64": b64encode(peeked["body_bytes"]).decode()})
     console.open("queues/note%2Fcelery?tab=messages")
     console.confirm("Cancel task")

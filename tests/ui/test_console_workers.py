@@ -72,6 +72,20 @@ def test_tasks__are_explained_cancelled_and_run_now(console, reports, tmp_path):
     expect(console.card("Workers")).to_contain_text("1 of 4")
 
 
+def test_prefetched_message__can_be_withdrawn(console, client):
+    queue, seen = client.queue("prefetched"), []
+    queue.create()
+    queue.send_many(["running", "unwanted"])
+    for message in queue.consume(idle=0):
+        seen.append(message.body)
+        console.open("queues/prefetched?tab=messages")
+        expect(console.card("Messages")).to_contain_text("has not started it")
+        console.confirm("Withdraw")
+        wait_until("it is withdrawn", lambda: queue.stats()["withdrawn"])
+    assert seen == ["running"]
+    queue.delete()
+
+
 def test_scoped_token__sees_only_its_own_queue_of_a_worker(console, reports):
     console.open("workers", None)
     console.sign_in(SCOPED_TOKEN)

@@ -14,7 +14,7 @@ import msgspec
 from dss.base.errors import NotFound
 from dss.base.limits import CELERY_BINDINGS_MAX, LIST_ITEMS_MAX
 from dss.client.queues.messages import peeked_of
-from dss.client.queues.queue import Queue
+from dss.client.queues.queue import Queue, requests_of
 
 T = TypeVar("T")
 
@@ -32,7 +32,7 @@ class Records(Generic[T]):
         args = {"limit": LIST_ITEMS_MAX}
         with suppress(NotFound):
             while True:
-                page = await self._queue._call("peek", args)
+                page = await requests_of(self._queue).call("peek", args)
                 for message in map(peeked_of, page["items"]):
                     with suppress(msgspec.ValidationError):
                         found[message.id] = msgspec.convert(message.body, self._kind)

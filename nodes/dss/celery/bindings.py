@@ -30,6 +30,7 @@ from dss.celery.binding_records import Records
 from dss.celery.settings import OUTAGE
 from dss.client.cache.values import fitting_key
 from dss.client.client import Client
+from dss.client.queues.queue import requests_of
 from dss.client.transport.older_nodes import OlderNode
 
 EXPIRES_S: Final = 60.0
@@ -96,7 +97,7 @@ class Bindings:
         self._client = client
         self._cache = client.cache
         self._records = Records(client.queue(prefix + RECORDS_QUEUE), Binding)
-        self._installation = client.queue(prefix + RECORDS_QUEUE)._installation
+        self._installation = requests_of(client.queue(prefix + RECORDS_QUEUE)).installation
         self._resets = self._installation.resets
         self._may_read_records = True
         self._prefix = prefix
@@ -286,7 +287,9 @@ class Bindings:
     async def _queues(self) -> dict[str, int]:
         """Return the number of consumers of each queue in the namespace."""
         prefix = self._prefix
-        page = await self._client.queue(prefix + DEFAULT)._call("queue.list", {"prefix": prefix})
+        page = await requests_of(self._client.queue(prefix + DEFAULT)).call(
+            "queue.list", {"prefix": prefix}
+        )
         items = [one for one in page["items"] if one["name"].startswith(prefix)]
         return {one["name"].removeprefix(prefix): one.get("consumers", 0) for one in items}
 

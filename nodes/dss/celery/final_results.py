@@ -23,7 +23,7 @@ from dss.celery.backend import Backend
 from dss.celery.bindings import OPTIONAL_S
 from dss.celery.envelope import Envelope
 from dss.celery.settings import Cluster
-from dss.client.queues.queue import Queue
+from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.task_options import UniqueSend
 
 MERGED_REASON: Final = "merged into a waiting task with the same name and unique_id"
@@ -88,7 +88,7 @@ async def _task_id_of(queue: Queue, message_id: str) -> str | None:
     """Return the id of a message's task, or None if the message is gone or cannot be read."""
     with suppress(DssError, TimeoutError, LookupError):
         async with asyncio.timeout(OPTIONAL_S):
-            page = await queue._call("peek", {"id": message_id, "body_bytes_max": 0})
+            page = await requests_of(queue).call("peek", {"id": message_id, "body_bytes_max": 0})
             return str(page["items"][0]["task"]["id"])
     return None
 

@@ -42,6 +42,7 @@ from dss.client.cache.large_values import is_reference
 from dss.client.queues.deferrals import postpone
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
+from dss.client.queues.queue import requests_of
 from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription
@@ -299,7 +300,7 @@ class Inbox:
 
     async def _receive_forever(self, consumer: Consumer) -> None:
         passed_over = consumer.window.passed_over
-        queue = self._queues[consumer.queue]
+        queue = self._queues[consumer.queue].name
         # A temporary queue expires unless it is used, so it gets a receive even without capacity.
         expires_s = self._queues.declaration(consumer.queue).expires_s
         keepalive_s = None if expires_s is None else expires_s / 3
@@ -386,7 +387,7 @@ class Inbox:
     def _subscription_of(self, consumer: Consumer) -> Subscription:
         key = name, runs_tasks = consumer.queue, consumer.runs_tasks
         if key not in self._subscriptions:
-            leases = Leases(self._queues[name], self._lease_s, provisional=runs_tasks)
+            leases = Leases(requests_of(self._queues[name]), self._lease_s, provisional=runs_tasks)
             if runs_tasks:
                 self._subscriptions[key] = Subscription(leases, self._slots)
             else:

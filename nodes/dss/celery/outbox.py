@@ -21,7 +21,7 @@ from dss.celery.large_messages import LargeMessages
 from dss.celery.settings import OUTAGE
 from dss.client.client import Client
 from dss.client.queues.new_messages import NewMessage
-from dss.client.queues.queue import Queue
+from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.settings import apply_settings, create_queue, warn_if_missing
 from dss.client.queues.task_options import Layouts, warn_not_unique
 
@@ -120,7 +120,7 @@ class Queues:
         """Return the number of a queue's consumers, or 0 if the nodes do not report it in time."""
         with suppress(DssError, TimeoutError):
             async with asyncio.timeout(OPTIONAL_S):
-                return int((await self[name]._call("queue.consumers", {}))["total"])
+                return int((await requests_of(self[name]).call("queue.consumers", {}))["total"])
         return 0
 
     async def create(self, name: str) -> None:
@@ -136,7 +136,9 @@ class Queues:
         """Apply `queue_settings` to a queue, once per worker and installation."""
         if name in self._settings:
             queue = self[name]
-            if applied_settings.get(queue.name) != (resets := queue._installation.resets):
+            if applied_settings.get(queue.name) != (
+                resets := requests_of(queue).installation.resets
+            ):
                 await self._prepare(name)
                 await _configuring(apply_settings(queue, self._settings[name]))
                 applied_settings[queue.name] = resets
@@ -153,7 +155,7 @@ class Queues:
             try:
                 return await request()
             except NotFound:
-                resets = self[name]._installation.resets
+                resets = requests_of(self[name]).installation.resets
                 if created_at == resets:  # A long poll may outlast several installations.
                     raise
                 created_at = resets

@@ -42,7 +42,7 @@ from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import check_unknown_retries
 from dss.client.queues.heartbeat import Sample
 from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, retry_during_outage
-from dss.client.queues.queue import Queue
+from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.settings import (
     apply_settings,
     check_queue_settings,
@@ -196,7 +196,7 @@ class DssBroker(Broker):
         if name not in self._queue_settings:
             return
         subscription = self._subscriptions.get(name)
-        resets = subscription.queue._installation.resets if subscription else 0
+        resets = subscription.queue.installation.resets if subscription else 0
         if self._applied.get(name) != resets:
             self.ask(name, partial(apply_settings, settings=self._queue_settings[name]))
             self._applied[name] = resets
@@ -346,7 +346,7 @@ class DssBroker(Broker):
 
         async def accepts(queue: Queue) -> bool:
             check = partial(self._layouts.accepts_inherited_key, queue)
-            return await retry_during_outage(queue, check)
+            return await retry_during_outage(queue.name, check)
 
         is_accepted = self.ask(message.queue_name, accepts, direct=True)
         return finishing.received.key if is_accepted else None
@@ -373,7 +373,7 @@ class DssBroker(Broker):
             )  # fmt: skip
             while in_worker:
                 try:
-                    return await retry_during_outage(queue, attempt)
+                    return await retry_during_outage(queue.name, attempt)
                 except DssError as error:
                     if not is_full(error) or clock_s() >= deadline_s:
                         raise
@@ -398,7 +398,7 @@ class DssBroker(Broker):
 
         async def subscribe(queue: Queue) -> Subscription:
             await queue.settings()  # If this raises NotFound, `ask` creates the queue.
-            return Subscription(Leases(queue, self._lease), self._slots)
+            return Subscription(Leases(requests_of(queue), self._lease), self._slots)
 
         async def report(_: Client) -> None:
             subscription = self._subscriptions[queue_name]

@@ -13,6 +13,7 @@ from dss.client.queues import queue as queue_module
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
+from dss.client.queues.requests import QueueRequests
 from dss.otel import messaging, spans
 from dss.otel.messaging import MESSAGE_COUNT, MESSAGE_ID, attributes_of, with_headers
 from dss.otel.spans import Attributes, Function, Patch, Scope, Wrap, is_enabled, sdk_scope
@@ -36,7 +37,7 @@ def patches() -> Iterator[Patch]:
     plain = {name: _call(name) for name, _ in spans.public_calls(Queue)}
     for name, wrap in (plain | special).items():
         yield Queue, name, wrap
-    yield Queue, "_release_late", spans.untraced
+    yield QueueRequests, "_release_late", spans.untraced
     # The headers are added to the encoded messages, whose size is known and which the SDK owns.
     yield queue_module, "message_arguments", _message_arguments
     yield queue_module, "arguments_of", _arguments_of

@@ -73,8 +73,8 @@ def finished(args: argparse.Namespace) -> int:
             for one in found["recent"]
         ]  # fmt: skip
         output.show(None, "")
-        header = ("ended", "queue", "task", "id", "worker", "took", "outcome", "reason")
-        output.table(None, header, recent, "")
+        columns = ("ended", "queue", "task", "id", "worker", "took", "outcome", "reason")
+        output.table(None, columns, recent, "")
     return 0
 
 

@@ -9,17 +9,15 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from ssl import SSLContext
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
 from weakref import WeakMethod
 
 import msgspec
 
 from dss.base.heartbeats import Heartbeat
+from dss.client.queues.requests import QueueRequests
 from dss.client.transport.operations import QUEUE
-
-if TYPE_CHECKING:
-    from dss.client.queues.queue import Queue
 
 INTERVAL_S: Final = 1.0
 REQUEST_S: Final = 2.0
@@ -59,9 +57,9 @@ def watch(check: Callable[[], bool]) -> None:
     _watchdogs.setdefault(os.getpid(), _Watchdog()).add(check)
 
 
-def post(queue: Queue, heartbeat: Heartbeat) -> None:
+def post(queue: QueueRequests, heartbeat: Heartbeat) -> None:
     """Send a heartbeat to the first queue node that responds, without the client's event loop."""
-    if (nodes := queue._channel.stream._nodes) is None:
+    if (nodes := queue.channel.stream._nodes) is None:
         return
     headers = {**nodes.http.headers, "Content-Type": "application/json"}
     tls = getattr(nodes.http.connector, "_ssl", None)

@@ -11,7 +11,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
@@ -20,12 +20,10 @@ from dss.client.clock import clock_s
 from dss.client.queues.heartbeat import Running, Sample
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
+from dss.client.queues.requests import QueueRequests
 from dss.client.queues.settings import PREFETCH_HARM, warn_defeated
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription
-
-if TYPE_CHECKING:
-    from dss.client.queues.queue import Queue
 
 PREFETCH: Final = 32
 """How many messages are received at once by default, unless the queue is fair or limited."""
@@ -72,7 +70,7 @@ class Consumer:
 
     def __init__(
         self,
-        queue: Queue,
+        queue: QueueRequests,
         prefetch: int | None,
         idle: Duration | None,
         run_in_background: RunInBackground,
@@ -153,7 +151,7 @@ class _ConsumerState:
 
     def __init__(
         self,
-        queue: Queue,
+        queue: QueueRequests,
         prefetch: int | None,
         idle: Duration | None,
         run_in_background: RunInBackground,

@@ -19,7 +19,6 @@ from dss.base.heartbeats import SNOOZED_REASON
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
-from dss.client.queues.queue import _sendable
 
 UNKNOWN_RETRIES: Final = 100
 """How many times by default a message for an unknown task is requeued for other workers. With the
@@ -67,7 +66,7 @@ async def _is_premature(leases: Leases, message: Message, retries: int) -> bool:
     shortest_s = sum(map(BACKOFF._replace(jitter=False).delay_s, range(retries))) / 2
     with suppress(DssError, TimeoutError):
         async with asyncio.timeout(PEEK_S):
-            page = await leases.queue._call("peek", {"id": message.id, "body_bytes_max": 0})
+            page = await leases.queue.call("peek", {"id": message.id, "body_bytes_max": 0})
         return any(
             one.get("release_reason") == SNOOZED_REASON or one["age_ms"] < 1_000 * shortest_s
             for one in page["items"]
@@ -78,10 +77,9 @@ async def _is_premature(leases: Leases, message: Message, retries: int) -> bool:
 
 async def postpone(leases: Leases, message: Message, delay_s: float, reason: str) -> None:
     """Requeue a message after a delay, if possible without using up an attempt."""
-    reason = _sendable(reason)
     if message.lost_leases is not None:
         await leases.settle(
-            leases.queue._release, message, delay_ms=round(1_000 * delay_s), reason=reason
+            leases.queue.release, message, delay_ms=round(1_000 * delay_s), reason=reason
         )
     elif not leases.release_later(message, delay_s):
         await leases.settle(leases.queue.nack, message, delay=BACKOFF.max_s, reason=reason)

@@ -119,7 +119,7 @@ class Heartbeats:
         self._sample, self._sent = sample, None
         # A timer leaves no pending task behind if the loop closes. Its context has no trace.
         self._timer = self._loop.call_later(delay_s, self._tick, context=Context())
-        if self._queue._channel.direct is None:  # The blocking client's loop runs no handlers.
+        if self._queue.channel.direct is None:  # The blocking client's loop runs no handlers.
             blocked_loops.watch(self._send_if_blocked)
 
     def finish(
@@ -169,7 +169,7 @@ class Heartbeats:
                 self._request = self._loop.create_task(self._send(heartbeat), name="dss-heartbeat")
 
     def _link(self) -> object:
-        stream = self._queue._channel.interceptor.stream_for("ack", {"queue": self._queue.name})
+        stream = self._queue.stream()
         return stream and stream.link
 
     async def _send(self, heartbeat: Heartbeat) -> None:
@@ -190,7 +190,7 @@ class Heartbeats:
     async def _call(self, heartbeat: Heartbeat, timeout_s: float) -> list[Interruption]:
         heartbeat.interrupted = self._interrupted
         async with asyncio.timeout(timeout_s):
-            body = await self._queue._call("heartbeat", msgspec.to_builtins(heartbeat))
+            body = await self._queue.call("heartbeat", msgspec.to_builtins(heartbeat))
         response = msgspec.convert(body, Interruptions)
         self._clock_offset_s = response.now_ms / 1_000 - clock_s()
         return response.interrupt
@@ -200,7 +200,7 @@ class Heartbeats:
         wanted = delivery.id, delivery.deliveries
         taken = self._leases.take_unstarted(lambda one: (one.id, one.deliveries) == wanted)
         if taken:
-            await self._queue._release(
+            await self._queue.release(
                 *taken, unstarted=True, delay_ms=RECALL_MS, reason="it is being cancelled"
             )
         return bool(taken)

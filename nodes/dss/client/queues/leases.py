@@ -13,7 +13,7 @@ from _thread import RLock  # unlike that of `threading`, gevent does not replace
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -25,10 +25,8 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
+from dss.client.queues.requests import QueueRequests
 from dss.client.transport.older_nodes import OlderNode
-
-if TYPE_CHECKING:
-    from dss.client.queues.queue import Queue
 
 LEASE_S: Final = 15.0
 """The default length of a message's lease (its visibility timeout), which is how soon a dead
@@ -71,7 +69,7 @@ def lease_seconds(lease: Duration | None) -> float:
     return lease
 
 
-async def retry_during_outage(queue: Queue, call: Callable[[], Awaitable[T]]) -> T:
+async def retry_during_outage(queue: str, call: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `call`, retrying for as long as the queue's nodes are unavailable.
 
     A send to a full queue is not retried. The caller may be that queue's consumer, and the queue
@@ -91,8 +89,8 @@ def is_full(error: BaseException | None) -> bool:
     return isinstance(error, DssError) and error.code in ("queue_full", "dedup_full")
 
 
-async def _wait_out(queue: Queue, outage: DssError) -> None:
-    _log.warning("queue %r: waiting for its nodes: %s", queue.name, outage)
+async def _wait_out(queue: str, outage: DssError) -> None:
+    _log.warning("queue %r: waiting for its nodes: %s", queue, outage)
     await asyncio.sleep(OUTAGE_S)
 
 
@@ -106,7 +104,7 @@ class Leases:
     """
 
     def __init__(
-        self, queue: Queue, seconds: float | None = None, *, provisional: bool = True
+        self, queue: QueueRequests, seconds: float | None = None, *, provisional: bool = True
     ) -> None:
         self.seconds = seconds or LEASE_S
         self.queue = queue
@@ -180,7 +178,7 @@ class Leases:
         """Receive messages and keep them leased. If `wait` is None, retry while nodes are down."""
         call = partial(self._receive_provisionally, max, wait)
         stalls = self._stalls
-        messages = await (retry_during_outage(self.queue, call) if wait is None else call())
+        messages = await (retry_during_outage(self.queue.name, call) if wait is None else call())
         # If the process stalled, the response may have waited for longer than the lease.
         until_s = clock_s() + self._safe_s if stalls == self._stalls else 0.0
         held, untils_s = self._held, self._until_s
@@ -197,9 +195,9 @@ class Leases:
         if clock_s() >= self._provisional_from_s:
             with suppress(OlderNode):
                 args = {"max": max, "provisional": True}
-                return await self.queue._receive(args, wait, self.seconds)
+                return await self.queue.receive(args, wait, self.seconds)
             self._provisional_from_s = clock_s() + OLDER_NODE_S
-        return await self.queue.receive(max, wait=wait, visibility=self.seconds)
+        return await self.queue.receive({"max": max}, wait, self.seconds)
 
     @property
     def in_progress(self) -> int:
@@ -224,7 +222,7 @@ class Leases:
     ) -> None:
         """Make provisional leases count as attempts. During an outage, keep retrying."""
         extend = partial(
-            self.queue._settle, "extend", check=False, visibility_ms=round(1_000 * self.seconds),
+            self.queue.settle, "extend", check=False, visibility_ms=round(1_000 * self.seconds),
             started=True, final_delivery=final_delivery, draining=draining,
         )  # fmt: skip
         receipts = [one.receipt for one in messages]
@@ -350,7 +348,9 @@ class Leases:
             if message.receipt in self.unstarted and settle != self.queue.nack:
                 more["unstarted"] = True
             call = self._settling[message.receipt] = partial(settle, **more)
-            await self._settled(message, retry_during_outage(self.queue, partial(call, message)))
+            await self._settled(
+                message, retry_during_outage(self.queue.name, partial(call, message))
+            )
 
     def mark_processed(self, messages: Iterable[Message]) -> None:
         """Record that messages wait for their ack, so that `end` does not requeue them."""
@@ -373,7 +373,7 @@ class Leases:
                     self._on_refusal(result.item, result.error)
             if outage is None:
                 return
-            await _wait_out(self.queue, outage)
+            await _wait_out(self.queue.name, outage)
 
     def is_settling(self, message: Message) -> bool:
         """Return True if the node has yet to confirm the message's ack, nack or reject."""

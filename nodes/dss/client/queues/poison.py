@@ -18,16 +18,14 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dss.base.errors import DssError
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
-
-if TYPE_CHECKING:
-    from dss.client.queues.queue import Queue
+from dss.client.queues.requests import QueueRequests
 
 ALONE_FROM_ATTEMPT: Final = 3
 """From this delivery attempt on, a message that may have crashed a worker runs with no other task.
@@ -116,7 +114,7 @@ def _is_suspect(message: Message, allowed: int) -> bool:
 class PoisonDetector:
     """Selects the messages of a queue that may have crashed a worker, and so must run alone."""
 
-    def __init__(self, queue: Queue) -> None:
+    def __init__(self, queue: QueueRequests) -> None:
         self._queue = queue
         self._expired = 0
         self._sampled_s = -math.inf

@@ -5,30 +5,27 @@ Durations are seconds or timedeltas in this API, and milliseconds on the wire.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, Unpack
 
-from dss.base.errors import DssError, NotFound
-from dss.base.limits import REASON_CHARS_MAX, VISIBILITY_MS_DEFAULT, WAIT_MS_MAX
-from dss.client.checks import Duration, check_seconds, check_wait
-from dss.client.clock import clock_s
+from dss.base.errors import NotFound
+from dss.base.limits import VISIBILITY_MS_DEFAULT
+from dss.client.checks import Duration
 from dss.client.keywords import (
     DeadLetterKeywords,
     KeyLimitKeywords,
     QueueKeywords,
     WireSendKeywords,
 )
-from dss.client.queues.batches import Result, checked, in_order, one_batch, slices
+from dss.client.queues.batches import Result, checked, in_order, slices
 from dss.client.queues.consumer import Consumer
 from dss.client.queues.messages import (
     DeadLetter,
     Message,
     PeekedMessage,
     dead_letter_of,
-    messages_of,
     peeked_of,
 )
 from dss.client.queues.new_messages import (
@@ -39,23 +36,12 @@ from dss.client.queues.new_messages import (
     listed,
     message_arguments,
 )
-from dss.client.queues.settings import wire_settings, without_managed
-from dss.client.transport import older_nodes
-from dss.client.transport.base import LateResponseHandler
+from dss.client.queues.requests import QueueRequests, given, id_or_receipt
+from dss.client.queues.settings import wire_settings
 from dss.client.transport.channel import Channel
-from dss.client.transport.installation import Installation
 from dss.client.transport.older_nodes import OlderNode
-from dss.client.transport.retries import BACKOFF
 
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
-_WAIT_S_MAX: Final = WAIT_MS_MAX / 1_000
-_HINTS: Final = {
-    "ack": ("unstarted",),
-    "reject": ("unstarted",),
-    "release": ("unstarted", "snoozed", "reason"),
-    "extend": ("draining",),
-}
-"""The optional fields of each settlement that a node of an older release does not get."""
 
 
 class Queue:
@@ -74,6 +60,7 @@ class Queue:
     def __init__(self, channel: Channel, name: str) -> None:
         self.name = name
         self._channel = channel
+        self._requests = QueueRequests(channel, name)
 
     # --- sending --------------------------------------------------------------------------
 
@@ -121,7 +108,7 @@ class Queue:
 
     async def _send(self, body: Any, **options: Any) -> Any:
         """Send one message like `send`, and return the whole response."""
-        return await self._call("send", message_arguments(body, **options))
+        return await self._requests.call("send", message_arguments(body, **options))
 
     async def send_many(
         self, messages: Iterable[NewMessage | Any], *, check: bool = True
@@ -131,18 +118,20 @@ class Queue:
         if (bare := compact_bodies(items)) is not None:
             results = None
             with suppress(OlderNode):
-                results = await in_order(self._call, "send", bare[0], items, [bare[1]])
+                results = await in_order(self._requests.call, "send", bare[0], items, [bare[1]])
             if results and not all(isinstance(result.error, OlderNode) for result in results):
                 return checked(results, check)
         batches = in_batches(arguments_of(items))
-        return checked(await in_order(self._call, "send", "messages", items, batches), check)
+        return checked(
+            await in_order(self._requests.call, "send", "messages", items, batches), check
+        )
 
     async def withdraw(self, *ids: Message | str, check: bool = True) -> list[Result]:
         """Delete messages by id before they are consumed.
 
         A leased message fails with Conflict (`leased`), and one that is gone fails with NotFound.
         """
-        return await self._each("withdraw", "ids", [_id(one) for one in ids], ids, check)
+        return await self._requests.each("withdraw", "ids", [_id(one) for one in ids], ids, check)
 
     # --- receiving and settling -----------------------------------------------------------
 
@@ -158,31 +147,7 @@ class Queue:
             visibility: the visibility timeout: seconds until an unacknowledged message is
                 redelivered.
         """
-        return await self._receive({"max": max}, wait, visibility)
-
-    async def _receive(
-        self, args: dict[str, Any], wait: Duration | None, visibility: Duration | None
-    ) -> list[Message]:
-        end_s = clock_s() + check_wait(wait)
-        if visibility is not None:
-            args["visibility_ms"] = check_seconds("visibility", visibility)
-        while True:
-            left_s = min(_WAIT_S_MAX, end_s - clock_s())
-            args["wait_ms"] = round(1_000 * left_s) if left_s > 0 else 0
-            messages = messages_of(await self._call("receive", args, self._on_late_messages))
-            if messages or clock_s() >= end_s:
-                return messages
-            await asyncio.sleep(BACKOFF.initial_s)  # a node that is shutting down responds early
-
-    def _on_late_messages(self, body: Any) -> None:
-        """Requeue messages that arrived after their `receive` call was cancelled."""
-        receipts = [message.receipt for message in messages_of(body)]
-        if receipts:
-            self._channel.run_in_background(self._release_late(receipts))
-
-    async def _release_late(self, receipts: list[str]) -> None:
-        with suppress(DssError):  # if this fails, the visibility timeout releases the messages
-            await self.release(*receipts, unstarted=True)
+        return await self._requests.receive({"max": max}, wait, visibility)
 
     async def ack(
         self, *messages: Message | str, unstarted: bool = False, check: bool = True
@@ -195,7 +160,7 @@ class Queue:
             unstarted: the work was skipped, so refund its tokens to the queue's rate limits.
                 `reject` and `release` take this option too.
         """
-        return await self._settle("ack", messages, check, unstarted=unstarted)
+        return await self._requests.settle("ack", messages, check, unstarted=unstarted)
 
     async def nack(
         self,
@@ -214,14 +179,9 @@ class Queue:
             report: the `traceback`, `worker`, `host` and `pid` that the console shows for the
                 failure. The HTTP API describes these fields.
         """
-        more: dict[str, Any] = {"delay_ms": check_seconds("delay", delay)} if delay else {}
-        if reason:
-            more["reason"] = _sendable(reason)
-        try:
-            return await self._fail("nack", messages, check, report, **more)
-        except OlderNode:  # older nodes do not store a reason
-            more.pop("reason", None)
-            return await self._settle("nack", messages, check, **more)
+        return await self._requests.nack(
+            *messages, delay=delay, reason=reason, report=report, check=check
+        )
 
     async def reject(
         self,
@@ -232,22 +192,9 @@ class Queue:
         check: bool = True,
     ) -> list[Result]:
         """Make the messages dead letters now, even if they have attempts left."""
-        more = {"reason": _sendable(reason)} if reason else {}
-        return await self._fail("reject", messages, check, report, unstarted=unstarted, **more)
-
-    async def _fail(
-        self,
-        op: str,
-        messages: Sequence[Message | str],
-        check: bool,
-        report: Mapping[str, Any] | None,
-        **more: Any,
-    ) -> list[Result]:
-        """Nack or reject messages with a report, or without it on an older node."""
-        if report:
-            with suppress(OlderNode):
-                return await self._settle(op, messages, check, report=dict(report), **more)
-        return await self._settle(op, messages, check, **more)
+        return await self._requests.reject(
+            *messages, reason=reason, report=report, unstarted=unstarted, check=check
+        )
 
     async def release(
         self, *messages: Message | str, unstarted: bool = False, check: bool = True
@@ -256,10 +203,7 @@ class Queue:
 
         Below feature level 3, the messages are nacked instead, which does use a delivery attempt.
         """
-        try:
-            return await self._settle("release", messages, check, unstarted=unstarted)
-        except OlderNode:
-            return await self._settle("nack", messages, check)
+        return await self._requests.release(*messages, unstarted=unstarted, check=check)
 
     async def snooze(
         self, *messages: Message | str, delay: Duration, reason: str = "", check: bool = True
@@ -268,55 +212,13 @@ class Queue:
 
         Below feature level 5, the messages are nacked instead, which does use a delivery attempt.
         """
-        options = {"delay_ms": check_seconds("delay", delay), "reason": reason or "snoozed"}
-        with suppress(OlderNode):
-            results = await self._settle("release", messages, False, snoozed=True, **options)
-            if not (results and all(_is_unsupported(result.error) for result in results)):
-                return checked(results, check)
-        return await self.nack(*messages, delay=delay, reason=reason, check=check)
-
-    async def _release(
-        self, *messages: Message | str, check: bool = True, **options: Any
-    ) -> list[Result]:
-        """Release messages with options of the HTTP API, or without them on an older node."""
-        try:
-            return await self._settle("release", messages, check, **options)
-        except OlderNode:
-            return await self.release(*messages, check=check)
+        return await self._requests.snooze(*messages, delay=delay, reason=reason, check=check)
 
     async def extend(
         self, *messages: Message | str, visibility: Duration = LEASE_S, check: bool = True
     ) -> list[Result]:
         """Make the messages' leases end `visibility` seconds from now, which may shorten them."""
-        visibility_ms = check_seconds("visibility", visibility)
-        return await self._settle("extend", messages, check, visibility_ms=visibility_ms)
-
-    async def _settle(
-        self, op: str, messages: Sequence[Message | str], check: bool, **more: Any
-    ) -> list[Result]:
-        receipts = [one.receipt if isinstance(one, Message) else _text(one) for one in messages]
-        hints = {name: value for name in _HINTS.get(op, ()) if (value := more.pop(name, None))}
-        if hints:
-            if "reason" in hints:
-                hints["reason"] = _sendable(hints["reason"])
-            with suppress(OlderNode):
-                return await self._each(op, "receipts", receipts, messages, check, **more, **hints)
-        return await self._each(op, "receipts", receipts, messages, check, **more)
-
-    async def _each(
-        self,
-        op: str,
-        field: str,
-        args: Sequence[str],
-        items: Sequence[Message | str],
-        check: bool,
-        **more: Any,
-    ) -> list[Result]:
-        if check and len(items) == 1:
-            results = await one_batch(self._call, op, field, items, args, more)
-        else:
-            results = await in_order(self._call, op, field, items, slices(args), **more)
-        return checked(results, check)
+        return await self._requests.extend(*messages, visibility=visibility, check=check)
 
     def consume(self, prefetch: int | None = None, *, idle: Duration | None = None) -> Consumer:
         """Return a consumer for `async for`, which acks each message after the loop body has run.
@@ -329,7 +231,7 @@ class Queue:
                 the queue is fair or has a limit.
             idle: end the loop after this many seconds without a message. None never ends it.
         """
-        return Consumer(self, prefetch, idle, self._channel.run_in_background)
+        return Consumer(self._requests, prefetch, idle, self._channel.run_in_background)
 
     # --- administration -------------------------------------------------------------------
 
@@ -356,19 +258,14 @@ class Queue:
 
         None removes a limit.
         """
-        fields = wire_settings(settings)
-        try:
-            stored = await self._call("queue.change", {"settings": fields})
-            without_managed(self.name, stored, fields)
-        except OlderNode:
-            await older_nodes.change(self._call, fields)
+        await self._requests.create(**settings)
 
     async def settings(self) -> dict[str, Any]:
         """Return the queue's settings, named as in the HTTP API, such as `visibility_ms`.
 
         The `version` entry increases with each change of the settings.
         """
-        return dict(await self._call("queue.get", {}))
+        return await self._requests.settings()
 
     async def pause(self, duration: Duration | None = None, *, key: str | None = None) -> None:
         """Stop deliveries until `resume`. Sends and acknowledgements still work.
@@ -381,25 +278,24 @@ class Queue:
         if duration is None:
             await self._pause(True, key)
         else:
-            duration_ms = check_seconds("duration", duration)
-            await self._call("pause", _given(duration_ms=duration_ms, key=key))
+            await self._requests.pause(duration, key=key)
 
     async def resume(self, *, key: str | None = None) -> None:
         """End any `pause` of the whole queue, or of one key."""
         await self._pause(False, key)
         if key is None and (await self.stats()).get("pause_left_ms"):
-            await self._call("resume", {})
+            await self._requests.call("resume", {})
 
     async def _pause(self, paused: bool, key: str | None) -> None:
         if key is not None:
-            await self._call("key.change", {"key": key, "paused": paused})
+            await self._requests.call("key.change", {"key": key, "paused": paused})
             return
         await self.settings()  # raises NotFound, whereas `queue.change` would create the queue
-        await self._call("queue.change", {"settings": {"paused": paused}})
+        await self._requests.call("queue.change", {"settings": {"paused": paused}})
 
     async def stats(self) -> dict[str, Any]:
         """Return statistics, such as the `ready`, `leased`, `delayed` and `dead` message counts."""
-        return dict(await self._call("queue.stats", {}))
+        return await self._requests.stats()
 
     async def peek(
         self,
@@ -415,9 +311,9 @@ class Queue:
             state: return only messages that are "ready", "leased", "delayed" or "behind".
             key: return only messages with this key.
         """
-        args = _given(limit=limit, newest=newest, state=state, key=key)
+        args = given(limit=limit, newest=newest, state=state, key=key)
         while True:  # A node that has searched many messages in vain returns an empty page.
-            page = await self._call("peek", args)
+            page = await self._requests.call("peek", args)
             found = [peeked_of(one) for one in page["items"]]
             if found or page.get("next") is None:
                 return found
@@ -431,11 +327,11 @@ class Queue:
         Raises:
             Conflict: the queue is not fair (`not_fair`).
         """
-        return list((await self._call("queue.keys", {"limit": limit}))["items"])
+        return list((await self._requests.call("queue.keys", {"limit": limit}))["items"])
 
     async def key_stats(self, key: str) -> dict[str, Any]:
         """Return a key's message counts by state, its pauses, its limits and `throttled_by`."""
-        return dict(await self._call("key.stats", {"key": key}))
+        return dict(await self._requests.call("key.stats", {"key": key}))
 
     async def limit_key(self, key: str, **limits: Unpack[KeyLimitKeywords]) -> None:
         """Give one key of a fair queue its own `max_in_flight` or `rate`.
@@ -445,11 +341,11 @@ class Queue:
         Raises:
             Conflict: 1,000 other keys are paused or have limits (`too_many_keys`).
         """
-        await self._call("key.change", {"key": key, **wire_settings(limits)})
+        await self._requests.call("key.change", {"key": key, **wire_settings(limits)})
 
     async def key_overrides(self) -> list[dict[str, Any]]:
         """Return the keys that are paused or have limits of their own."""
-        return list((await self._call("queue.overrides", {}))["items"])
+        return list((await self._requests.call("queue.overrides", {}))["items"])
 
     async def purge(self, *, key: str | None = None) -> int:
         """Delete all waiting messages, or those with `key`, and return their number.
@@ -457,12 +353,12 @@ class Queue:
         Leased messages and dead letters remain.
         """
         op = "purge" if key is None else "key.purge"
-        return int((await self._call(op, _given(key=key)))["count"])
+        return int((await self._requests.call(op, given(key=key)))["count"])
 
     async def delete(self) -> bool:
         """Delete the queue with all its messages. Return False if it did not exist."""
         try:
-            await self._call("queue.delete", {})
+            await self._requests.call("queue.delete", {})
         except NotFound:
             return False
         return True
@@ -480,7 +376,7 @@ class Queue:
         """
         args: dict[str, Any] = dict(match)
         while True:
-            page = await self._call("dead.list", args)
+            page = await self._requests.call("dead.list", args)
             for one in page["items"]:
                 yield dead_letter_of(one)
             if page.get("next") is None:
@@ -501,7 +397,7 @@ class Queue:
         Args:
             to: the destination queue, if not this one.
         """
-        return await self._dead("dead.redrive", letters, match, _given(to=to))
+        return await self._dead("dead.redrive", letters, match, given(to=to))
 
     async def drop_dead(
         self, letters: Iterable[DeadLetter | str] | None = None, **match: Unpack[DeadLetterKeywords]
@@ -521,53 +417,25 @@ class Queue:
     ) -> int:
         if letters is None:
             selection = {"match": match} if match else {"all": True}
-            return int((await self._call(op, {**selection, **more}))["count"])
+            return int((await self._requests.call(op, {**selection, **more}))["count"])
         if match:
             raise TypeError(
                 f"give either dead letters or conditions ({', '.join(match)}), not both"
             )
         chosen = [letters] if isinstance(letters, DeadLetter | str) else letters
         ids = [_id(one) for one in chosen]
-        return sum([(await self._call(op, {"ids": part, **more}))["count"] for part in slices(ids)])
-
-    async def _call(
-        self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
-    ) -> Any:
-        args = {"queue": self.name, **args}
-        return (await self._channel.call(op, args, on_late_response=on_late_response))[1]
-
-    @property
-    def _installation(self) -> Installation:
-        return self._channel.stream.installation
-
-    def _is_flushed(self) -> bool:
-        """Return True if the queue's stream is connected and has written all requests."""
-        stream = self._channel.interceptor.stream_for("ack", {"queue": self.name})
-        return stream is not None and stream.is_flushed
+        return sum(
+            [
+                (await self._requests.call(op, {"ids": part, **more}))["count"]
+                for part in slices(ids)
+            ]
+        )
 
 
-def _is_unsupported(error: DssError | None) -> bool:
-    return error is not None and error.code == "feature_level"
-
-
-def _given(**args: Any) -> dict[str, Any]:
-    """Return the arguments that are not None. An older node refuses an unknown field."""
-    return {name: value for name, value in args.items() if value is not None}
+def requests_of(queue: Queue) -> QueueRequests:
+    """Return a queue's requests, for the SDK's own consumers and integrations."""
+    return queue._requests
 
 
 def _id(one: Message | DeadLetter | str) -> str:
-    return one.id if isinstance(one, Message | PeekedMessage | DeadLetter) else _text(one)
-
-
-def _text(one: object) -> str:
-    """Return an id or receipt that was given as a string, or raise TypeError."""
-    if not isinstance(one, str):
-        raise TypeError(
-            f"{one!r:.60} is neither a message nor its id or receipt; name several as `*messages`"
-        )
-    return one
-
-
-def _sendable(reason: object) -> str:
-    """Truncate a failure reason and make it valid UTF-8, so that it cannot make a request fail."""
-    return str(reason).encode(errors="backslashreplace").decode()[:REASON_CHARS_MAX]
+    return one.id if isinstance(one, Message | PeekedMessage | DeadLetter) else id_or_receipt(one)

@@ -11,16 +11,13 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol, Unpack
 
 from dss.base.error_text import managed_settings
 from dss.base.errors import Conflict, DssError, Forbidden, Invalid, NotFound
 from dss.client.checks import check_seconds
 from dss.client.keywords import QueueKeywords
 from dss.client.rate import Rate
-
-if TYPE_CHECKING:
-    from dss.client.queues.queue import Queue
 
 _IN_SECONDS: Final = ("visibility", "dedup_window", "expires")
 """The settings that the SDK takes in seconds, and the nodes in milliseconds with the suffix `_ms`.
@@ -30,6 +27,16 @@ _LIMITS: Final = ("fair", "max_in_flight", "key_max_in_flight", *_RATES)
 PREFETCH_HARM: Final = "prefetched messages hold slots while they wait, and can start in bursts"
 
 _log = logging.getLogger("dss.client")
+
+
+class Configurable(Protocol):
+    """A `Queue`, or its `QueueRequests`."""
+
+    name: str
+
+    async def settings(self) -> dict[str, Any]: ...
+
+    async def create(self, **settings: Unpack[QueueKeywords]) -> None: ...
 
 
 def wire_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -94,7 +101,7 @@ def without_managed(
     return {name: value for name, value in requested.items() if name not in names}
 
 
-async def create_queue(queue: Queue, settings: Mapping[str, Any] | None) -> None:
+async def create_queue(queue: Configurable, settings: Mapping[str, Any] | None) -> None:
     """Create or change a queue with its entry of `queue_settings`, or raise Invalid if refused."""
     try:
         await queue.create(**(settings or {}))
@@ -104,7 +111,7 @@ async def create_queue(queue: Queue, settings: Mapping[str, Any] | None) -> None
         raise Invalid(f"queue_settings of {queue.name!r} were refused: {error.message}") from error
 
 
-async def apply_settings(queue: Queue, settings: Mapping[str, Any]) -> None:
+async def apply_settings(queue: Configurable, settings: Mapping[str, Any]) -> None:
     """Bring a queue in line with its entry of `queue_settings`, because its worker starts.
 
     If nothing differs, this needs neither the lock nodes nor the right to manage the queue.
@@ -121,7 +128,7 @@ async def apply_settings(queue: Queue, settings: Mapping[str, Any]) -> None:
         _log.warning("queue %r: queue_settings changed %s", queue.name, ", ".join(changes))
 
 
-async def warn_if_missing(queue: Queue) -> None:
+async def warn_if_missing(queue: Configurable) -> None:
     """Report a probable typo in `queue_settings`: a queue that no program has used."""
     with suppress(DssError):
         try:

@@ -166,7 +166,9 @@ class Subscription:
     async def _read_settings(self, wait: Duration | None) -> None:
         call = self.queue.settings
         with self.slots.bounded_turn(self) if self.slots else nullcontext():
-            settings = await (retry_during_outage(self.queue, call) if wait is None else call())
+            settings = await (
+                retry_during_outage(self.queue.name, call) if wait is None else call()
+            )
         self._max_deliveries, self._settings_s = settings["max_deliveries"], clock_s()
         self.limits, self._is_active = limits_of(settings), False
         self._may_expire = bool(settings.get("expires_ms"))
@@ -447,7 +449,7 @@ class Subscription:
         """
         await asyncio.sleep(0)  # The batchers queue their requests.
         await asyncio.sleep(0)  # The stream writes them.
-        return self.queue._is_flushed() and not self._acks.is_held
+        return self.queue.is_flushed() and not self._acks.is_held
 
     async def settled(self, timeout_s: float) -> None:
         """Wait until the nodes have responded to the requests so far."""

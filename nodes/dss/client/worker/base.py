@@ -22,6 +22,7 @@ from dss.client.keywords import WorkerKeywords
 from dss.client.queues.deferrals import UNKNOWN_RETRIES
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
+from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import apply_settings
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.capacity import Capacity
@@ -259,7 +260,7 @@ class WorkerBase(Generic[C]):
         async def apply() -> None:
             for queue in [client.queue(name) for name in declared if name in self.queues]:
                 attempt = partial(apply_settings, queue, declared[queue.name])
-                await retry_during_outage(queue, attempt)
+                await retry_during_outage(queue.name, attempt)
 
         applying = asyncio.create_task(apply())
         try:
@@ -273,7 +274,9 @@ class WorkerBase(Generic[C]):
     async def _work(self, client: Client) -> None:
         """Run the tasks and the schedules in this process."""
         await self._apply_queue_settings(client)
-        queues = [Leases(client.queue(name), self._options.lease_s) for name in self.queues]
+        queues = [
+            Leases(requests_of(client.queue(name)), self._options.lease_s) for name in self.queues
+        ]
         stopping, force_stop = asyncio.Event(), asyncio.Event()
 
         def stop() -> None:
@@ -326,7 +329,9 @@ class WorkerBase(Generic[C]):
     async def _work_for(self, parent: Parent, client: Client) -> None:
         """Run the tasks in this child process."""
         queues = [
-            SharedLeases(client.queue(name), self._options.lease_s, parent.tables, index)
+            SharedLeases(
+                requests_of(client.queue(name)), self._options.lease_s, parent.tables, index
+            )
             for index, name in enumerate(self.queues)
         ]
         await parent.run_child(partial(run_queues, queues, self._context(client, parent.recycle)))

@@ -23,6 +23,7 @@ from dss.base.limits import REASON_CHARS_MAX
 from dss.client.cache.cache import Cache
 from dss.client.cache.values import fitting_key
 from dss.client.client import Client
+from dss.client.queues.queue import requests_of
 from dss.client.worker.thread_sends import with_plain_ids
 
 PREFIX: Final = "dss/results/"
@@ -50,14 +51,14 @@ def result_key(queue: str, message_id: str) -> str:
 
 async def dead_letter_outcome(queue: str, message_id: str, client: Client) -> Outcome | None:
     """Return the failure of a message that is a dead letter, or None if none can be found."""
-    source, query = client.queue(queue), {"id": message_id, "body_bytes_max": 0}
+    source, query = requests_of(client.queue(queue)), {"id": message_id, "body_bytes_max": 0}
     with suppress(DssError, TimeoutError):
         async with asyncio.timeout(LOOKUP_S):
-            letters = (await source._call("dead.list", query))["items"]
-            if not letters and (
-                target := (await source._call("queue.get", {})).get("dead_letter_queue")
-            ):
-                moved = await client.queue(target)._call("dead.list", query | {"source": queue})
+            letters = (await source.call("dead.list", query))["items"]
+            if not letters and (target := (await source.settings()).get("dead_letter_queue")):
+                moved = await requests_of(client.queue(target)).call(
+                    "dead.list", query | {"source": queue}
+                )
                 letters = moved["items"]
         for letter in letters:
             if letter["id"] == message_id:  # Over HTTP, an older node ignores the filter.

@@ -195,9 +195,9 @@ class QueueRunner:
             _log.info("queue %r: max_deliveries is %d now, for retries", self._queue.name, needed)
 
     async def _receive_messages(self) -> None:
-        installation = self._queue._installation
+        installation = self._queue.installation
         resets = installation.resets
-        await retry_during_outage(self._queue, self._prepare)
+        await retry_during_outage(self._queue.name, self._prepare)
         self._subscription.heartbeats.start(self._sample)
         own_tasks = [task for task in self._tasks.values() if task.queue == self._queue.name]
         if any(task.retry_policy.result_ttl is not None for task in own_tasks):
@@ -210,7 +210,7 @@ class QueueRunner:
             try:
                 if resets != installation.resets:
                     resets = installation.resets
-                    await retry_during_outage(self._queue, self._prepare_after_reset)
+                    await retry_during_outage(self._queue.name, self._prepare_after_reset)
                 await self._start_jobs(await self._subscription.receive(self._concurrency, None))
             except NotFound:
                 if resets == installation.resets:  # The queue was deleted on purpose.

@@ -32,7 +32,8 @@ from dss.client.clock import clock_s
 from dss.client.queues.heartbeat import CANCELLED_REASON, Heartbeats
 from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases, retry_during_outage
 from dss.client.queues.messages import Message
-from dss.client.queues.queue import Queue
+from dss.client.queues.queue import requests_of
+from dss.client.queues.requests import QueueRequests
 from dss.client.worker.reports import Reporter
 from dss.client.worker.results import store_error
 from dss.client.worker.tasks import RetryPolicy, timeout_reason
@@ -128,7 +129,9 @@ class SharedLeases(Leases):
         index: the index of the queue among the worker's queues.
     """
 
-    def __init__(self, queue: Queue, seconds: float, tables: ChildTables, index: int) -> None:
+    def __init__(
+        self, queue: QueueRequests, seconds: float, tables: ChildTables, index: int
+    ) -> None:
         super().__init__(queue, seconds)
         self._tables = tables
         self._index = index
@@ -199,13 +202,13 @@ class LeaseKeeper:
     ) -> None:
         self._cache = client.cache
         self._reporter = Reporter(client._locks.pool._name)
-        self._queues = [client.queue(name) for name in queues]
+        self._queues = [requests_of(client.queue(name)) for name in queues]
         self._seconds = seconds
         self._receipts = receipts
         self._keeping = asyncio.create_task(self._keep(), name="dss-child-leases")
         self._settling = TaskSet()
 
-    def _by_queue(self, receipts: Iterable[Receipt]) -> list[tuple[Queue, list[str]]]:
+    def _by_queue(self, receipts: Iterable[Receipt]) -> list[tuple[QueueRequests, list[str]]]:
         texts: dict[int, list[str]] = {}
         for receipt in receipts:
             texts.setdefault(receipt.queue, []).append(receipt.text)
@@ -234,7 +237,7 @@ class LeaseKeeper:
         """
         others = set(held) - {limit.receipt for limit in overdue}
         releases = [
-            queue._release(*texts, check=False, interrupted=True)
+            queue.release(*texts, check=False, interrupted=True)
             for queue, texts in self._by_queue(one for one in others if one.started)
         ]
         for work in (*map(self._fail, overdue), *releases, *self._release_unstarted(others)):
@@ -252,7 +255,7 @@ class LeaseKeeper:
             if limit.result_ttl_s is not None:
                 failure = limit.message_id, CANCELLED_REASON, limit.result_ttl_s
                 await retry_during_outage(
-                    queue, partial(store_error, self._cache, queue.name, *failure)
+                    queue.name, partial(store_error, self._cache, queue.name, *failure)
                 )
             return
         reason = timeout_reason(limit.timeout_s)

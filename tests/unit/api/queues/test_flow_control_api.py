@@ -9,6 +9,7 @@ from queue_servers import run_with_queue_servers
 from waiting import until
 
 from dss.client import DssError, NewMessage, Rate, connect
+from dss.client.queues.queue import requests_of
 from dss.core.queues import sizes
 from dss.core.queues.machine import QueueMachine
 from dss.services.queues import metrics, polls
@@ -297,7 +298,9 @@ def test_pauses_and_key_operations__are_audited(caplog):
         await queue.pause(600)
         await queue.resume()
         await queue.resume(key="a")
-        await queue._call("key.change", {"key": "a", "rate": {"count": 7, "per_ms": 1_000}})
+        await requests_of(queue).call(
+            "key.change", {"key": "a", "rate": {"count": 7, "per_ms": 1_000}}
+        )
         await queue.purge(key="a")
 
     caplog.set_level("INFO", "dss.audit")

@@ -17,6 +17,7 @@ from waiting import until
 from dss.base.errors import Invalid, NotFound
 from dss.client import Client, Queue, connect, sync
 from dss.client.queues import consumer, leases
+from dss.client.queues.requests import QueueRequests
 from dss.client.queues.subscription import START_LINGER_S
 
 NEVER_S = 60.0
@@ -176,7 +177,7 @@ def test_last_attempt_within_a_batch__earlier_messages_are_kept_and_it_is_isolat
 
 
 def test_cancelled_while_releasing_others__nothing_stays_leased(monkeypatch) -> None:
-    release = Queue.release
+    release = QueueRequests.release
 
     async def slowly(queue: Queue, *messages: Any, **more: Any) -> Any:
         releasing.set()
@@ -195,7 +196,7 @@ def test_cancelled_while_releasing_others__nothing_stays_leased(monkeypatch) -> 
         assert (stats["leased"], stats["ready"]) == (0, 5)
 
     releasing = asyncio.Event()
-    monkeypatch.setattr(Queue, "release", slowly)
+    monkeypatch.setattr(QueueRequests, "release", slowly)
     with_client(scenario, max_deliveries=2)
 
 
@@ -243,7 +244,7 @@ def test_bare_loop_left_and_the_client_closed__nothing_stays_leased(variant: str
 def test_cancelled_while_nacking_after_an_exception__nothing_stays_leased(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    nack = Queue.nack
+    nack = QueueRequests.nack
 
     async def slowly(queue: Queue, *messages: Any, **more: Any) -> Any:
         leaving.set()
@@ -269,7 +270,7 @@ def test_cancelled_while_nacking_after_an_exception__nothing_stays_leased(
             assert (stats["leased"], stats["ready"], stats["nacked"]) == (0, 3, 1)
 
     leaving = asyncio.Event()
-    monkeypatch.setattr(Queue, "nack", slowly)
+    monkeypatch.setattr(QueueRequests, "nack", slowly)
     run_with_queue_servers(scenario)
 
 

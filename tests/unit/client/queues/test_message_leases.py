@@ -124,7 +124,7 @@ async def test_outage__is_waited_out_unless_the_wait_is_limited_or_the_queue_is_
     full = Overloaded("full")
     full.code = "queue_full"
     with pytest.raises(Overloaded):
-        await retry_during_outage(queue, AsyncMock(side_effect=[full, None]))
+        await retry_during_outage(queue.name, AsyncMock(side_effect=[full, None]))
 
 
 @instant

@@ -41,11 +41,11 @@ class Site(ScriptedQueue):
         self.settings, self.create = AsyncMock(return_value={"max_deliveries": 2}), AsyncMock()
         self.cache, self.tables, self.force_stop = AsyncMock(), ChildTables(2, 1), Event()
 
-    async def _receive(self, args, wait, visibility):
-        messages = await super()._receive(args, wait, visibility)
+    async def receive(self, args, wait, visibility):
+        messages = await super().receive(args, wait, visibility)
         return messages or await (asyncio.Future() if wait is None else sleep(wait, []))
 
-    def _is_flushed(self):
+    def is_flushed(self):
         return True
 
 

@@ -14,8 +14,10 @@ from worker_scenarios import running, with_worker
 
 from dss.base.errors import Unavailable
 from dss.celery.outcomes import run_task
-from dss.client import Invalid, Queue, Rate, Snooze
+from dss.client import Invalid, Rate, Snooze
 from dss.client.queues.leases import Leases
+from dss.client.queues.queue import requests_of
+from dss.client.queues.requests import QueueRequests
 from dss.client.queues.slots import Slots
 from dss.client.queues.subscription import Subscription
 
@@ -120,7 +122,7 @@ def test_celery_task_group_snoozes__the_pool_gets_the_longest_snooze():
 
 @pytest.mark.parametrize("obstacle", ["unstarted", "outage", "shutdown"])
 def test_snooze_meets_an_obstacle__its_delay_and_pause_still_apply(obstacle, monkeypatch):
-    pause, requested = Queue.pause, asyncio.Event()
+    pause, requested = QueueRequests.pause, asyncio.Event()
 
     async def disturbed(*args, **options):
         if not requested.is_set():
@@ -134,7 +136,7 @@ def test_snooze_meets_an_obstacle__its_delay_and_pause_still_apply(obstacle, mon
     async def scenario(_, queue):
         await queue.create()
         await queue.send_many(range(2))
-        subscription = Subscription(Leases(queue))
+        subscription = Subscription(Leases(requests_of(queue)))
         [message] = await subscription.receive(1, None)
         assert obstacle == "unstarted" or await subscription.start(message)
         subscription.snooze(message, Snooze(3_600, pause="queue"))
@@ -143,15 +145,16 @@ def test_snooze_meets_an_obstacle__its_delay_and_pause_still_apply(obstacle, mon
         assert [one.state for one in await queue.peek()] == ["delayed", "ready"]
         assert await queue.receive() == []
 
-    monkeypatch.setattr(Queue, "pause", disturbed)
+    monkeypatch.setattr(QueueRequests, "pause", disturbed)
     monkeypatch.setattr("dss.client.queues.leases.OUTAGE_S", 0)
     with_worker(scenario)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("request_name", ["_receive", "settings"])
+@pytest.mark.parametrize("request_name", ["receive", "settings"])
 def test_limited_queue_hangs_in_its_turn__the_other_queue_receives(request_name, monkeypatch):
-    request, hangs, recovered = getattr(Queue, request_name), asyncio.Event(), asyncio.Event()
+    request = getattr(QueueRequests, request_name)
+    hangs, recovered = asyncio.Event(), asyncio.Event()
 
     async def hanging(queue, *args):
         if queue.name == "calls":
@@ -165,11 +168,11 @@ def test_limited_queue_hangs_in_its_turn__the_other_queue_receives(request_name,
             await one.create(max_in_flight=limit)
             await one.send(0)
         slots = Slots(lambda: 1 - len(tasks), prefetches=True)
-        plain, limited = (Subscription(Leases(one), slots) for one in (queue, calls))
+        plain, limited = (Subscription(Leases(requests_of(one)), slots) for one in (queue, calls))
         assert await limited.receive(1, 0.01) == []  # It keeps its position.
         tasks.clear()
         limited._is_active = True
-        monkeypatch.setattr(Queue, request_name, hanging)
+        monkeypatch.setattr(QueueRequests, request_name, hanging)
         late = asyncio.create_task(limited.receive(1, 0.01))
         await hangs.wait()
         tasks += await plain.receive(1, 5)

@@ -16,6 +16,7 @@ from worker_scenarios import dead_letter_reasons, running, with_worker
 
 from dss.client import Queue, Worker, connect
 from dss.client.queues import deferrals, leases, poison
+from dss.client.queues.requests import QueueRequests
 from dss.client.worker import attempts
 
 
@@ -240,13 +241,13 @@ def test_task_outlives_the_grace__it_stays_leased_until_it_ends(
             await until(proceed.is_set)
 
     async def scenario(worker: Worker, queue: Queue) -> None:
-        extensions, extend = [], Queue.extend
+        extensions, extend = [], QueueRequests.extend
 
         async def counted(*args: Any, **options: Any) -> Any:
             extensions.append(options["visibility"])
             return await extend(*args, **options)
 
-        monkeypatch.setattr(Queue, "extend", counted)
+        monkeypatch.setattr(QueueRequests, "extend", counted)
         functions = {"def": block, "to_thread": to_thread, "slow cleanup": slow_cleanup}
         await worker.task("work")(functions[kind]).send()
         async with running(worker) as working:

@@ -10,6 +10,7 @@ from worker_scenarios import with_worker
 
 from dss.client import Worker
 from dss.client.queues.leases import Leases
+from dss.client.queues.queue import requests_of
 from dss.client.worker.runner import run_queues
 
 
@@ -28,7 +29,7 @@ def test_message_arrives_while_the_process_is_being_replaced__it_is_requeued_uns
 
         shared = worker._context(worker.client, reasons.append)
         working = asyncio.create_task(
-            run_queues([Leases(queue)], shared, stopping, asyncio.Event())
+            run_queues([Leases(requests_of(queue))], shared, stopping, asyncio.Event())
         )
         await work.send("first")
         await until(lambda: ran)
