@@ -340,13 +340,6 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             return "timed_pause"
         return found.flow.throttled_by(key, self._log_ms) if found and found.flow else None
 
-    def pause_left_ms(self, queue: str, key: int, now_ms: int) -> int:
-        """Return for how long timed pauses still hold back the messages with a key's hash."""
-        if (found := self._queues.get(queue)) is None:
-            return 0
-        own = None if found.messages.fair is None else found.messages.fair.overrides.get(key)
-        return max(now_ms, found.paused_until_ms, own.paused_until_ms if own else 0) - now_ms
-
     def next_visible(self, queue: str) -> tuple[int, int] | None:
         """Return (priority, time of sending) of the next message to deliver, or None."""
         found = self._queues.get(queue)
@@ -529,10 +522,10 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         found = self._queues.get(queue)
         return views.oldest_dead(found, count) if found is not None else []
 
-    def messages(self, queue: str, newest: bool = False) -> Iterator[Record]:
-        """Iterate over the messages of `queue` in this partition, oldest first unless `newest`."""
+    def messages(self, queue: str) -> Iterator[Record]:
+        """Iterate over the messages of `queue` in this partition, oldest first."""
         found = self._queues.get(queue)
-        return found.messages.in_order(reverse=newest) if found is not None else iter(())
+        return found.messages.in_order() if found is not None else iter(())
 
     # --- queues ---
 
