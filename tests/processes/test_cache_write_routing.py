@@ -75,6 +75,8 @@ def count_for_a_second(client):
     return total
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_frequent_writes__go_to_the_home_and_invalidate_the_default_nodes_copy(start):
     nodes = start()
     with sync.connect(nodes.url("cache-1")) as writer, sync.connect(nodes.url("cache-1")) as reader:
@@ -85,6 +87,8 @@ def test_frequent_writes__go_to_the_home_and_invalidate_the_default_nodes_copy(s
         assert stats(nodes, "cache-2")["hits"] == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("many", [False, True], ids=["get", "get_many"])
 def test_read_modify_write__stays_on_the_default_node(start, many):
     nodes = start()

@@ -39,6 +39,8 @@ def script(lab, *lines):
     return python("-c", "\n".join([app, *lines]))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_celery_command__needs_only_the_url(lab):
     python("-m", "celery", "-b", lab.settings["broker_url"], "call", "add")
     assert lab.queue().stats()["ready"] == 1

@@ -39,6 +39,8 @@ def queue_names(cluster: Cluster) -> set[str]:
     return {item["name"] for item in items}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_demo__shows_waiters_dead_letters_and_shared_keys_then_cleans_up(cluster: Cluster) -> None:
     def lock(name: str):
         return request("GET", f"{cluster.url('lock-1')}/v1/locks/{PREFIX}{name}").body

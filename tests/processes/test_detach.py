@@ -36,6 +36,8 @@ def down(data: Path, *words: str):
     return dss("down", f"--data-dir={data}", *words, timeout=90)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_detach__returns_when_ready_and_down_stops_every_process(data: Path) -> None:
     base = free_base_port()
     started = up(data, base)

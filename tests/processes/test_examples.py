@@ -140,6 +140,8 @@ def test_scheduler__paused_leader_is_replaced_and_cannot_write(examples: Example
     assert second.wait(TIMEOUT_S) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_webhooks__failed_delivery_is_retried_dead_lettered_and_redriven(
     examples: Examples, receiver: Receiver, cluster: Cluster
 ) -> None:

@@ -16,6 +16,8 @@ class OverIPv6(NodeProcesses):
         return env | lists | {"BIND_HOST": "*", "PARTITIONS": "1"}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_peers_at_ipv6_addresses__all_roles_serve_clients_of_both_families(tmp_path):
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()

@@ -45,6 +45,8 @@ def test_standby_service__its_other_locks_work_while_it_campaigns(cluster: Clust
         standing_by.result(30).check()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_thousands_of_locks_and_waits__all_granted_and_all_free_again(cluster: Cluster) -> None:
     async def scenario() -> None:
         async with (

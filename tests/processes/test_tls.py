@@ -113,6 +113,8 @@ def load(cluster, name):
     assert not errors, cluster.report()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_dss_up__serves_every_client_over_tls_only(tmp_path, monkeypatch):
     cluster, bundle = Cluster(tmp_path, (1, 1, 1)), str(tmp_path / "tls/ca.crt")
     cluster.tls = True

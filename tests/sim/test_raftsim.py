@@ -43,6 +43,8 @@ def test_expired_message_released_and_receive_in_one_entry__its_key_is_unblocked
     assert [one.sequence for one in results[-1][1]] == [2]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_same_seed_twice__gives_the_same_trace():
     hashes = []
     for seed in (7, 7, 8):
@@ -98,6 +100,8 @@ def test_every_planted_bug__has_a_recorded_seed():
     assert set(RECORDED) == set(ZOO), "run make zoo ARGS='--record BUG'"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_make_zoo__finds_a_named_bug():
     search_it = [sys.executable, "-m", "simulation.zoo", "double_vote"]
     found = subprocess.run(search_it, capture_output=True, text=True)

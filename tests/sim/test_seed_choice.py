@@ -17,6 +17,8 @@ def simulate(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[2])
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_workload_option__counts_only_its_seeds_and_resumes_from_the_ledger(tmp_path: Path) -> None:
     path = tmp_path / "ledger"
     wanted = [seed for seed in range(1, 50) if "queues" in Simulation(seed).plan.workloads]

@@ -11,6 +11,8 @@ from simulation.sequences.state import State
 CLUSTER = State.of(lock=3, queue=5, cache=2)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_generated_sequences_are_valid_replayable_and_mostly_require_progress():
     kinds, required = set(), []
     for seed in range(50):

@@ -109,6 +109,8 @@ def test_exchange_fails__one_line_with_the_cause(aws, capsys, fault, words):
     assert words in line
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_deletion_is_denied__the_command_fails_but_the_job_succeeds_with_a_warning(aws, capsys):
     aws.denies_deletion = True
     assert job.main("--to", URL, "--keep", "1") == 0

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import time
 vars(time).pop("CLOCK_BOOTTIME", None)
@@ -13,6 +15,8 @@ print(process.boottime_ms(), store.boottime_ms(), clock_s() * 1000)
 """
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_without_clock_boottime__cache_and_client_read_the_same_clock():
     output = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True)
     cache_ms, redis_ms, client_ms = map(float, output.split())

@@ -100,6 +100,8 @@ def test_chord_expiry__defaults_to_that_of_results(setting, seconds):
     assert app.backend.chord_expires == seconds
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("module", [b"dss.celery", b"dss.client.celery.backend"])
 def test_pickled_result__loads_with_the_module_name_of_any_release(module):
     app = Celery(broker="dss://a:1", backend="dss://b:2")

@@ -460,6 +460,8 @@ def system_check(folder, **values):
     return subprocess.run(command, cwd=folder, capture_output=True, text=True).stderr
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_system_checks__report_shared_keys_and_ignored_options(tmp_path: Path) -> None:
     dss = {"BACKEND": "dss.django.DssCache"}
     aliases = {
@@ -476,6 +478,8 @@ def test_system_checks__report_shared_keys_and_ignored_options(tmp_path: Path) -
     assert "secret" not in output
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_system_checks__report_the_settings_that_would_fail_at_first_use(tmp_path):
     aliases = {
         "default": {"LOCATION": "http://a:1;https://b:2", "OPTIONS": {"wait": 0.2}},

@@ -150,6 +150,8 @@ def test_old_holder__writes_nothing_after_a_newer_token_was_seen(database: Datab
         old.rollback()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_psycopg_transaction_block__counts_as_a_transaction_under_autocommit(postgres: str) -> None:
     with psycopg.connect(postgres, autocommit=True) as connection:
         guard = SqlGuard(paramstyle=psycopg.paramstyle)

@@ -48,6 +48,8 @@ def test_call_fails_once__converges_all_the_same(fault: int | str) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("status", [403, 422])
 def test_persistently_refused_then_allowed__reported_then_converges(status: int) -> None:
     async def scenario() -> None:
@@ -74,6 +76,8 @@ def test_persistently_refused_then_allowed__reported_then_converges(status: int)
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "broken", [("list", "services", 429), ("patch", "configmaps", 503)], ids=["look", "write"]
 )

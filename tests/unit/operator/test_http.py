@@ -148,6 +148,8 @@ class _FakePodNodes(FakeNodes):
     async def close(self) -> None: ...
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_operator_under_kopf__reconciles_by_events_and_leaves_no_finalizer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,8 @@ async def test_cluster_leaves_with_a_status_write_pending__only_resyncs_and_has_
     assert [sample.name for sample in samples if "cluster" in sample.labels] == []
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("status", [403, 404, 409, 422, 500])
 @scenario
 async def test_status_writes_always_fail__samples_do_not_shorten_the_backoff(status):

@@ -118,6 +118,8 @@ class _Played(FakeNodes):
     async def close(self) -> None: ...
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_twenty_clusters_at_once__all_made_and_all_tasks_end_with_their_resources(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from backup_lab import BackupLab
 from operator_lab import Lab
 from resources_lab import resources_lab
@@ -119,6 +120,8 @@ async def _split_vote(lab: Lab) -> None:
         await lab.sample(after_s=7_200)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_full_lifecycle_with_the_granted_permissions__none_is_missing_or_unused() -> None:
     async def scenario() -> None:
         # The cluster starts as a Redis pair, which its nodes turn out not to support.

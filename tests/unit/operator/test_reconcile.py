@@ -63,6 +63,8 @@ def test_restarted_operator_over_an_unchanged_cluster__writes_nothing() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_each_owned_object_deleted__recreated_in_one_reconcile() -> None:
     async def scenario() -> None:
         lab = Lab(ingress={"enabled": True, "host": "dss.local"})

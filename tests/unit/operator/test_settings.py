@@ -82,6 +82,8 @@ def test_several_bad_values__all_reported_at_once() -> None:
     assert len(str(caught.value).splitlines()) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_bad_value__process_exits_with_78_and_no_traceback() -> None:
     env = {**os.environ, "TICK_S": "x"}
     command = [sys.executable, "-m", "dss_operator"]
@@ -90,6 +92,8 @@ def test_bad_value__process_exits_with_78_and_no_traceback() -> None:
     assert done.stderr == "TICK_S: expected a number from 1 to 3600, found 'x'.\n"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("package", ["kopf", "kubernetes"])
 def test_package_missing__one_line_with_the_command_that_installs_it(package: str) -> None:
     script = (

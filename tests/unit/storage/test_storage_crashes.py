@@ -22,6 +22,8 @@ SEEDS = 80
 IMAGES_MIN = 2_000
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_random_crashes__recover_a_prefix_that_holds_all_that_was_synced() -> None:
     images = [0]
     for seed in range(SEEDS):
@@ -52,6 +54,8 @@ def writer_steps(writer: Writer) -> None:
             writer.tidy()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_crash_in_every_operation__recovers() -> None:
     files = SimFiles(Random(0))
     writer = run_fixed_sequence(files)
@@ -107,6 +111,8 @@ def disk_error_in_every_operation() -> None:
                 assert plain(found) == reborn.history[0]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_disk_error_in_every_operation__stops_the_node_and_loses_nothing_synced() -> None:
     disk_error_in_every_operation()
 

@@ -8,6 +8,7 @@ import threading
 import time
 from pathlib import Path
 
+import pytest
 from wal_model import ABC, entry
 
 from dss.storage.files import OsFiles
@@ -41,6 +42,8 @@ while True:
 """
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_killed_repeatedly__every_acknowledged_entry_is_recovered(tmp_path: Path) -> None:
     acknowledged = 0
     for run in range(4):

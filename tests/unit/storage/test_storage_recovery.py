@@ -184,6 +184,8 @@ def three_segments() -> tuple[SimFiles, State]:
     return files, open_wal(files.copy())[1]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_every_byte_flipped__refused_or_without_effect() -> None:
     files, expected = three_segments()
     refused = 0

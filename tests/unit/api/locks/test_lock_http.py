@@ -451,6 +451,8 @@ async def test_http_client_disconnects_while_waiting__its_wait_is_cancelled(cons
     await until(lambda: not consensus.lock_machine.waiting)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_keyed_wait_is_abandoned__is_not_recorded_as_a_server_error(consensus, http, app):
     async def failed_statuses():

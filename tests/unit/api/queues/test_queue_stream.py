@@ -435,6 +435,8 @@ def test_immediate_shutdown__close_code_shows_whether_requests_were_in_flight() 
     run_with_queue_servers(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_sdk_nodes_stop_one_after_another__no_send_fails_and_none_happens_twice() -> None:
     async def scenario(setting: Setting) -> None:
         async with connect(setting.urls) as client:
@@ -655,6 +657,8 @@ def test_sends_of_two_connections__share_a_command_and_an_invalid_one_fails_alon
     assert (type(error), sent) == (Invalid, "0-30")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("together", [False, True])
 def test_concurrent_receives_of_large_messages__the_client_stays_connected(together) -> None:
     async def scenario(setting: Setting) -> None:

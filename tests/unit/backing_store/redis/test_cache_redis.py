@@ -432,6 +432,8 @@ def test_keys_with_an_unknown_cursor__invalid(tmp_path: Path) -> None:
         run_with_acquired_slot(port, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_keys_among_many_others__bounded_work_and_none_lost(tmp_path: Path) -> None:
     async def scenario(memory: BackingStore, begin: int) -> None:
         with client.pipeline() as pipeline:

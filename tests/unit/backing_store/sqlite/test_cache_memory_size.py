@@ -28,6 +28,8 @@ from dss.services.cache import tags
 from dss.services.cache.prefixes import delete_prefix
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("size", "at_once"), [(300, 500), (20_000, 10), (MIB, 1)])
 def test_full__evicts_the_oldest_writes_and_keeps_the_slot(
     tmp_path: Path, size: int, at_once: int

@@ -88,6 +88,8 @@ def served_by(url: str) -> str:
         return ""
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_ui__opens_a_ready_node_and_keeps_its_url_when_pods_go_away(tmp_path: Path) -> None:
     set_pods(tmp_path, {"demo-redis-0": True, "demo-lock-1": False, "demo-queue-1": True})
     with plugin(tmp_path) as process:

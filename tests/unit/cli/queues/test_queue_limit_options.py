@@ -100,6 +100,8 @@ def test_unique_id__merges_sends_from_arguments_and_standard_input(queue_command
     queue_command(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_key_option__selects_one_tenant_in_each_command(queue_command):
     def scenario(dss):
         dss("send jobs first --key acme")

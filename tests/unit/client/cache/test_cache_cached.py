@@ -407,6 +407,8 @@ scope()
 """
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_python_3_14__lazy_annotations_and_classmethod_work() -> None:
     python = shutil.which("python3.14")
     if python is None:

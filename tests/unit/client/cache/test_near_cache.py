@@ -76,6 +76,8 @@ def test_value_read_often__read_without_a_request(tmp_path: Path) -> None:
     run_with_near_cache(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_concurrent_writes__no_later_read_is_stale(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
         for node in made.nodes.values():

@@ -45,6 +45,8 @@ def test_thousands_at_once__all_are_granted_and_released() -> None:
     run_with_fake_cluster(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_more_waits_than_slots__short_locks_proceed_and_all_are_granted() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="holder") as holder, client.session() as session:

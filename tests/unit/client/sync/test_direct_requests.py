@@ -209,6 +209,8 @@ if child:
 """
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_gevent_and_fork__each_greenlet_and_process_gets_its_own_responses() -> None:
     run_under_gevent(GEVENT_AND_FORK)
 
@@ -229,6 +231,8 @@ wait_until("the connection is freed", lambda: gc.collect() >= 0 and used() is No
 """
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_gevent_timeout_in_a_direct_call__its_connection_is_freed() -> None:
     run_under_gevent(GEVENT_TIMEOUT)
 

@@ -68,6 +68,8 @@ def test_link_breaks_and_heals_during_two_pauses__it_is_up_afterwards(seed: int)
     assert simulate_all_faults(seed)["near reads"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_planted_bug__a_replaced_home_that_keeps_serving_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

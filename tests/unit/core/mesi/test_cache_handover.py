@@ -355,6 +355,8 @@ def restart_while_readers_are_cut_off(seed: int) -> None:
     judge(world)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_home_is_killed_and_back_before_its_readers_know__coherent() -> None:
     for seed in range(24):
         restart_while_readers_are_cut_off(seed)

@@ -295,6 +295,8 @@ def home_keeps_one_reader(seed: int) -> World:
     return world
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_home_is_cut_off_with_one_reader__coherent() -> None:
     assert sum(taken_over(home_keeps_one_reader(seed)) for seed in range(12)) > 0
 

@@ -129,6 +129,8 @@ def test_refills_of_several_queues__share_one_limit_and_the_longest_wait_ends_fi
         assert list(map(bench.machine.ready, "zxy")) == ready
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_new_limit_for_many_keys__holds_at_once_and_is_counted_over_several_entries():
     bench = bench_with(fair=True)
     for first in [0, 900, 1_800] * 2:

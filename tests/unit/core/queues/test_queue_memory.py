@@ -162,6 +162,8 @@ def test_restore__frees_the_replaced_index_without_a_garbage_collection():
         gc.enable()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_estimate__covers_dead_letters_and_their_reasons(allocated):
     machine = machine_with()
     allocated()

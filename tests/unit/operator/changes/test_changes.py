@@ -15,6 +15,8 @@ from dss.deploy.kube.redis import get_maxmemory
 from dss.deploy.kube.trial import PROGRAM
 from dss_operator.plan.plan import decoded_secret, encoded_secret
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 CLAIMS = "persistentvolumeclaims"
 killed = pytest.mark.parametrize("writes", [0, 1, 2], ids=["alive", "dies-at-1", "dies-at-2"])
 

@@ -13,6 +13,8 @@ from waiting import run
 from dss_operator.changes.replacement import plan_replacement
 from dss_operator.clients.node_client import MemberStatus, NodeError
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 LOCK_STEPS = ["DELETE /v1/raft/members/lock-2", "POST /v1/raft/members lock-2"]
 QUEUE_STEPS = ["POST /v1/queue-nodes/queue-2/replace"]
 

@@ -12,6 +12,8 @@ from tls_lab import serving
 
 from dss.pki import pem, validator
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 PARTS = ("lock", "queue", "cache", "redis")
 OWN = {"enabled": True, "secretNames": {part: f"own-{part}" for part in PARTS}, "caOverlap": "1s"}
 UNUSABLE = ("True", "CertificatesUnusable")

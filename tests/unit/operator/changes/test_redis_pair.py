@@ -47,6 +47,8 @@ async def test_existing_cluster_without_the_field__keeps_one_redis_even_if_recre
     assert lab.status["redis"] == ONE
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_pair_requested_of_an_old_image__refused_until_the_upgrade():
     lab = await serving(image=NEW, redis=ONE)
@@ -59,6 +61,8 @@ async def test_pair_requested_of_an_old_image__refused_until_the_upgrade():
     assert lab.status["redis"] == REPLICATED
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("writes", [1, 2, 3, 10_000])
 @scenario
 async def test_there_and_back_while_the_operator_crashes__keeps_the_data(writes):

@@ -69,6 +69,8 @@ def test_split_vote__backoff_of_the_chosen_candidate_then_recovery() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_backoff_does_not_help__eviction_of_that_pod_then_alert_then_nothing() -> None:
     async def scenario() -> None:
         lab = await _formed()
@@ -237,6 +239,8 @@ def test_other_object_hangs_on_a_finalizer__remediation_goes_on(plural: str) -> 
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("mode", ["DryRun", "Off"])
 def test_not_enforced__no_member_is_touched(mode: str) -> None:
     async def scenario() -> None:
@@ -460,6 +464,8 @@ def test_short_window__is_sampled_often_enough_to_be_judged(window_s: int, every
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_long_split_vote__status_is_not_written_with_each_term() -> None:
     async def scenario() -> None:
         lab = await _formed(remediation={"mode": "DryRun"})

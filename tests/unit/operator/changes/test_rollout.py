@@ -179,6 +179,8 @@ def test_labels_beside_a_real_change__one_restart_brings_both() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_restart_requested_by_annotation__restarts_every_pod() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()
@@ -255,6 +257,8 @@ def test_kubectl_rollout_restart__restarts_that_role_one_by_one_and_once() -> No
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("status", [403, 422])
 def test_label_patch_refused_by_the_api_server__falls_back_to_restarts(status: int) -> None:
     """The cause may be the RBAC rules of an earlier release, or a webhook."""
@@ -288,6 +292,8 @@ def test_second_change_at_any_moment_of_the_first__never_two_members_down() -> N
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("role", ROLES)
 def test_changed_while_a_member_is_down__its_role_waits_and_names_the_member(role: str) -> None:
     async def scenario() -> None:
@@ -314,6 +320,8 @@ def test_changed_while_a_member_is_down__its_role_waits_and_names_the_member(rol
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_member_of_five_gone_for_good__the_others_are_updated_and_may_be_drained() -> None:
     async def scenario() -> None:
         lab = RolloutLab(lock={"replicas": 5})
@@ -337,6 +345,8 @@ def test_member_of_five_gone_for_good__the_others_are_updated_and_may_be_drained
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_new_pod_without_a_link__no_other_pod_restarts_until_it_has_one() -> None:
     """A peer may learn the new address only after its cached DNS entry expires."""
 
@@ -377,6 +387,8 @@ def _waiting(reason: str) -> Callable[[Object], None]:
     return change
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_change_that_lets_no_pod_start__halts_at_the_first_and_is_fixed_by_the_next() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()
@@ -401,6 +413,8 @@ def test_change_that_lets_no_pod_start__halts_at_the_first_and_is_fixed_by_the_n
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("role", ["lock", "queue", "cache"])
 def test_bad_change_of_a_role_of_five__never_takes_down_more_than_one(role: str) -> None:
     async def scenario() -> None:
@@ -423,6 +437,8 @@ def test_bad_change_of_a_role_of_five__never_takes_down_more_than_one(role: str)
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_two_of_five_queue_nodes_not_ready__the_change_that_fixes_them_reaches_both() -> None:
     async def scenario() -> None:
         lab = RolloutLab(queue={"replicas": 5})
@@ -444,6 +460,8 @@ def test_two_of_five_queue_nodes_not_ready__the_change_that_fixes_them_reaches_b
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_every_node_unready_by_a_bad_setting__the_corrected_one_reaches_them() -> None:
     async def scenario() -> None:
         lab = RolloutLab()
@@ -467,6 +485,8 @@ def test_every_node_unready_by_a_bad_setting__the_corrected_one_reaches_them() -
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("partition", [None, 0])
 def test_set_of_the_former_release__taken_over_without_a_restart(partition: int | None) -> None:
     """That release used RollingUpdate, and a user may also have set a rollout partition."""
@@ -529,6 +549,8 @@ def test_operator_killed_at_every_call_of_a_rollout__still_one_by_one() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_paused_midway__no_other_pod_restarts_until_it_is_resumed() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()

@@ -229,6 +229,8 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("at", "sent", "code"), [(1, 0, 137), (2, 1, 137), (5, 2, 137), (0, 3, 0)])
 def test_kill_point__process_ends_before_or_after_that_call(at: int, sent: int, code: int) -> None:
     script = KILL.format(path=sys.path, at=at)

@@ -57,6 +57,8 @@ def test_ongoing_conflict__further_reconciles_write_and_emit_nothing() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_conflict_held_for_hours__never_forced_again() -> None:
     async def scenario() -> None:
         lab = Lab()

@@ -78,6 +78,8 @@ async def assert_quiet_after_an_operator_restart(lab):
     assert not {"Recreated", "NotSupported"} & set(events)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "change", [add_request, raise_request, use_mirror, add_sidecar, add_toleration, enlarge_volume]
 )

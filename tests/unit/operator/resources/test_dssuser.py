@@ -52,6 +52,8 @@ async def test_user__gets_a_scoped_token_and_loses_it_when_deleted():
     assert (lab.api.evictions, lab.event_messages("Repaired")) == ([], [])
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("restarts", [True, False])
 @scenario
 async def test_rotation__keeps_the_old_token_while_a_pod_has_it(restarts):
@@ -190,6 +192,8 @@ async def test_one_users_secret_keeps_failing__the_others_are_served():
     assert lab.nodes.accepts(lab.token("shop"))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("status", "is_kept"), [(403, True), (503, True), (404, False)])
 @scenario
 async def test_lists_fail__the_cluster_is_managed_and_only_a_deleted_crd_revokes(status, is_kept):

@@ -45,6 +45,8 @@ async def test_new_cluster__progressing_then_healthy():
     assert await states_until_settled(ChangesLab()) == ["Progressing", "Healthy"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("change", [{"image": NEW}, {"lock": {"replicas": 5}}])
 @scenario
 async def test_spec_change__progressing_until_it_is_rolled_out(change):

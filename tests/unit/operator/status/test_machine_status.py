@@ -235,6 +235,8 @@ async def test_pod_without_a_machine__neither_hides_nor_resets_a_shared_machine(
     assert lab.condition("Spread") == ("Unknown", "Unscheduled")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("lab_type", "component", "counts"), [(ChangesLab, "lock", (3, 5)), (PairLab, "redis", (1, 2))]
 )

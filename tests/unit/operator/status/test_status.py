@@ -120,6 +120,8 @@ def test_prometheus_lost__monitoring_is_not_ready_and_the_rest_is() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_long_outage__each_event_once() -> None:
     async def scenario() -> None:
         lab = await _formed()
@@ -305,6 +307,8 @@ def test_endpoints__list_the_existing_services() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_flapping_member__status_is_written_at_most_once_in_five_seconds() -> None:
     async def scenario() -> None:
         lab = await _formed()

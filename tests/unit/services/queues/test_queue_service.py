@@ -394,6 +394,8 @@ def test_long_poll__woken_when_a_lease_ends_on_another_node(
     run_with_services(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_many_polls_and_messages__each_is_delivered_once_and_no_wake_up_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -242,6 +242,8 @@ def record_reads(world):
     return reads
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("keys", [3, 40, 600])
 def test_fair_backlog__is_read_ahead_in_few_reads(keys):
     async def scenario(world, services, spilled):
@@ -257,6 +259,8 @@ def test_fair_backlog__is_read_ahead_in_few_reads(keys):
     run_spilling(scenario, fair=True)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_fair_backlog_with_one_huge_message__only_the_others_are_read_ahead():
     async def scenario(world, services, spilled):
         await fill_tenants(services[0], 600)

@@ -35,6 +35,8 @@ from dss.services.queues.replicas.forwarding import COMMAND
 from dss.services.queues.replicas.moves import IS_MEMBER, JOIN, JOINS_MAX
 from dss.transport.ports import Peer
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 PARTITIONS = 8
 
 

@@ -64,6 +64,8 @@ def receipts(leased):
     return [receipt(t.partition, t.delivered.sequence, t.delivered.receipt_number) for t in leased]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("level", [3, 4], ids=["level 3", "level 4 with stalled spills"])
 def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_remedy(level):
     async def scenario(world, services):
@@ -126,6 +128,8 @@ def test_disk_fills_up__payloads_need_twice_their_size_only_below_level_4(level,
     run_with_limit(scenario, memory_mib=512, queues=1, replication_factor=1, level=level)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_full_queue__other_queues_work_and_draining_frees_capacity():
     async def scenario(world, services):
         one = services[0]
@@ -141,6 +145,8 @@ def test_full_queue__other_queues_work_and_draining_frees_capacity():
     run_with_limit(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_second_queue_fills_the_rest__its_refusal_names_the_first():
     async def scenario(world, services):
         await fill(services[0])
@@ -440,6 +446,8 @@ def test_redrive_into_a_fair_queue__is_refused_while_the_memory_is_full(monkeypa
     run_with_limit(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_full_memory__a_restore_is_refused_but_its_retries_and_status_are_not():
     async def scenario(world, services):
         async def restore(*positions):
