@@ -34,6 +34,7 @@ from dss.celery.inbox import Consumer, Delivery, Outcome, Window
 from dss.celery.large_messages import LOST_REASON, fail_lost_task
 from dss.celery.outages import BACKOFF, in_main_loop, wait_out
 from dss.celery.outbox import Declaration, dedup_scope
+from dss.celery.queue_lengths import QueueLengths
 from dss.celery.revocations import decode_command, revoked_by
 from dss.celery.settings import OUTAGE
 from dss.client.clock import clock_s
@@ -138,6 +139,10 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         """True if a message has arrived since the latest `basic_consume`."""
         self._tags = count(1)
         connection.channels.add(self)
+
+    @property
+    def client(self) -> QueueLengths:
+        return QueueLengths(self)
 
     def _run(self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any, **options: Any) -> T:
         self._connection.check_process()

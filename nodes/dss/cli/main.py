@@ -34,6 +34,7 @@ from dss.cli.cluster.parser import add_administration, add_getting_started
 from dss.cli.common.options import Parser, add_parser
 from dss.cli.demo.parser import add_demo
 from dss.cli.locks.parser import add_lock
+from dss.cli.migration.parser import add_migration
 from dss.cli.queues.parser import add_queue
 from dss.cli.queues.worker_parser import add_worker
 from dss.cli.recovery.parser import add_recover
@@ -231,6 +232,7 @@ def build_parser() -> argparse.ArgumentParser:
     add_backup(commands)
     add_restore(commands)
     add_recover(commands)
+    add_migration(commands)
     _add_completion(commands)
     return parser
 

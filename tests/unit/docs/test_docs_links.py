@@ -83,6 +83,7 @@ def test_code__names_modules_that_exist() -> None:
     modules = [*ROOT.glob("nodes/**/*.py"), *ROOT.glob("operator/**/*.py")]
     others = [*ROOT.glob("tests/**/*.py"), *ROOT.glob("tools/**/*.py")]
     paths = [path.as_posix() for path in (*modules, *others, *ROOT.glob("examples/shop/*.py"))]
+    paths.append("/manage.py")  # Every Django project has one.
     for module in modules:
         for name in re.findall(r"(?<![\w/.*])\w[\w/]*\.py\b", module.read_text()):
             assert any(path.endswith(f"/{name}") for path in paths), f"{module}: no module {name}"
