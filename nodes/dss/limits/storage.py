@@ -22,6 +22,7 @@ from dss.base.errors import Conflict, DssError, Indeterminate, Overloaded
 from dss.base.redaction import scrubbed
 from dss.client import sync
 from dss.client.clock import clock_s
+from dss.client.sync.shared import shared_client
 from dss.limits import urls
 
 CONFLICT_BACKOFF: Final = Backoff(0.002, 0.1, jitter=True)
@@ -68,8 +69,8 @@ class DssStorage(
         # Celery, Dramatiq and the application may use the same namespace.
         self._prefix = f"{location.namespace}/rate-limit:"
         self._wait_s = float(cache_wait)
-        self._client = sync.connect(
-            location.endpoints, token=location.token or token, ca_file=location.ca_file,
+        self._client = shared_client(
+            endpoints=location.endpoints, token=location.token or token, ca_file=location.ca_file,
             name="limits", cache_wait=self._wait_s,
         )  # fmt: skip
         self._cache = self._client.cache

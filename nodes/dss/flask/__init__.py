@@ -1,0 +1,13 @@
+"""A backend for Flask-Caching, which is also a cachelib cache, as Flask-Session needs.
+
+    app.config["CACHE_TYPE"] = "dss.flask.DssCache"
+
+Importing this package needs Flask-Caching.
+"""
+
+from dss.base import celery_scheme
+from dss.flask.cache import DssCache
+
+__all__ = ["DssCache"]
+
+celery_scheme.register()
