@@ -108,7 +108,7 @@ def test_examples__declare_their_language_and_requirements(page: Path) -> None:
 
 def test_guides__have_an_example_unless_they_describe_no_api() -> None:
     without = [page.stem for page in GUIDES if not examples(page)]
-    assert without == ["console", "guarantees", "migrating-from-redis"]
+    assert without == ["console", "guarantees"]
 
 
 def test_check__rejects_unknown_programs_and_options() -> None:

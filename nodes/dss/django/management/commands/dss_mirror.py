@@ -1,0 +1,124 @@
+"""`manage.py dss_mirror`: makes the mirror of each `MirroredCache` equal to its primary."""
+
+from __future__ import annotations
+
+import copy
+import math
+import re
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+import redis
+from django.core.cache import caches
+from django.core.management.base import BaseCommand, CommandError
+
+from dss.base.errors import DssError
+from dss.django.key_patterns import escape, shortened_head
+from dss.django.mirror import MirroredCache
+
+_KEY: Final = "dsskeyplaceholder"
+_VERSION: Final = 918_273_645
+_MISSING: Final = object()
+
+
+class Command(BaseCommand):  # type: ignore[misc] # Django has no types
+    help = (
+        "Copies each MirroredCache's values, including sessions, from its primary to its mirror, "
+        "and deletes the values that only the mirror has. The application can keep running."
+    )
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        aliases = [alias for alias in caches if isinstance(caches[alias], MirroredCache)]
+        if not aliases:
+            raise CommandError('no alias has the BACKEND "dss.django.mirror.MirroredCache"')
+        for alias in aliases:
+            try:
+                counts = Counter(_Synchronizer(caches[alias]).synchronize())
+            except (DssError, redis.RedisError) as error:
+                raise CommandError(f"{alias} is incomplete, so run this again: {error}") from None
+            self.stdout.write(
+                f"{alias}: {counts['copied']} copied, {counts['deleted']} deleted, "
+                f"{counts['skipped']} skipped (Redis keys that are not cache values)"
+            )
+
+
+class _Synchronizer:
+    def __init__(self, cache: MirroredCache) -> None:
+        self._cache = cache
+        # An outage must not look like a missing key, or the mirror's value would be deleted.
+        self._dss, self._redis = cache.dss._strict(), copy.copy(cache.redis)
+        self._redis._ignore_exceptions = False
+        try:
+            pool = self._redis.client if hasattr(self._redis, "client") else self._redis._cache
+            self._server = pool.get_client(write=True)
+        except (AttributeError, NotImplementedError):
+            raise CommandError("only Django's and django-redis's unsharded backends work") from None
+        self._is_to_dss = cache.mirror is cache.dss
+
+    def synchronize(self) -> Iterator[str]:
+        """Yield the outcome for each key."""
+        keys = [self._redis_keys(), self._dss_keys()]
+        primary_keys, mirror_keys = keys if self._is_to_dss else reversed(keys)
+        primary = self._redis if self._is_to_dss else self._dss
+        for key, version in mirror_keys:
+            is_listed = shortened_head(self._dss._key(key, version)) is None
+            if not (is_listed and primary.has_key(key, version=version)):
+                yield self._copy(key, version)
+        for key, version in primary_keys:
+            yield self._copy(key, version)
+
+    def _redis_keys(self) -> Iterator[tuple[str, int | None]]:
+        form = _KeyForm(self._redis)
+        for stored in self._server.scan_iter(f"{escape(form.prefix)}*", 1_000):
+            yield from form.parse(stored.decode(errors="replace"))
+
+    def _dss_keys(self) -> Iterator[tuple[str, int | None]]:
+        form, prefix = _KeyForm(self._dss), self._dss._prefix
+        for stored in self._dss._values.keys(prefix + form.prefix):
+            if shortened_head(stored) is None:
+                yield from form.parse(stored.removeprefix(prefix))
+            elif self._is_to_dss:  # Only Redis knows the full key. If it has one, it is copied.
+                self._dss._values.delete(stored)
+
+    def _copy(self, key: str, version: int | None) -> str:
+        with self._cache.key_mutex(key):
+            try:
+                value = self._redis.get(key, _MISSING, version=version)
+            except Exception as error:  # A serializer can raise anything, as for a lock's token.
+                if isinstance(error, redis.RedisError) and "WRONGTYPE" not in str(error):
+                    raise
+                return "skipped"
+            if self._is_to_dss:
+                ttl_ms = self._server.pttl(str(self._redis.make_key(key, version=version)))
+                mirror, ttl = self._dss, None if ttl_ms == -1 else math.ceil(ttl_ms / 1_000)
+            else:
+                value = self._dss.get(key, _MISSING, version)
+                mirror, ttl = self._redis, self._dss.ttl(key, version)
+            if value is _MISSING or ttl == 0:
+                mirror.delete(key, version=version)
+                return "deleted"
+            mirror.set(key, value, ttl, version=version)
+            return "copied"
+
+
+class _KeyForm:
+    """The inverse of a cache's KEY_FUNCTION."""
+
+    def __init__(self, cache: Any) -> None:
+        sample = str(cache.make_key(_KEY, version=_VERSION))
+        self.prefix = re.split(f"{_KEY}|{_VERSION}", sample)[0]
+        if _KEY not in sample or not self.prefix:
+            raise CommandError(
+                "the keys cannot be listed, because KEY_FUNCTION hashes them or adds no prefix. "
+                "Instead, keep mirroring until all older values and sessions have expired"
+            )
+        pattern = re.escape(sample).replace(str(_VERSION), "(?P<version>[^:]+)", 1)
+        self._pattern = re.compile(pattern.replace(_KEY, "(?P<key>.*)", 1), re.DOTALL)
+
+    def parse(self, stored: str) -> Iterator[tuple[str, Any]]:
+        """Yield the key and the version, unless the stored key has another form."""
+        if found := self._pattern.fullmatch(stored):
+            version = found.groupdict().get("version")
+            is_number = version and re.fullmatch("[1-9][0-9]{0,17}", version)
+            yield found["key"], int(version) if version and is_number else version
