@@ -27,6 +27,7 @@ from dss.celery.envelope import Envelope, decode, early_eta
 from dss.celery.settings import DRIVER
 from dss.client.cache import large_values
 from dss.client.queues.messages import peeked_of
+from dss.client.queues.queue import requests_of
 
 MOVED: Final = "moved"
 REVOKED: Final = "dropped, because they are revoked"
@@ -188,7 +189,7 @@ def _read_dss(channel: Any, is_selected: Callable[[str], bool]) -> Iterator[_Wai
     for queue in filter(is_selected, run(connection.bindings._queues)):
         request: dict[str, Any] = {"limit": 50}
         while request.get("cursor", "") is not None:
-            page = run(connection.queues[queue]._call, "peek", request)
+            page = run(requests_of(connection.queues[queue]).call, "peek", request)
             request["cursor"] = page.get("next")
             for message in map(peeked_of, page["items"]):
                 envelope, outcome = _decode_dss(channel, message), ""

@@ -2,8 +2,7 @@
 
 Integers are stored as plain numbers, so that the nodes can increment them. Other values are
 pickled, as in Django's own backends. Unpickling can run code, so each pickle is signed with
-Django's SECRET_KEY and verified first: write access to the cache is not enough to forge one. This
-is the only place where DSS unpickles data from the network.
+Django's SECRET_KEY and verified first: write access to the cache is not enough to forge one.
 
 The options SERIALIZER and COMPRESSOR change the format. The signature then covers the names of
 their classes, so a process with other options sees a miss instead of data that it cannot parse.
