@@ -321,7 +321,7 @@ class Connection(AsyncOnly):
         async with AsyncExitStack() as stack:
             headers = identity_headers(self._name) | self._headers
             http = await stack.enter_async_context(http_session(headers, tls))
-            nodes = Nodes(http, self._endpoints)
+            nodes = Nodes(http, self._endpoints, tls)
 
             def channel_to(kind: type[C], role: str, path: str, **options: Any) -> C:
                 endpoints = (

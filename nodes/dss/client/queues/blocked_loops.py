@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from ssl import SSLContext
 from typing import Final
 from urllib.parse import urlsplit
 from weakref import WeakMethod
@@ -59,17 +58,14 @@ def watch(check: Callable[[], bool]) -> None:
 
 def post(queue: QueueRequests, heartbeat: Heartbeat) -> None:
     """Send a heartbeat to the first queue node that responds, without the client's event loop."""
-    if (nodes := queue.channel.stream._nodes) is None:
-        return
+    nodes = queue.channel.stream.nodes
     headers = {**nodes.http.headers, "Content-Type": "application/json"}
-    tls = getattr(nodes.http.connector, "_ssl", None)
-    context = tls if isinstance(tls, SSLContext) else None
     path = QUEUE["heartbeat"].path_of({"queue": queue.name})
     for url in map(urlsplit, nodes.known("queue")):
         with suppress(OSError, HTTPException, ValueError):
             connection = HTTPConnection(url.netloc, timeout=REQUEST_S)
             if url.scheme == "https":
-                connection = HTTPSConnection(url.netloc, timeout=REQUEST_S, context=context)
+                connection = HTTPSConnection(url.netloc, timeout=REQUEST_S, context=nodes.tls)
             with closing(connection):
                 connection.request("POST", url.path + path, msgspec.json.encode(heartbeat), headers)
                 if connection.getresponse().status < 500:

@@ -12,6 +12,7 @@ import os
 import random
 from collections.abc import Sequence
 from itertools import cycle, islice
+from ssl import SSLContext
 from typing import Any, Final
 
 import aiohttp
@@ -63,14 +64,18 @@ class Nodes:
             discovery adds the installation id to them.
         endpoints: the user's base URLs. If all are https://, discovered http:// addresses are
             skipped.
+        tls: the session's TLS context, if it has its own.
 
     Attributes:
         health: the recent failures of each role's URLs.
         installation: the installation to which the nodes belong.
     """
 
-    def __init__(self, http: aiohttp.ClientSession, endpoints: Sequence[str]) -> None:
+    def __init__(
+        self, http: aiohttp.ClientSession, endpoints: Sequence[str], tls: SSLContext | None = None
+    ) -> None:
         self.http = http
+        self.tls = tls
         self._given = list(endpoints)
         self._salt = os.urandom(8)  # Forked workers may all have the same seed for `random`.
         self.installation = Installation()

@@ -152,7 +152,7 @@ class Stream:
     @property
     def installation(self) -> Installation:
         """The installation to whose nodes the stream connects."""
-        return self._cluster().installation
+        return self.nodes.installation
 
     @property
     def is_flushed(self) -> bool:
@@ -307,7 +307,8 @@ class Stream:
         self.last_id += 1
         return self.last_id
 
-    def _cluster(self) -> Nodes:
+    @property
+    def nodes(self) -> Nodes:
         if self._nodes is None:
             self._own_http = http_session({}, client_context())
             given = () if callable(self._endpoints) else self._endpoints
@@ -315,7 +316,7 @@ class Stream:
         return self._nodes
 
     def _connector(self, probe: health.Request | None = None) -> Connector:
-        nodes = self._cluster()
+        nodes = self.nodes
         return Connector(nodes, self.role, self._path, self._headers, self._next_id, probe)
 
     def _start_connecting(self) -> None:
@@ -330,7 +331,7 @@ class Stream:
             endpoints, self._move_to = self._move_to or self._endpoints, ()
             urls = await endpoints() if callable(endpoints) else endpoints
             connector = self._connector()
-            link = await connector.connect(self._cluster().health[self.role].ordered(urls))
+            link = await connector.connect(self.nodes.health[self.role].ordered(urls))
             self.no_websockets = link is None and await connector.should_use_http()
             if link is None:
                 error = await connector.error()
@@ -375,7 +376,7 @@ class Stream:
     @scrubbed
     async def _replace(self, old: Link) -> None:
         """Switch to another connection, if one works while `old` is still unresponsive."""
-        nodes = self._cluster()
+        nodes = self.nodes
         others = [url for url in nodes.known(self.role) if url != old.endpoint]
         # The other nodes fail the probe until they have elected a leader, so they are repeated.
         urls = [*others, old.endpoint, *others, *others]
@@ -414,7 +415,7 @@ class Stream:
             if not self._move_to:
                 self._broken_s = clock_s()
                 duration_s = None if link.watchdog.is_suspect else health.AVOID_CLOSED_S
-                self._cluster().health[self.role].avoid(link.endpoint, duration_s)
+                self.nodes.health[self.role].avoid(link.endpoint, duration_s)
             self._detach()
         if close_code == GOING_AWAY and not self.closed and self._moves < MOVES_MAX:
             self._moves += 1
