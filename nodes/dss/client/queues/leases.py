@@ -48,6 +48,8 @@ is small enough that five batch requests can extend all their leases.
 """
 OLDER_NODE_S: Final = 60.0
 """How long ordinary leases are requested, after an older node has refused a provisional one."""
+LATE_SHARE: Final = 0.05
+"""A timer that is late by this share of a lease shows that a task has frozen the process."""
 CATCH_UP_S: Final = 1.0
 """How long a start waits for an extension, so that one queue's outage does not stop the others."""
 
@@ -134,6 +136,10 @@ class Leases:
         """How many times the lease extension timer fired a whole interval late, which shows that
         the process had stalled.
         """
+        self._freezes = 0
+        """The same count for a timer that was late by LATE_SHARE of a lease."""
+        self._needs_extension = False
+        """True if the extension in flight, if any, must be followed by another."""
         self._extending: asyncio.Task[Any] | None = None
         self._catching_up: asyncio.Task[None] | None = None
         self._ended = False
@@ -177,7 +183,7 @@ class Leases:
     async def receive(self, max: int, wait: Duration | None) -> list[Message]:
         """Receive messages and keep them leased. If `wait` is None, retry while nodes are down."""
         call = partial(self._receive_provisionally, max, wait)
-        stalls = self._stalls
+        stalls, freezes = self._stalls, self._freezes
         messages = await (retry_during_outage(self.queue.name, call) if wait is None else call())
         # If the process stalled, the response may have waited for longer than the lease.
         until_s = clock_s() + self._safe_s if stalls == self._stalls else 0.0
@@ -189,7 +195,14 @@ class Leases:
         for message in messages:
             receipt = message.receipt
             held[receipt], untils_s[receipt] = message, until_s
+        if messages and (freezes != self._freezes or self._is_timer_late()):
+            # The response may have waited during a freeze, and a second one would end its leases.
+            self._fresh_until_s, self._needs_extension = 0.0, True
+            self.catch_up()
         return messages
+
+    def _is_timer_late(self) -> bool:
+        return self._timer is not None and clock_s() > self._due_s + LATE_SHARE * self.seconds
 
     async def _receive_provisionally(self, max: int, wait: Duration | None) -> list[Message]:
         if clock_s() >= self._provisional_from_s:
@@ -419,17 +432,19 @@ class Leases:
             return
         if clock_s() > self._due_s + self.seconds / ROUNDS:
             self._stalls += 1
+        self._freezes += self._is_timer_late()
+        self._needs_extension = True
         self.start()
         if self._held:
             self.catch_up()
 
     async def _extend_until_idle(self) -> None:
         while self._held:
-            due_s = self._due_s
+            self._needs_extension = False
             refused = await self._extend()
             if self._ended and any(isinstance(error, Closed) for error in refused.values()):
                 self.drop(*self._held.values())
-            if due_s == self._due_s:  # otherwise the next extension became due meanwhile
+            if not self._needs_extension:
                 return
 
     async def _extend(self) -> dict[str, DssError]:

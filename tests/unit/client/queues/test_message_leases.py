@@ -80,6 +80,25 @@ async def test_process_stalls_during_a_receive__the_lease_is_not_trusted(fake_cl
         assert leases.is_certainly_leased(A, clock_s()) == is_trusted
 
 
+@pytest.mark.parametrize("earlier", [[], [B]])
+@pytest.mark.parametrize("response_s", [1, 8, 8.2])
+@instant
+async def test_response_waits_during_a_freeze__its_leases_are_extended_before_the_next_start(
+    fake_clock, earlier, response_s
+):
+    leases, queue = await holding(*earlier)
+    leases.start()
+    queue.ready, queue.delay_s = [A], response_s
+    receiving = create_task(leases.receive(1, 0))
+    await sleep(0)
+    queue.delay_s = 0.3
+    fake_clock.advance(8)
+    await receiving
+    while leases.is_extension_due(clock_s()):
+        await leases.catch_up()
+    assert any("a" in receipts for receipts in queue.requests["extend"])
+
+
 @instant
 async def test_lease_in_doubt__is_extended_before_the_message_is_processed(caplog):
     leases, queue = await holding(A, B, C)
