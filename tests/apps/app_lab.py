@@ -1,6 +1,9 @@
 """Runs an application from an environment of its own, with the files that the manual shows."""
 
+import json
 import os
+import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -8,6 +11,7 @@ from contextlib import contextmanager, suppress
 
 import psutil
 import psycopg
+import requests
 from cluster_process import environment
 from manual import ROOT, examples
 from waiting import wait_until
@@ -19,18 +23,34 @@ TIMEOUT_S = 600
 NO_TELEMETRY = {"DO_NOT_TRACK": "1", "SCARF_ANALYTICS": "false", "OTEL_SDK_DISABLED": "true"}
 
 
+class Browser(requests.Session):
+    def __init__(self):
+        super().__init__()
+        self.trust_env = False
+        self.headers["Connection"] = "close"
+
+    def submit(self, url, **fields):
+        """Fill in the form at `url`, and return the response."""
+        page = self.get(url, timeout=120)
+        page.raise_for_status()
+        fields |= re.findall(r'name="?(csrf\w*token)[^>]* value="?([\w.-]+)', page.text)
+        return self.post(url, fields, timeout=120)
+
+
 class AppLab:
     def __init__(self, cluster, database, folder):
         self.cluster, self.database, self.folder = cluster, database, folder
-        foreign = ("AIRFLOW", "PRETIX", "CELERY", "DJANGO")
+        foreign = ("AIRFLOW", "FLASK", "PRETALX", "PRETIX", "CELERY", "DJANGO")
         self.env = {k: v for k, v in environment().items() if not k.startswith(foreign)}
         self.env |= NO_TELEMETRY | {"DSS_ENDPOINTS": cluster.endpoints()}
         self.logs = {}
         print(f"\nthe logs are in {folder}")
 
-    def install(self, venv, requirements):
+    def install(self, venv, requirements, python_min):
+        python = sys.executable if sys.version_info >= python_min else shutil.which("python3.14")
+        assert python, "this application needs a newer Python: put python3.14 on the PATH"
         self.env["PATH"] = f"{venv / 'bin'}{os.pathsep}{self.env['PATH']}"
-        self.run(sys.executable, "-m", "venv", venv)
+        self.run(python, "-m", "venv", venv)
         self.run("python", "-m", "pip", "install", "uv")
         self.run("uv", "pip", "install", "--python", venv, *requirements, "--editable", ROOT)
 
@@ -38,6 +58,14 @@ class AppLab:
         [text] = [example.text for example in examples(PAGE) if example.file == name]
         (self.folder / folder).mkdir(exist_ok=True)
         (self.folder / folder / name).write_text(text)
+
+    def settings_to_change(self, *targets):
+        """Return the topics that the check before a move lists as changes."""
+        process = self.start("dss", "doctor", "--json", "--project", *targets)
+        assert process.wait(TIMEOUT_S) == 1
+        findings = json.loads(self.output(process))["findings"]
+        process.returncode = 0  # `wait_until` takes any other code for a crash.
+        return {one["topic"] for one in findings if one["verdict"] == "change"}
 
     def start(self, *command):
         print("running", " ".join(map(str, command)).partition("\n")[0], flush=True)

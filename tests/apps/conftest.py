@@ -21,6 +21,7 @@ def lab(request, tmp_path):
         stack.callback(cluster.stop)
         made = AppLab(cluster, conninfo_to_dict(dsn), tmp_path)
         stack.callback(made.close)
-        made.install(request.config.cache.mkdir(request.path.stem), request.module.REQUIREMENTS)
+        venv = request.config.cache.mkdir(request.path.stem)
+        made.install(venv, request.module.REQUIREMENTS, getattr(request.module, "PYTHON_MIN", ()))
         cluster.start()
         yield made
