@@ -30,7 +30,7 @@ help:
 	@echo "make test-lowest   a cluster, the SDK and the CLI with the oldest dependencies allowed"
 	@echo "make test-celery   the integration tests of Celery and kombu, on DSS; needs redis-server"
 	@echo "make test-limits   the tests of the limits library, on DSS"
-	@echo "make test-apps     Airflow and pretix with the manual's settings; needs PostgreSQL"
+	@echo "make test-apps     four real applications with the manual's settings; needs PostgreSQL"
 	@echo "make test-all      test, test-slow, test-lowest, sim, faults and fuzz"
 	@echo "make lint          ruff, mypy, import contracts, and a check for stale generated files"
 	@echo "make generate      regenerate the Compose files, manifests, Helm chart and reference pages"

@@ -23,7 +23,7 @@ def render_routes_page() -> str:
     """Return the page, with one table for each set of roles that share routes."""
     rows_by_role = {
         role: [_row(route) for route in routes]
-        for role, routes in routes_by_role(_node_routes(lambda: None, dict)).items()
+        for role, routes in routes_by_role(_node_routes(lambda: None, lambda _: {})).items()
     }
     tables: dict[tuple[str, ...], list[str]] = {}
     for row in dict.fromkeys(row for rows in rows_by_role.values() for row in rows):
