@@ -59,10 +59,10 @@ def caches(request, cluster, server, monkeypatch):
         dss_django._clients.popitem()[1].close()
 
 
-def synchronize(cache):
+def synchronize(cache, delete=True):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(dss_mirror, "caches", {"default": cache})
-        dss_mirror.Command().handle()
+        dss_mirror.Command().handle(delete=delete)
 
 
 def session(cache, key=None):
@@ -177,3 +177,30 @@ def test_a_mirror_without_one_cache_of_each_kind__is_refused(caches, other):
     caches.settings["to dss"]["OPTIONS"]["mirror"] = other
     with pytest.raises(ImproperlyConfigured, match="primary"):
         caches["to dss"]
+
+
+@pytest.mark.parametrize("step", STEPS[1:3])
+def test_dss_mirror_in_the_wrong_direction__changes_nothing(caches, step):
+    cache, values = caches[step], {"session": "only copy", "shared": "new", "long" * 100: 1}
+    cache.mirror.set_many(values)
+    cache.primary.set_many({"shared": "old", "long" * 100: 1})
+    with pytest.raises(CommandError, match=r"would delete 1 of .* --delete"):
+        synchronize(cache, delete=False)
+    assert cache.mirror.get_many(values) == values
+    cache.delete("session")
+    with cache.lock("not a value"):
+        synchronize(cache, delete=False)
+    assert cache.mirror.get("shared") == "old"
+
+
+def test_dss_mirror__continues_after_a_session_that_is_too_large(caches, capsys):
+    caches["redis"].set_many({SessionStore("a" * 32).cache_key: "x" * 2**21, "small": 1})
+    synchronize(caches["to dss"])
+    assert "1 copied from Redis to DSS, 0 deleted, 1 too large" in capsys.readouterr().out
+
+
+def test_the_first_step__keeps_the_names_of_rediss_keys_and_sees_its_locks(caches):
+    caches["redis"].key_prefix = "shop"
+    assert caches["to dss"].make_key("job") == "shop:1:job"
+    with caches["redis"].lock("job"):
+        assert "job" in caches["to dss"]

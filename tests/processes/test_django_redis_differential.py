@@ -10,17 +10,19 @@ from uuid import uuid4
 import pytest
 import redis
 from asgiref.sync import async_to_sync
+from django.core.cache import CacheHandler
 from django.core.cache.backends.redis import RedisSerializer
 from django.test import override_settings
 from django_caches import close_clients
 from django_redis.cache import RedisCache
+from django_redis.client import DefaultClient
 from django_redis.pool import ConnectionFactory
 from free_ports import free_port
 from memory_servers import redis_server
 from serve_process import Serve
 
 from dss.client.cache import requests
-from dss.django import DssCache
+from dss.django import DssCache, mirror
 
 pytestmark = pytest.mark.slow
 DEFAULT_CLIENT = {"CLIENT_CLASS": "django_redis.client.DefaultClient"}
@@ -79,6 +81,7 @@ def every_call(rng):
         ("pexpire", key, 1_000 * seconds), ("expire_at", key, rng.choice([when, when_s])),
         ("pexpire_at", key, rng.choice([when, 1_000 * when_s])), ("keys", pattern),
         ("iter_keys", pattern), ("delete_pattern", pattern),
+        ("get_or_set", key, value, timeout),
     ]  # fmt: skip
     version = {"version": rng.choice([None, None, None, 2])}
     blocking = [(name, args, version) for name, *args in calls] + [("clear", (), {})]
@@ -112,10 +115,45 @@ def outcome(target, name, args=(), kwargs=None):
 
 @pytest.mark.parametrize("options", [{}, JSON, ZLIB, JSON | LZMA, {"IGNORE_EXCEPTIONS": True}])
 def test_random_calls__have_the_same_results(locations, options):
-    ours, theirs = both(locations, options)
-    rng = random.Random(str(options))
+    compare_random_calls(*both(locations, options), random.Random(str(options)))
+
+
+@pytest.mark.parametrize(("primary", "other"), [("redis", "dss"), ("dss", "redis")])
+def test_random_calls__have_the_same_results_on_a_mirror(locations, monkeypatch, primary, other):
+    caches = CacheHandler({"redis": {}, "dss": {}})
+    caches["dss"], caches["redis"] = both(locations, {})
+    monkeypatch.setattr(mirror, "caches", caches)
+    ours = mirror.MirroredCache("", {"OPTIONS": {"primary": primary, "mirror": other}})
+    compare_random_calls(ours, both(locations, {})[1], random.Random(primary))
+
+
+@pytest.mark.parametrize("timeout", [0, -1])
+def test_get_or_set_that_stores_nothing__returns_the_default_unserialized(locations, timeout):
+    for cache in both(locations, JSON):
+        assert (cache.get_or_set("k", (1, 2), timeout), cache.get("k")) == ((1, 2), None)
+
+
+def test_a_real_client_argument__is_refused_and_logged(unreachable, caplog):
+    with pytest.raises(TypeError, match="pipeline"):
+        both(unreachable, {})[0].set("k", 1, client=object())
+    assert __file__ in caplog.text
+
+
+def with_defaults(rng, name, args, kwargs):
+    """Sometimes pass every parameter, by name or by position, as a subclass's override does."""
+    if name == "clear" or not hasattr(DefaultClient, name):
+        return name, args, kwargs
+    bound = inspect.signature(getattr(DefaultClient, name)).bind(None, *args, **kwargs)
+    bound.apply_defaults()
+    named = dict(list(bound.arguments.items())[1:])
+    # RedisCache.delete_pattern adds the keyword `itersize`.
+    positional = bound.args[1 : -1 if name == "delete_pattern" else None]
+    return name, *rng.choice([(args, kwargs), (positional, {}), ((), named)])
+
+
+def compare_random_calls(ours, theirs, rng):
     for step in range(800):
-        name, *arguments = rng.choice(every_call(rng))
+        name, *arguments = with_defaults(rng, *rng.choice(every_call(rng)))
         # django-redis inherits these from Django, where they lose atomicity and the TTL.
         reference = name[1:] if name.startswith(("aincr", "adecr")) else name
         is_same = outcome(ours, name, *arguments) == outcome(theirs, reference, *arguments)

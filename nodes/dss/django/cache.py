@@ -32,6 +32,7 @@ from dss.client.sync import Client, connect
 from dss.client.sync.chunked_cache import ChunkedCache, is_large
 from dss.client.transport.older_nodes import OlderNode
 from dss.django.checks import check_caches
+from dss.django.client_argument import accept_client_argument
 from dss.django.key_patterns import KeyPattern, escape, shortened_head
 from dss.django.options import (
     CONNECT_ARGUMENTS,
@@ -71,6 +72,7 @@ _chunked_cache: Final = lru_cache(256)(ChunkedCache)
     "get", "get_many", "get_or_set", "has_key", "incr", "incr_version", "persist", "set",
     "set_many", "touch", "ttl", "pttl", "pexpire", "expire_at", "pexpire_at",
 )  # fmt: skip
+@accept_client_argument
 class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     """A Django cache backend that stores values in DSS. The manual describes its settings."""
 
@@ -207,8 +209,11 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
         If `default` is callable and several processes miss at once, only one of them calls it.
         """
-        key = self._key(key, version)
         ttl, has_called = self._ttl(timeout), False
+        if ttl == 0 and self._follows_django_redis:
+            # Nothing is stored, so the caller gets `default` itself, unchanged by the serializer.
+            return super().get_or_set(key, default, timeout, version)
+        key = self._key(key, version)
 
         def load() -> int | bytes:
             nonlocal has_called

@@ -27,6 +27,7 @@ from redis.exceptions import LockError, LockNotOwnedError
 
 from dss.client.clock import clock_s
 from dss.django.cache import DssCache
+from dss.django.client_argument import accept_client_argument
 from dss.django.scrubbing import scrub_methods
 
 MUTEX_WAIT_S: Final = 30
@@ -35,8 +36,10 @@ _EXPIRY_METHODS: Final = ("expire", "expire_at", "persist", "pexpire", "pexpire_
 
 
 @scrub_methods(
-    "__contains__", "add", "delete", "get", "get_many", "has_key", "incr", "set", "touch"
-)
+    "__contains__", "add", "decr", "decr_version", "delete", "delete_many", "get", "get_many",
+    "get_or_set", "has_key", "incr", "incr_version", "set", "set_many", "touch",
+)  # fmt: skip
+@accept_client_argument
 class MirroredCache(BaseCache):  # type: ignore[misc] # Django has no types
     """Reads from the alias in the option `primary`, and also writes to the one in `mirror`."""
 
@@ -54,6 +57,8 @@ class MirroredCache(BaseCache):  # type: ignore[misc] # Django has no types
         self.primary, self.mirror = both
         self.redis, self.dss = sorted(both, key=lambda one: isinstance(one, DssCache))
         self.default_timeout, self.version = self.primary.default_timeout, self.primary.version
+        # Code that sends Redis commands builds its keys with `make_key`.
+        self.key_prefix, self.key_func = self.redis.key_prefix, self.redis.key_func
         if self.mirror.version != self.version:
             raise ImproperlyConfigured("CACHES: give a cache and its mirror the same VERSION")
 
@@ -88,6 +93,9 @@ class MirroredCache(BaseCache):  # type: ignore[misc] # Django has no types
     def get_many(self, keys: Any, version: int | None = None) -> Any:
         return self.primary.get_many(keys, version=version)
 
+    def has_key(self, key: Any, version: int | None = None) -> Any:
+        return self.primary.has_key(key, version=version)
+
     def set(
         self,
         key: Any,
@@ -120,11 +128,22 @@ class MirroredCache(BaseCache):  # type: ignore[misc] # Django has no types
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         return await sync_to_async(self.incr)(key, delta, version)
 
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        with self.key_mutex(key):
+            new = self.primary.incr_version(key, delta, version)
+            with suppress(ValueError):  # The key has not been copied yet.
+                self.mirror.incr_version(key, delta, version)
+            return new
+
+    async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        return await sync_to_async(self.incr_version)(key, delta, version)
+
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         return self._write("touch", key, self._timeout(timeout), version=version)
 
-    def delete(self, key: Any, version: int | None = None) -> Any:
-        return self._write("delete", key, version=version)
+    def delete(self, key: Any, version: int | None = None, prefix: str | None = None) -> Any:
+        options = {} if prefix is None else {"prefix": prefix}  # Only django-redis has it.
+        return self._write("delete", key, version=version, **options)
 
     def delete_many(self, keys: Any, version: int | None = None) -> int:
         return sum(bool(self.delete(key, version)) for key in keys)

@@ -17,13 +17,13 @@ def scrub_methods(*names: str) -> Callable[[C], C]:
 
     def decorate(cls: C) -> C:
         for name in (*names, *(f"a{name}" for name in names if hasattr(cls, f"a{name}"))):
-            setattr(cls, name, scrubbed(vars(cls).get(name) or _inherited(cls, name)))
+            setattr(cls, name, scrubbed(vars(cls).get(name) or inherited(cls, name)))
         return cls
 
     return decorate
 
 
-def _inherited(cls: Any, name: str) -> Callable[..., Any]:
+def inherited(cls: Any, name: str) -> Callable[..., Any]:
     """Return a method that calls `super()`, so that mixins and patches of the base still apply."""
 
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:

@@ -7,38 +7,50 @@ import math
 import re
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 import redis
 from django.core.cache import caches
 from django.core.management.base import BaseCommand, CommandError
 
-from dss.base.errors import DssError
+from dss.base.errors import DssError, TooLarge
 from dss.django.key_patterns import escape, shortened_head
 from dss.django.mirror import MirroredCache
 
 _KEY: Final = "dsskeyplaceholder"
 _VERSION: Final = 918_273_645
 _MISSING: Final = object()
+_OTHER_DATA: Final = object()
 
 
 class Command(BaseCommand):  # type: ignore[misc] # Django has no types
     help = (
-        "Copies each MirroredCache's values, including sessions, from its primary to its mirror, "
-        "and deletes the values that only the mirror has. The application can keep running."
+        "Copies each MirroredCache's values, including sessions, from its primary to its mirror. "
+        "The application can keep running."
     )
 
-    def handle(self, *args: Any, **options: Any) -> None:
+    def add_arguments(self, parser: Any) -> None:
+        parser.add_argument(
+            "--delete", action="store_true",
+            help="delete the values that only the mirror has, instead of stopping if there are any",
+        )  # fmt: skip
+
+    def handle(self, *args: Any, delete: bool = False, **options: Any) -> None:
         aliases = [alias for alias in caches if isinstance(caches[alias], MirroredCache)]
         if not aliases:
             raise CommandError('no alias has the BACKEND "dss.django.mirror.MirroredCache"')
         for alias in aliases:
             try:
-                counts = Counter(_Synchronizer(caches[alias]).synchronize())
+                synchronizer = _Synchronizer(caches[alias])
+                if not delete:
+                    synchronizer.refuse_deletions(alias)
+                counts = Counter(synchronizer.synchronize())
             except (DssError, redis.RedisError) as error:
                 raise CommandError(f"{alias} is incomplete, so run this again: {error}") from None
             self.stdout.write(
-                f"{alias}: {counts['copied']} copied, {counts['deleted']} deleted, "
+                f"{alias}: {counts['copied']} copied {synchronizer.direction}, "
+                f"{counts['deleted']} deleted, {counts['too large']} too large, "
                 f"{counts['skipped']} skipped (Redis keys that are not cache values)"
             )
 
@@ -55,15 +67,39 @@ class _Synchronizer:
         except (AttributeError, NotImplementedError):
             raise CommandError("only Django's and django-redis's unsharded backends work") from None
         self._is_to_dss = cache.mirror is cache.dss
+        self.direction = "from Redis to DSS" if self._is_to_dss else "from DSS to Redis"
+        self._primary = self._redis if self._is_to_dss else self._dss
+
+    def refuse_deletions(self, alias: str) -> None:
+        """Raise if the mirror has values that the primary lacks.
+
+        After a skipped step or with wrong settings, those are the only copies of the sessions.
+        """
+        keys = self._dss_keys() if self._is_to_dss else self._redis_keys()
+        counts = Counter(self._is_stale(key, version) for key, version in keys)
+        if counts[True]:
+            raise CommandError(
+                f"{alias} is unchanged, because copying {self.direction} would delete "
+                f"{counts[True]} of the mirror's {counts.total()} keys, which the primary lacks. "
+                "Check the direction, LOCATION, KEY_PREFIX and SECRET_KEY. If those values are "
+                "outdated, run this again with --delete"
+            )
+
+    def _is_stale(self, key: str, version: int | None) -> bool:
+        if self._primary.has_key(key, version=version):
+            return False
+        with self._cache.key_mutex(key):  # A write may have been in progress.
+            value = self._redis_value(key, version)
+            found = value is not _MISSING, self._dss.has_key(key, version)
+        return value is not _OTHER_DATA and found == (not self._is_to_dss, self._is_to_dss)
 
     def synchronize(self) -> Iterator[str]:
         """Yield the outcome for each key."""
-        keys = [self._redis_keys(), self._dss_keys()]
+        keys = [self._redis_keys(), self._dss_keys(delete_shortened=self._is_to_dss)]
         primary_keys, mirror_keys = keys if self._is_to_dss else reversed(keys)
-        primary = self._redis if self._is_to_dss else self._dss
         for key, version in mirror_keys:
             is_listed = shortened_head(self._dss._key(key, version)) is None
-            if not (is_listed and primary.has_key(key, version=version)):
+            if not (is_listed and self._primary.has_key(key, version=version)):
                 yield self._copy(key, version)
         for key, version in primary_keys:
             yield self._copy(key, version)
@@ -73,21 +109,25 @@ class _Synchronizer:
         for stored in self._server.scan_iter(f"{escape(form.prefix)}*", 1_000):
             yield from form.parse(stored.decode(errors="replace"))
 
-    def _dss_keys(self) -> Iterator[tuple[str, int | None]]:
+    def _dss_keys(self, *, delete_shortened: bool = False) -> Iterator[tuple[str, int | None]]:
         form, prefix = _KeyForm(self._dss), self._dss._prefix
         for stored in self._dss._values.keys(prefix + form.prefix):
             if shortened_head(stored) is None:
                 yield from form.parse(stored.removeprefix(prefix))
-            elif self._is_to_dss:  # Only Redis knows the full key. If it has one, it is copied.
+            elif delete_shortened:  # Only Redis knows the full key. If it has one, it is copied.
                 self._dss._values.delete(stored)
+
+    def _redis_value(self, key: str, version: int | None) -> Any:
+        try:
+            return self._redis.get(key, _MISSING, version=version)
+        except Exception as error:  # A serializer can raise anything, as for a lock's token.
+            if isinstance(error, redis.RedisError) and "WRONGTYPE" not in str(error):
+                raise
+            return _OTHER_DATA
 
     def _copy(self, key: str, version: int | None) -> str:
         with self._cache.key_mutex(key):
-            try:
-                value = self._redis.get(key, _MISSING, version=version)
-            except Exception as error:  # A serializer can raise anything, as for a lock's token.
-                if isinstance(error, redis.RedisError) and "WRONGTYPE" not in str(error):
-                    raise
+            if (value := self._redis_value(key, version)) is _OTHER_DATA:
                 return "skipped"
             if self._is_to_dss:
                 ttl_ms = self._server.pttl(str(self._redis.make_key(key, version=version)))
@@ -98,8 +138,11 @@ class _Synchronizer:
             if value is _MISSING or ttl == 0:
                 mirror.delete(key, version=version)
                 return "deleted"
-            mirror.set(key, value, ttl, version=version)
-            return "copied"
+            with suppress(TooLarge):  # Only a session raises. Other values are returned as failed.
+                if not mirror.set_many({key: value}, ttl, version=version):
+                    return "copied"
+            mirror.delete(key, version=version)
+            return "too large"
 
 
 class _KeyForm:
