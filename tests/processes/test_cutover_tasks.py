@@ -1,6 +1,7 @@
 """The manual's move of Celery from a real Redis to DSS, and back, with real workers and beat."""
 
 import json
+import signal
 import subprocess
 import sys
 from collections import Counter
@@ -65,6 +66,7 @@ class Site:
         """Return the exit code, and the number of tasks by outcome or else the error."""
         command = "-m", "dss.cli.main", "move-tasks", "--json", "-A", "shop", "--to", new
         done, counts = self.call(old, *command, *options), Counter()
+        self.warnings = done.stderr
         for row in json.loads(done.stdout or "[]"):
             counts[row["outcome"].split()[0].strip(",:")] += row["tasks"]
         return done.returncode, dict(counts) if done.stdout else done.stderr
@@ -193,3 +195,35 @@ def test_llen__counts_waiting_tasks_on_both_brokers(site):
             "llen = app.broker_connection().channel().client.llen",
             r"assert [llen('celery'), llen('missing'), llen('celery\x06\x163')] == [2, 0, 0]",
         )
+
+
+def test_an_unresponsive_worker__keeps_its_tasks_until_it_has_stopped(site):
+    site.env["PREFIX"] = "shop:"
+    site.execute(
+        site.redis,
+        "note.apply_async(['later'], countdown=900), note.delay('ready')",
+        "note.apply_async(['other'], queue='reports')",
+    )
+    worker, _ = site.worker(site.redis), site.worker(site.dss)
+    site.execute(site.dss, "note.delay('ready')")
+    site.wait_for("ready", 2)
+    assert site.move(site.redis, site.dss, "-Qreports") == (0, {"moved": 1})
+    assert "No worker of the new broker reported the queues ['reports']" in site.warnings
+    worker.send_signal(signal.SIGSTOP)
+    assert "an unresponsive worker" in site.move(site.redis, site.dss)[1]
+    worker.kill()
+    assert site.move(site.redis, site.dss) == (0, {"moved": 1})
+    assert "No worker" not in site.warnings
+
+
+def test_a_consumer_that_appears_during_a_move__stops_the_move(site):
+    site.execute(
+        site.redis,
+        "import pytest",
+        "from dss.celery import transfer",
+        "note.delay(1), note.delay(2)",
+        "forward = transfer._forward",
+        "transfer._forward = lambda *args: app.backend.client.rpop('celery') and forward(*args)",
+        f"with pytest.raises(transfer.Conflict): list(transfer.move(app, {site.dss!r}, None))",
+        "assert app.backend.client.llen('celery') == 1",
+    )

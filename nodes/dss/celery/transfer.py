@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import logging
 import re
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
@@ -38,6 +39,7 @@ _TOO_LARGE: Final = "left: too large for DSS"
 _PING_S: Final = 3.0
 _INTERNAL_QUEUE: Final = re.compile(r"\.pidbox$|^celeryev\.|^dss\.bindings$")
 _REDIS_SCHEMES: Final = ("redis", "rediss", "redis+socket", "sentinel")
+_log = logging.getLogger("dss.celery")
 
 
 class _Waiting(NamedTuple):
@@ -58,20 +60,51 @@ def move(app: Any, url: str, queues: Collection[str] | None) -> Iterator[tuple[s
     with app.connection_for_read() as old, _connect(old, url) as new:
         old.ensure_connection(max_retries=1)
         new.ensure_connection(max_retries=1)
-        consumers = app.control.inspect(timeout=_PING_S).active_queues() or {}
-        for worker, consumed in consumers.items():
-            if any(is_selected(queue["name"]) for queue in consumed):
-                raise Conflict(
-                    "leased",
-                    f"the worker {worker} still uses the old broker, so tasks could run twice. "
-                    "Stop it first",
-                )
+        _refuse_workers(app, old, is_selected)
+        moved = set()
         read = _read_dss if old.transport.driver_type == DRIVER else _read_redis
         for task in read(old.default_channel, is_selected):
             outcome = task.outcome or _forward(app, new.default_channel, task)
             if outcome in (MOVED, REVOKED):
                 task.remove()
+            if outcome == MOVED:
+                moved.add(task.queue)
             yield task.queue, outcome
+        if moved and (unread := moved.difference(*(names for _, names in _workers(app, new)))):
+            _log.warning(
+                "No worker of the new broker reported the queues %s. Start one. If --to was wrong, "
+                "or a queue belongs to another application, move its tasks back",
+                sorted(unread),
+            )
+
+
+def _workers(app: Any, connection: Any) -> list[tuple[str, list[str]]]:
+    """Return the name and the queues of each worker that responds on this broker."""
+    mailbox = app.control.mailbox(connection)
+    mailbox.producer_pool = None  # The pool belongs to the application's own broker.
+    return [
+        (worker, [queue["name"] for queue in queues])
+        for reply in mailbox.multi_call("active_queues", timeout=_PING_S)
+        for worker, queues in reply.items()
+    ]
+
+
+def _refuse_workers(app: Any, old: Any, is_selected: Callable[[str], bool]) -> None:
+    """Raise Conflict if a worker of the old broker may still run the selected tasks."""
+    workers = _workers(app, old)
+    found = [f"the worker {name}" for name, queues in workers if any(map(is_selected, queues))]
+    if old.transport.driver_type != DRIVER:
+        # Redis has no leases, so the tasks of a busy or paused worker look abandoned. That worker
+        # still subscribes to commands. PUBLISH counts subscribers, and kombu ignores empty data.
+        channel = old.default_channel
+        topic = channel._get_publish_topic(app.control.mailbox.exchange.name, "")
+        if _plain_client(channel).publish(channel.global_keyprefix + topic, "") > len(workers):
+            found.append("an unresponsive worker (see Redis's CLIENT LIST TYPE pubsub)")
+    if found:
+        raise Conflict(
+            "leased",
+            f"{found[0]} still uses the old broker, so tasks could run twice. Stop it first",
+        )
 
 
 def _connect(old: Any, url: str) -> Any:
@@ -130,10 +163,13 @@ def _is_in_chord(app: Any, envelope: Envelope) -> bool:
 # --- Redis ------------------------------------------------------------------------------------
 
 
+def _plain_client(channel: Any) -> Any:
+    """Return a client that adds no key prefix. kombu's own adds it to only some commands."""
+    return redis.Redis(connection_pool=channel.client.connection_pool)
+
+
 def _read_redis(channel: Any, is_selected: Callable[[str], bool]) -> Iterator[_Waiting]:
-    # kombu's own client adds the prefix to only some commands.
-    client: Any = redis.Redis(connection_pool=channel.client.connection_pool)
-    prefix = channel.global_keyprefix
+    client, prefix = _plain_client(channel), channel.global_keyprefix
     # A worker that was killed leaves its prefetched tasks, including all ETA tasks, in this hash.
     for tag, held in client.hscan_iter(prefix + channel.unacked_key):
         _, exchange, routing_key = json.loads(held)
@@ -155,7 +191,12 @@ def _read_list(client: Any, key: bytes, queue: str) -> Iterator[_Waiting]:
 
     def remove(data: bytes) -> None:
         nonlocal index
-        client.lrem(key, -1, data)
+        if not client.lrem(key, -1, data):
+            raise Conflict(
+                "leased",
+                f"another process also reads the queue {queue!r} on the old broker, so one task "
+                "may run twice. Stop that process, and run the command again",
+            )
         index += 1
 
     while (data := client.lindex(key, index)) is not None:
@@ -187,8 +228,9 @@ def _read_dss(channel: Any, is_selected: Callable[[str], bool]) -> Iterator[_Wai
         run(connection._large.discard, message.data)
 
     for queue in filter(is_selected, run(connection.bindings._queues)):
-        request: dict[str, Any] = {"limit": 50}
-        while request.get("cursor", "") is not None:
+        # Without a cursor, a peek omits unavailable partitions, and the queue could look empty.
+        request: dict[str, Any] = {"limit": 50, "cursor": "0-0"}
+        while request["cursor"] is not None:
             page = run(requests_of(connection.queues[queue]).call, "peek", request)
             request["cursor"] = page.get("next")
             for message in map(peeked_of, page["items"]):

@@ -34,6 +34,7 @@ def move_tasks(args: argparse.Namespace) -> int:
         raise CliError(message, EXIT_UNREACHABLE) from None
     rows = sorted((queue, count, outcome) for (queue, outcome), count in counts.items())
     data = [dict(zip(("queue", "tasks", "outcome"), row, strict=True)) for row in rows]
-    Output(args.json).table(data, ("QUEUE", "TASKS", "OUTCOME"), rows, "no task is waiting")
+    empty = f"no task is waiting in {args.queues or 'any queue'}"
+    Output(args.json).table(data, ("QUEUE", "TASKS", "OUTCOME"), rows, empty)
     is_drained = all(outcome in (transfer.MOVED, transfer.REVOKED) for _, outcome in counts)
     return 0 if is_drained else EXIT_FAILED
