@@ -157,3 +157,14 @@ def test_caches_with_different_tokens__share_no_client(new_cache, monkeypatch):
     caches = [new_cache(), *(new_cache(CACHE_OPTIONS={"token": one * 32}) for one in "aab")]
     monkeypatch.setenv("DSS_TOKEN", "c" * 32)
     assert len({one.cache._client for one in (*caches, new_cache())}) == 4
+
+
+def test_unlink__counts_the_keys_that_existed(new_cache):
+    cache = new_cache()
+    cache.set("a", "value")
+    assert [cache.unlink("missing", "a"), cache.unlink("a")] == [1, 0]
+
+
+def test_an_error_that_quotes_a_sessions_key__masks_its_id(new_cache):
+    key = new_cache().cache._key("session:aB3_-aB3_-")
+    assert str(Invalid(f"cache key {key!r}")).endswith(":session:***'")

@@ -34,9 +34,10 @@ _MISPLACED: Final = re.compile(
 """Matches a credential in a URL's query, or one without its `@`, but no port or fencing token."""
 _SESSION_ID: Final = re.compile(
     r"(sessions\.cache(?:d_db)?+)\w{8,}"
+    r"|(flask:[^\s:]{0,128}+:\S{0,40}?session:)[\w-]{8,}"
     r"|(session(?:(?!session)[\w.-]){0,40}?(?:[:/]|%3A|%2F)?)[a-z0-9]{32}\b"
 )
-"""Matches the id in a cache key of Django's sessions, or in a path such as /v1/sessions/ID."""
+"""Matches the id in the key of a Django or Flask session, or in a path such as /v1/sessions/ID."""
 _SECRET_OPTION: Final = re.compile("token|password|secret|headers", re.IGNORECASE)
 _LIBRARIES: Final = (
     "dss.", "dss_operator.", "aiohttp.", "asgiref.", "botocore.", "django.conf.",
@@ -55,7 +56,7 @@ def redact(text: str) -> str:
     if "://" in text:
         text = _MISPLACED.sub(rf"\1{MASK}", text)
     if "session" in text:
-        text = _SESSION_ID.sub(rf"\1\2{MASK}", text)
+        text = _SESSION_ID.sub(rf"\1\2\3{MASK}", text)
     return text
 
 

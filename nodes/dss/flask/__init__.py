@@ -7,7 +7,8 @@ Importing this package needs Flask-Caching.
 
 from dss.base import celery_scheme
 from dss.flask.cache import DssCache
+from dss.flask.sessions import MirroredSessions
 
-__all__ = ["DssCache"]
+__all__ = ["DssCache", "MirroredSessions"]
 
 celery_scheme.register()

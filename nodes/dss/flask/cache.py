@@ -38,7 +38,7 @@ _MISSING: Final = object()
 _log = logging.getLogger("dss.flask")
 
 
-def _cache_call(method: F) -> F:
+def cache_call(method: F) -> F:
     """Let handlers for redis-py's errors catch an outage, and keep values out of error reports."""
 
     @wraps(method)
@@ -47,6 +47,7 @@ def _cache_call(method: F) -> F:
             return method(*args, **kwargs)
         except DssError as error:
             add_redis_bases(error)
+            error.extra.pop("failed", None)  # These keys may contain session ids.
             raise
 
     return cast("F", scrubbed(call))
@@ -156,27 +157,27 @@ class DssCache(BaseCache):
             _log.warning("a value that cannot be loaded counts as missing: %s", error)
             return default
 
-    @_cache_call
+    @cache_call
     def get(self, key: str) -> Any:
         key = self._key(key)
         return self._decode(key, self._values.get(key))
 
-    @_cache_call
+    @cache_call
     def get_many(self, *keys: str) -> list[Any]:
         own = list(map(self._key, keys))
         found = self._values.get_many(own)
         return [self._decode(key, found.get(key)) for key in own]
 
-    @_cache_call
+    @cache_call
     def has(self, key: str) -> bool:
         key = self._key(key)
         return self._decode(key, self._values.get(key), _MISSING) is not _MISSING
 
-    @_cache_call
+    @cache_call
     def set(self, key: str, value: Any, timeout: Duration | None = None) -> bool:
         return bool(self.set_many({key: value}, timeout))
 
-    @_cache_call
+    @cache_call
     def set_many(self, mapping: Mapping[str, Any], timeout: Duration | None = None) -> list[Any]:
         """Store the values, and return the keys of those that were not too large."""
         given = {self._key(key): key for key in mapping}
@@ -190,7 +191,7 @@ class DssCache(BaseCache):
             return [original for key, original in given.items() if key not in failed]
         return list(mapping)
 
-    @_cache_call
+    @cache_call
     def add(self, key: str, value: Any, timeout: Duration | None = None) -> bool:
         """Store the value unless the key has a readable one."""
         key, ttl = self._key(key), self._ttl(timeout)
@@ -206,27 +207,32 @@ class DssCache(BaseCache):
             return False
         return True
 
-    @_cache_call
+    @cache_call
     def delete(self, key: str) -> bool:
         return self._values.delete(self._key(key))
 
-    @_cache_call
+    @cache_call
     def delete_many(self, *keys: str) -> list[Any]:
-        self._values.delete_many(list(map(self._key, keys)))
+        self.unlink(*keys)
         return list(keys)
 
-    @_cache_call
+    @cache_call
+    def unlink(self, *keys: str) -> int:
+        """Delete the keys, and return how many existed, as the Redis backend does."""
+        return self._values.delete_many(list(map(self._key, keys)))
+
+    @cache_call
     def clear(self) -> bool:
         """Delete the keys of this prefix. This scans the whole backing store."""
         self._values.delete_prefix(self._prefix())
         return True
 
-    @_cache_call
+    @cache_call
     def inc(self, key: str, delta: int = 1) -> int:
         """Add to a counter atomically, and keep its expiry. A new counter does not expire."""
         return self._client.cache.incr(self._key(key), delta)
 
-    @_cache_call
+    @cache_call
     def dec(self, key: str, delta: int = 1) -> int:
         return self.inc(key, -delta)
 

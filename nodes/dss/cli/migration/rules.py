@@ -46,7 +46,7 @@ FLASK_CACHE: Final = Rule(
 FLASK_SESSIONS: Final = Rule(
     CHANGE, "Flask-Session",
     'Set SESSION_TYPE = "cachelib" and SESSION_CACHELIB = dss.flask.DssCache(SECRET_KEY, '
-    'key_prefix="sessions"). Visitors must log in again.',
+    'key_prefix="sessions"). To keep visitors logged in, switch through MirroredSessions.',
 )  # fmt: skip
 CACHELIB: Final = Rule(
     CHANGE, "cachelib's RedisCache", 'Use dss.flask.DssCache(SECRET_KEY, key_prefix="NAME").'
