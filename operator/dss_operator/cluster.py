@@ -19,7 +19,6 @@ import logging
 import random
 import zlib
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import Final
 
@@ -74,6 +73,7 @@ from dss_operator.state import (
     Observed,
     Resource,
     ever_ready,
+    timestamp,
 )
 from dss_operator.status import StatusInputs, compute, transitions
 from dss_operator.status.action_events import ActionReporter
@@ -552,7 +552,7 @@ class ClusterReconciler:
         resource = self._resource
         assert resource is not None
         inputs = self._status_inputs(resource)
-        now = datetime.fromtimestamp(self._deps.wall(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        now = timestamp(self._deps.wall())
         status = compute(inputs, now) | {"operator": self._operator_id}
         set_gauges(self._deps.metrics, inputs, status)
         updated = await self._status_writer.write(resource, status, immediate=immediate)

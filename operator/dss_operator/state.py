@@ -6,6 +6,7 @@ status, and plan.py computes the writes to make (`Action`). apply.py executes th
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
 import msgspec
@@ -131,12 +132,22 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
         return repr_without(self, "obj")
 
 
-def previous_condition(resource: Resource, kind: str) -> dict[str, Any] | None:
-    for condition in resource.status.get("conditions") or []:
-        if condition["type"] == kind:
-            found: dict[str, Any] = condition
-            return found
-    return None
+def timestamp(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def unix(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
+
+
+def condition_of(status: Object | None, kind: str) -> Object:
+    """Return the condition of type `kind` in any object's status, or an empty object."""
+    conditions = (status or {}).get("conditions") or []
+    return next((each for each in conditions if each["type"] == kind), {})
+
+
+def previous_condition(resource: Resource, kind: str) -> Object | None:
+    return condition_of(resource.status, kind) or None
 
 
 def ever_ready(resource: Resource) -> bool:

@@ -9,7 +9,8 @@ from fake_api import Object
 from operator_lab import NS, Lab
 
 from dss_operator.backup.controller import BackupController
-from dss_operator.status.ready import State, state_of, timestamp
+from dss_operator.state import timestamp
+from dss_operator.status.ready import State, state_of
 
 
 class BackupLab:

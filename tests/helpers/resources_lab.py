@@ -14,7 +14,8 @@ from dss.core.metadata.machine import MetaMachine
 from dss_operator.clients.node_client import NodeError
 from dss_operator.plan.plan import decoded_secret
 from dss_operator.resources.controller import ResourceController
-from dss_operator.status.ready import state_of, timestamp
+from dss_operator.state import timestamp
+from dss_operator.status.ready import state_of
 
 
 class QueueApi:

@@ -31,9 +31,9 @@ from dss_operator.observe.observe import read_resource
 from dss_operator.observe.pod_problems import STARTUP_GRACE_S, describe_event
 from dss_operator.plan.compare import differences
 from dss_operator.plan.plan import DECLARED, DIGEST_CHARS
-from dss_operator.state import CLUSTER_LABEL, Object, Resource, ever_ready, owner_uid
+from dss_operator.state import CLUSTER_LABEL, Object, Resource, ever_ready, owner_uid, unix
 from dss_operator.status import uses_https
-from dss_operator.status.ready import State, state_of, unix, with_state
+from dss_operator.status.ready import State, state_of, with_state
 
 log = logging.getLogger(__name__)
 

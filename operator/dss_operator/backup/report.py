@@ -10,8 +10,8 @@ from typing import Final
 
 from dss.deploy.kube.backup import Backup
 from dss_operator.backup.runs import Run
-from dss_operator.state import Object
-from dss_operator.status.ready import State, state_of, unix
+from dss_operator.state import Object, unix
+from dss_operator.status.ready import State, state_of
 
 SUCCESS: Final = "lastSuccessfulBackup"
 FAILURE: Final = "lastFailure"

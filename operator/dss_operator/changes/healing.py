@@ -10,7 +10,6 @@ replacement (replacement.py). Prometheus gets a new volume too, and loses its hi
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import datetime
 from typing import Final
 
 from dss.base.levels import MEMBERSHIP_LEVEL
@@ -30,7 +29,7 @@ from dss_operator.observe.pod_problems import refusal_of
 from dss_operator.observe.redis_pair import newest_report, other_server, serving_primary
 from dss_operator.plan.last_applied import with_current_members
 from dss_operator.plan.pvcs import is_bound
-from dss_operator.state import Object
+from dss_operator.state import Object, unix
 
 INVESTIGATE_AFTER_S: Final = 60.0
 """How long a pod must be unschedulable or terminating before the operator checks its machine.
@@ -134,7 +133,7 @@ def _stuck_since(pod: Object) -> float | None:
     meta, since = pod["metadata"], unschedulable(pod).get("lastTransitionTime")
     if not since and pod["spec"].get("nodeName") and not meta.get("finalizers"):
         since = meta.get("deletionTimestamp")
-    return datetime.fromisoformat(since).timestamp() if since else None
+    return unix(since) if since else None
 
 
 def _report_unconfirmed(context: ReconcileContext, pod: Object, machine: Machine) -> None:

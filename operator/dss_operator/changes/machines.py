@@ -10,7 +10,7 @@ import logging
 from typing import Final, Literal, NamedTuple
 
 from dss_operator.clients.kube import NODES, PERSISTENT_VOLUMES, ApiError, Kube
-from dss_operator.state import Object
+from dss_operator.state import Object, condition_of
 
 log = logging.getLogger(__name__)
 
@@ -141,8 +141,7 @@ def _machine_state(name: str, nodes: list[Object]) -> Machine:
         return UNKNOWN
     (node,) = nodes
     name = node["metadata"]["name"]
-    conditions = (node.get("status") or {}).get("conditions") or []
-    if any((each["type"], each["status"]) == ("Ready", "True") for each in conditions):
+    if condition_of(node.get("status"), "Ready").get("status") == "True":
         return Machine("up", name)
     taints = (node.get("spec") or {}).get("taints") or []
     return Machine("gone" if any(t["key"] == OUT_OF_SERVICE for t in taints) else "down", name)

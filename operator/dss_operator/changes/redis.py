@@ -17,8 +17,6 @@ are two servers. rollout.py restarts the pods within each stage.
 
 from __future__ import annotations
 
-from datetime import datetime
-
 from dss.base.levels import PAIR_LEVEL
 from dss.deploy.kube.names import REDIS_SERVERS, RedisStage, service_host
 from dss.deploy.kube.nodes import uses_pair_url
@@ -41,7 +39,7 @@ from dss_operator.observe.redis_pair import (
 from dss_operator.observe.store_health import PROMOTE
 from dss_operator.plan.last_applied import last_applied_of
 from dss_operator.plan.pvcs import is_bound
-from dss_operator.state import Object, Observed, Resource, ever_ready
+from dss_operator.state import Object, Observed, Resource, ever_ready, unix
 
 
 def current_stage(resource: Resource, observed: Observed) -> RedisStage:
@@ -204,8 +202,7 @@ class RedisStep:
     def _has_retained_second_volume(self) -> bool:
         if self._second_pvc is None:
             return False
-        created = datetime.fromisoformat(self._second_pvc["metadata"]["creationTimestamp"])
-        return created.timestamp() < self._created
+        return unix(self._second_pvc["metadata"]["creationTimestamp"]) < self._created
 
     def _pair_url_in_use(self) -> set[bool]:
         """Return, for the cache nodes' pods and their template, whether they name the pair."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from typing import Any, Final
 
 import msgspec
@@ -12,7 +11,15 @@ from dss.base.ids import LOCK_GROUP
 from dss.deploy.model import ROLES, SUPPORT_SERVICES
 from dss.remediation import Diagnosis
 from dss_operator.clients.node_client import MemberStatus, member_of
-from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, owner_uid
+from dss_operator.state import (
+    CLUSTER_LABEL,
+    Object,
+    Observed,
+    Resource,
+    condition_of,
+    owner_uid,
+    unix,
+)
 
 LAG_MAX: Final = 1_000
 """A member counts as caught up if it is at most this many entries behind the highest commit index.
@@ -114,8 +121,7 @@ def adoption_pending(observed: Observed) -> bool:
 
 def pod_condition(pod: Object | None, kind: str) -> Object:
     """Return the pod's condition of type `kind`, or an empty object."""
-    conditions = ((pod or {}).get("status") or {}).get("conditions") or []
-    return next((each for each in conditions if each["type"] == kind), {})
+    return condition_of((pod or {}).get("status"), kind)
 
 
 def pod_ready(pod: Object | None) -> bool:
@@ -153,7 +159,7 @@ def unready_for(pod: Object, now: float) -> float:
     if condition := pod_condition(pod, "Ready"):
         ready = condition["status"] == "True"  # if so, it was ready until its deletion began
         since = meta.get("deletionTimestamp") if ready else condition.get("lastTransitionTime")
-    return max(0.0, now - datetime.fromisoformat(since).timestamp()) if since else 0.0
+    return max(0.0, now - unix(since)) if since else 0.0
 
 
 def replicas_of(observed: Observed, name: str) -> int:

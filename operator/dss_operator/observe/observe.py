@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from datetime import datetime
 from http import HTTPStatus
 from typing import Final
 
@@ -23,7 +22,7 @@ from dss.deploy.kube.names import tls_mode_of
 from dss.deploy.kube.override_checks import cluster_template_problems
 from dss.deploy.kube.tls import bundle_name, tls_secret_names
 from dss_operator.clients.kube import CLUSTERS, PODS, PVCS, SECRETS, Api, ApiError, Kube
-from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, key_of, retained_by
+from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, key_of, retained_by, unix
 
 BATCH_CLUSTERS_MAX: Final = 25
 """The most clusters in one LIST. This bounds the response size and the selector's length."""
@@ -71,7 +70,7 @@ def parse_resource(obj: Object, *, allow_overrides: bool = True) -> Resource:
         status=obj.get("status") or {},
         spec_error=spec_error,
         deleting=bool(meta.get("deletionTimestamp")),
-        created=datetime.fromisoformat(created).timestamp() if created else 0.0,
+        created=unix(created) if created else 0.0,
     )
 
 

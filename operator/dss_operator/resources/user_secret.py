@@ -15,8 +15,7 @@ from dss_operator.clients.kube import SECRETS, Kube
 from dss_operator.plan.plan import DIGEST_CHARS, decoded_secret, encoded_secret
 from dss_operator.resources.common import Item, NotReady
 from dss_operator.resources.workloads import CHANGED_AT
-from dss_operator.state import FIELD_MANAGER, Object, owner_uid
-from dss_operator.status.ready import timestamp
+from dss_operator.state import FIELD_MANAGER, Object, owner_uid, timestamp
 
 ROTATE: Final = "dss.io/rotate-token"
 """The DSSUser's annotation that requests a new token. The Secret has the fulfilled request."""

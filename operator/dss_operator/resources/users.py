@@ -33,8 +33,8 @@ from dss_operator.cluster import Deps
 from dss_operator.resources import workloads
 from dss_operator.resources.common import READY_REASONS, Item, NotReady, admission_problem, limit_of
 from dss_operator.resources.user_secret import UserSecret
-from dss_operator.state import Object
-from dss_operator.status.ready import State, timestamp
+from dss_operator.state import Object, timestamp
+from dss_operator.status.ready import State
 
 RETIRED_MAX: Final = 3
 """How many replaced tokens of one user can be valid at once. A further rotation waits."""

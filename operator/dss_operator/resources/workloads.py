@@ -9,8 +9,7 @@ import zlib
 from typing import Final
 
 from dss_operator.clients.kube import PODS, Api, Kube
-from dss_operator.state import Object
-from dss_operator.status.ready import unix
+from dss_operator.state import Object, unix
 
 CHANGED_AT: Final = "dss.io/changed-at"
 """The annotation with the time at which a DSSUser's Secret last replaced earlier values."""

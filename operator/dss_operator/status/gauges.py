@@ -11,7 +11,7 @@ from dss_operator.observe.members import (
     pod_ready,
     replicas_of,
 )
-from dss_operator.state import ever_ready
+from dss_operator.state import condition_of, ever_ready
 from dss_operator.status.inputs import StatusInputs
 from dss_operator.status.placement import COMPONENTS, shared_machines
 
@@ -19,7 +19,7 @@ from dss_operator.status.placement import COMPONENTS, shared_machines
 def set_gauges(metrics: Metrics, inputs: StatusInputs, status: Mapping[str, Any]) -> None:
     resource = inputs.resource
     key = (resource.namespace, resource.name)
-    ready = any(c["type"] == "Ready" and c["status"] == "True" for c in status["conditions"])
+    ready = condition_of(status, "Ready").get("status") == "True"
     metrics.ready.labels(*key).set(ready)
     shared = shared_machines(inputs)
     metrics.replace(metrics.shared_machine, key, {(s.component, s.machine): True for s in shared})

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import NamedTuple
 
-from dss_operator.state import Object
+from dss_operator.state import Object, condition_of, timestamp
 
 
 class State(NamedTuple):
@@ -17,14 +16,14 @@ class State(NamedTuple):
 
 
 def state_of(status: Object) -> State:
-    ready = _ready(status)
+    ready = condition_of(status, "Ready")
     return State(ready.get("reason", ""), ready.get("message", ""))
 
 
 def with_state(
     status: Object, state: State, generation: int, now: float, good: Sequence[str]
 ) -> Object:
-    previous, holds = _ready(status), str(state.reason in good)
+    previous, holds = condition_of(status, "Ready"), str(state.reason in good)
     since = timestamp(now)
     ready = {
         "type": "Ready",
@@ -36,15 +35,3 @@ def with_state(
         "observedGeneration": generation,
     }
     return status | {"observedGeneration": generation, "conditions": [ready]}
-
-
-def timestamp(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def unix(text: str) -> float:
-    return datetime.fromisoformat(text).timestamp()
-
-
-def _ready(status: Object) -> Object:
-    return next((each for each in status.get("conditions") or [] if each["type"] == "Ready"), {})

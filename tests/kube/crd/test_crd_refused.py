@@ -60,22 +60,16 @@ def ready_cluster(namespace: str) -> Iterator[str]:
     kubectl("-n", namespace, "delete", "dss", "made", "--wait=false")
 
 
+def _dry_patch(namespace: str, name: str, spec: dict[str, Any]) -> list[str]:
+    patch = json.dumps({"spec": spec})
+    return ["-n", namespace, "patch", "dss", name, "--type=merge", "--dry-run=server", "-p", patch]
+
+
 @pytest.mark.parametrize(("spec", "message"), IMMUTABLE, ids=_id)
 def test_immutable_field_changed__refused_with_advice_to_revert(
     namespace: str, ready_cluster: str, spec: dict[str, Any], message: str
 ) -> None:
-    patch = json.dumps({"spec": spec})
-    result = kubectl(
-        "-n",
-        namespace,
-        "patch",
-        "dss",
-        ready_cluster,
-        "--type=merge",
-        "--dry-run=server",
-        "-p",
-        patch,
-    )
+    result = kubectl(*_dry_patch(namespace, ready_cluster, spec))
     assert result.returncode != 0, "accepted"
     assert message in result.stderr
     assert "put the old value back" in result.stderr
@@ -121,15 +115,4 @@ MUTABLE = [
 def test_mutable_field_changed__accepted(
     namespace: str, ready_cluster: str, spec: dict[str, Any]
 ) -> None:
-    patch = json.dumps({"spec": spec})
-    kubectl_ok(
-        "-n",
-        namespace,
-        "patch",
-        "dss",
-        ready_cluster,
-        "--type=merge",
-        "--dry-run=server",
-        "-p",
-        patch,
-    )
+    kubectl_ok(*_dry_patch(namespace, ready_cluster, spec))

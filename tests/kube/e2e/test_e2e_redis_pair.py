@@ -5,11 +5,11 @@ import importlib.metadata
 import json
 import os
 import subprocess
-import sys
 import tarfile
 from pathlib import Path
 
 import pytest
+from e2e_backups import plugin
 from e2e_clients import POD, make_pod
 from e2e_dss import Cluster, small_spec
 from e2e_faults import full, require_env
@@ -75,9 +75,7 @@ def machine_of(cluster, pod):
 
 
 def promote(cluster, *args):
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    command = ["kubectl", "dss", "-n", NAMESPACE, "-c", cluster.name, "promote", *args]
-    return subprocess.run(command, env=os.environ | {"PATH": path}, check=False).returncode
+    return plugin(cluster, "promote", *args).returncode
 
 
 def wait_replicated(cluster, **expected):

@@ -2,11 +2,9 @@
 
 import json
 import os
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
+from e2e_backups import plugin
 from e2e_clients import POD, clients, make_pod
 from e2e_dss import Cluster, small_spec
 from e2e_faults import ingress_url
@@ -53,12 +51,8 @@ def in_pod(cluster, *command):
     return cluster.kubectl.run("-n", NAMESPACE, "exec", POD, "--", *command)
 
 
-def plugin(*args):
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    done = subprocess.run(
-        ["kubectl", "dss", "-n", NAMESPACE, "-c", "safe", *args],
-        env=os.environ | {"PATH": path}, capture_output=True, text=True, timeout=400, check=False,
-    )  # fmt: skip
+def plugin_output(cluster, *args):
+    done = plugin(cluster, *args)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -89,12 +83,15 @@ def test_rotating_the_ca_and_the_secret_under_load__fails_no_client_and_restarts
         wait_until("the old CA is gone", lambda: old not in bundle(cluster), 600)
         wait_until(
             "every node trusts only the new CA",
-            lambda: "CAs" not in (out := plugin("status", "--live")) and "bundles" not in out,
+            lambda: (
+                "CAs" not in (out := plugin_output(cluster, "status", "--live"))
+                and "bundles" not in out
+            ),
             180,
         )
     assert failures == []
     assert cluster.secret("cluster")["cluster-secret"] != secret["cluster-secret"]
-    assert "previous secret is no longer accepted" in plugin("logs", "cache-1")
+    assert "previous secret is no longer accepted" in plugin_output(cluster, "logs", "cache-1")
     assert uids(cluster) == pods
     # A new cache node makes a new connection to Redis, and trusts only the new CA.
     cluster.kubectl("-n", NAMESPACE, "delete", "pod", "safe-cache-2")
@@ -132,9 +129,9 @@ def test_prometheus_the_ingress_and_the_plugin__reach_nodes_that_require_tls(clu
     wait_until("Prometheus scrapes all nodes", nodes_up, 120)
     if ingress_url():
         assert cluster.api("GET", "/v1/locks").status == 200
-    log(plugin("status"))
-    assert "TLS require" in plugin("status", "--live")
-    assert "lock-" in plugin("hand-over")
+    log(plugin_output(cluster, "status"))
+    assert "TLS require" in plugin_output(cluster, "status", "--live")
+    assert "lock-" in plugin_output(cluster, "hand-over")
 
 
 def test_backup_over_tls__restores_into_a_cluster_that_can_turn_tls_off(cluster, kubectl):
@@ -146,7 +143,9 @@ def test_backup_over_tls__restores_into_a_cluster_that_can_turn_tls_off(cluster,
         {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": meta, "spec": claim}
     )
     source = {"claimName": "backups"}
-    source["path"] = json.loads(plugin("backup", "--claim=backups", "--json"))["path"]
+    source["path"] = json.loads(plugin_output(cluster, "backup", "--claim=backups", "--json"))[
+        "path"
+    ]
     cluster.delete()
     restored = Cluster(kubectl, "again", NAMESPACE)
     restored.apply(small_spec(image=NODE_IMAGE, tls={"enabled": True}, restoreFrom=source))

@@ -13,7 +13,7 @@ from operator_lab import NS, Lab
 from waiting import run
 
 from dss_operator.backup.adoption import LAST_SUCCESS
-from dss_operator.status.ready import timestamp
+from dss_operator.state import timestamp
 
 JOB, CRON_JOB = "b-backup-1", "b-backup"
 STORED = {"exitCode": 0, "message": json.dumps({"name": "made", "bytes": 12})}
