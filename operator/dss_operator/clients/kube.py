@@ -13,6 +13,7 @@ import os
 import random
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
+from http.client import responses
 from typing import Any, Final, Protocol
 from urllib.parse import quote, urlencode
 
@@ -442,6 +443,6 @@ def _parsed(verb: str, url: str, response: Response) -> Object:
         raise ApiError(0, "Malformed", f"{call}: {problem}")
     seconds = response.headers.get("Retry-After", "")
     body["retry_after_s"] = float(seconds) if seconds.isdecimal() else 0.0
-    reason = str(body.get("reason") or response.status)
-    message = str(body.get("message") or response.body[:200].decode(errors="replace"))
+    reason = str(body.get("reason") or responses.get(response.status, "Error"))
+    message = str(body.get("message") or response.body[:200].decode(errors="replace").strip())
     raise ApiError(response.status, reason, f"{call}: {message}", body)

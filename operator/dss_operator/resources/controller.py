@@ -29,6 +29,9 @@ NAMESPACE_GONE_S: Final = 300.0
 
 The API server responds with 403 either way. Restoring a missing Role restores the tokens.
 """
+_NO_CLUSTER_ADVICE: Final = (
+    "create it, or recreate this resource with the right spec.cluster and spec.clusterNamespace"
+)
 
 _Key = tuple[str, str]
 """The namespace and name of a DSSCluster."""
@@ -161,7 +164,8 @@ class ResourceController:
                     await set_finalizer(kube, item, present=False)
                 is_new = item.status.get("observedGeneration") != item.meta["generation"]
                 if is_gone:
-                    item.state = State("NoCluster", f"there is no DSSCluster {name} in {namespace}")
+                    message = f"there is no DSSCluster {name} in {namespace}: {_NO_CLUSTER_ADVICE}"
+                    item.state = State("NoCluster", message)
                 elif is_new or (item.state.reason == "NoCluster" and key in self._clusters):
                     advice = RETAIN_ADVICE if item.is_deleting and item.api == QUEUES else ""
                     item.state = State("Waiting", f"the DSSCluster {name} {cause}{advice}")

@@ -175,7 +175,7 @@ class Queues:
                 if error.no_route:
                     raise NotReady("Refused", _NO_TARGET) from None
                 if error.status in _REFUSALS:
-                    raise NotReady("Refused", error.detail) from None
+                    raise NotReady("Refused", _with_spec_path(error.detail)) from None
                 if error.status == HTTPStatus.TOO_MANY_REQUESTS:
                     raise NotReady("Waiting", error.detail) from None
                 self._failure = error.detail or f"the last one {error}"
@@ -188,6 +188,11 @@ def _path(name: str) -> str:
     if has_dot_segment(name):
         raise NotReady("Refused", "spec.queueName has an empty, '.' or '..' segment")
     return f"/v1/queues/{quote(name, safe='')}"
+
+
+def _with_spec_path(refusal: str) -> str:
+    """Replace the HTTP API's name for a refused setting with its path in the resource."""
+    return re.sub(r"^field '([\w.]+)'", lambda m: f"spec.settings.{camel_case(m[1])}", refusal)
 
 
 def _snake_case(value: Any) -> Any:

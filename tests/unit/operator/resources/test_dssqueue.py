@@ -209,3 +209,20 @@ async def test_no_finalizer__the_queue_is_kept_if_the_deletion_is_in_doubt(doubt
     kept = lab.queues.settings("mail")
     assert (kept.max_deliveries, bool(kept.managed)) == (7, doubt == "recreated")
     assert "Conflict" not in lab.api.reasons()
+
+
+@scenario
+async def test_mistakes__are_reported_with_the_resources_field_names():
+    lab = await resources_lab()
+
+    async def change(method, *more):
+        if method == "PATCH":
+            raise NodeError("answered 400", "field 'dead_letter_queue': a loop", status=400)
+        return await lab.queues(method, *more)
+
+    lab.nodes.change = change
+    lab.declare(QUEUES, "loop", settings={"deadLetterQueue": "loop"})
+    lab.declare(QUEUES, "mail", "team", clusterNamespace="")
+    await lab.steps(1)
+    assert lab.ready(QUEUES, "loop").message.startswith("spec.settings.deadLetterQueue: ")
+    assert "spec.clusterNamespace" in lab.ready(QUEUES, "mail", "team").message
