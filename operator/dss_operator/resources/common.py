@@ -100,7 +100,8 @@ class Item:
             body = self.type_meta | {"metadata": self._identity, "status": status}
             await self._deps.kube.apply_status(body, self.api)
         except ApiError as error:
-            log.warning("%s: cannot write the status: %s", self, error)
+            if error.status != HTTPStatus.NOT_FOUND:  # the resource may have just been deleted
+                log.warning("%s: cannot write the status: %s", self, error)
             return
         if self.state.reason != state_of(self._stored).reason:
             is_normal = self.state.reason in _NORMAL_REASONS
