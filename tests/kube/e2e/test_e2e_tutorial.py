@@ -29,6 +29,7 @@ def follow(steps: list[Example], operator: Operator, namespace: str, folder: Pat
     Kubectl(str(config))("config", "set-context", "--current", f"--namespace={namespace}")
     env = os.environ | {"KUBECONFIG": str(config), "PATH": PATH}
     with closing(Shell(folder, 8_000, env)) as shell:
+        shell.timeout_s = 600
         for step in steps:
             text = step.text.replace(DEFAULT_NODE_IMAGE, NODE_IMAGE)
             text = text.replace("-k manifests", f"-k {operator.folder()}")

@@ -20,7 +20,7 @@ TOOLS = {
     "base64", "cat", "cd", "cp", "curl", "cut", "date", "docker", "echo", "export", "git", "grep",
     "helm", "iconv", "kill", "kubectl", "openssl", "pip", "printf", "rm", "sed", "seq", "sh",
     "sha256sum", "sleep", "ss", "tail", "tr", "wait", "chmod", "mktemp", "systemctl", "journalctl",
-    "sudo", "useradd", "install", "mkdir", "python3", "kind", "jobs", "sort", "touch",
+    "sudo", "useradd", "install", "mkdir", "python3", "kind", "sort", "touch",
 }  # fmt: skip
 """Programs that every machine has, or that the page lists as prerequisites."""
 INSTALLED = {"dss", "python", "pytest"}
