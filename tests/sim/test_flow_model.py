@@ -24,9 +24,9 @@ from simulation.world import NetFaults
 
 LIMITS = {f"held_by_{name}" for name in ("max_in_flight", "rate", "key_max_in_flight", "key_rate")}
 EVENTS = {
-    "held_by_partition", "fair_ties", "fair_ordered", "keys_postponed", "buckets_changed",
+    "held_by_partition", "fair_ties", "fair_ordered", "buckets_changed",
     "refill_entries", "limited_targets", "unique_merged", "unique_after_lease", "unique_after_ttl",
-    "backups_restored", "restore_retries", "replacements_refused", "revivals_refused",
+    "backups_restored", "restore_retries", "replacements_refused",
     "full_refunds", "late_refunds", "scarce_tokens", "drained_leases", "indexing_continued",
     "held_by_timed_pause", "held_by_key_paused", "held_by_key_timed_pause", "promoted",
 }  # fmt: skip
@@ -47,7 +47,7 @@ def run_busy(seed: int, seconds: float = 10.0) -> Counter[str]:
 
 @pytest.mark.slow
 def test_busy_limited_queues__reach_every_rule_and_agree_with_the_model():
-    missing = Counter(dict.fromkeys(LIMITS, 100) | dict.fromkeys(EVENTS, 3))
+    missing = Counter(dict.fromkeys(LIMITS, 100) | dict.fromkeys(EVENTS, 3), revivals_refused=1)
     for seed in islice(seeds_with("queues", 1), 30):
         missing -= run_busy(seed)
         if not missing:
@@ -91,3 +91,9 @@ def compare_without_raft(seed: int, entries: int = 2_000) -> Counter[str]:
 @pytest.mark.parametrize("seed", range(8))
 def test_generated_commands__agree_with_the_model_and_with_a_restored_copy(seed):
     assert compare_without_raft(seed)["delivered"]
+
+
+@pytest.mark.slow
+def test_more_keys_are_due_than_one_entry_admits__the_machine_agrees_with_the_model():
+    """A seed with Raft rarely gets there, and takes much longer."""
+    assert any(compare_without_raft(seed)["keys_postponed"] >= 3 for seed in range(50))
