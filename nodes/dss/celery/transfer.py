@@ -97,7 +97,7 @@ def _refuse_workers(app: Any, old: Any, is_selected: Callable[[str], bool]) -> N
         # Redis has no leases, so the tasks of a busy or paused worker look abandoned. That worker
         # still subscribes to commands. PUBLISH counts subscribers, and kombu ignores empty data.
         channel = old.default_channel
-        topic = channel._get_publish_topic(app.control.mailbox.exchange.name, "")
+        topic = channel.keyprefix_fanout + app.control.mailbox.exchange.name
         if _plain_client(channel).publish(channel.global_keyprefix + topic, "") > len(workers):
             found.append("an unresponsive worker (see Redis's CLIENT LIST TYPE pubsub)")
     if found:

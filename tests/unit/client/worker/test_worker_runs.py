@@ -296,6 +296,7 @@ def test_concurrency__is_not_exceeded_and_a_busy_worker_does_not_prefetch() -> N
         await work.send()
         await queue.send_many([{"task": "work"}] * 9)
         working = asyncio.create_task(worker.run())
+        await until(lambda: running == 3)  # A message is leased before its task starts.
         await counts(queue, leased=3, ready=7)
         proceed.set()
         await counts(queue, acked=10)
