@@ -1,4 +1,4 @@
-"""The containers' health check: 0 when this node responses /readyz with 200.
+"""The containers' health check: 0 when this node responds to /readyz with 200.
 
 It runs every few seconds in eight containers, and imports would be most of its cost. It therefore
 uses `_socket` instead of `socket`, and passes the host as bytes, which needs no IDNA codec.

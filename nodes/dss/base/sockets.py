@@ -11,6 +11,8 @@ _PROGRESS_BYTES_MIN: Final = 512
 """The kernel of a paused peer still acknowledges pings, so a few bytes do not count as progress."""
 _BYTES_ACKED: Final = slice(120, 128)
 """The field `tcpi_bytes_acked` of Linux's `struct tcp_info`."""
+_TCP_NOTSENT_LOWAT: Final = 25
+"""Linux's option number. A Python that was built with old headers, such as conda's, lacks it."""
 
 
 def unacknowledged_bytes(sock: Any) -> int:
@@ -43,7 +45,7 @@ def limit_send_queue(sock: Any, size: int) -> None:
     """On Linux, make the kernel hold at most `size` unsent bytes. Those in flight do not count."""
     if sys.platform == "linux" and sock is not None:
         with suppress(OSError, ValueError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
 
 
 class SendProgress:
