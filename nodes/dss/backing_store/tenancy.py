@@ -46,6 +46,8 @@ class Tenancy:
         self.first_mark = ""
         """The mark that this process found in the store."""
         self._accepted = ""
+        self._is_own_new = False
+        """True if `own` has changed since `wanted` chose a mark."""
 
     def set_own(self, own: InstallationId) -> None:
         """Take a report of the lock nodes, unless it merely predates the id that is known."""
@@ -55,7 +57,7 @@ class Tenancy:
                 self._give_up()
             if self.own is None:
                 self.adopted = ""  # That was only a permission to run without the lock nodes.
-            self.own, self.check_at = own, 0.0
+            self.own, self._is_own_new, self.check_at = own, True, 0.0
 
     def allows(self, mark: str) -> bool:
         """Return True if this node may use a server or file that has this mark."""
@@ -75,7 +77,7 @@ class Tenancy:
 
     def wanted(self, mark: str) -> str:
         """Return the mark that the store should have instead of `mark`, which may be the same."""
-        self.first_mark = self.first_mark or mark
+        self.first_mark, self._is_own_new = self.first_mark or mark, False
         if not self._may_serve(mark):
             return mark
         if self.own is not None and self.own.id:
@@ -94,6 +96,8 @@ class Tenancy:
         if not self.is_in_use or (self.own is not None and self.own.id):
             self._accepted = mark
         self.is_in_use, self.check_at = True, time.monotonic() + CHECK_INTERVAL_S
+        if self._is_own_new:  # Otherwise a crash could leave a store with data but without its id.
+            self.check_at = 0.0
         return ""
 
     def describe(self, mark: str) -> str:
