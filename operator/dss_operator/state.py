@@ -6,6 +6,7 @@ status, and plan.py computes the writes to make (`Action`). apply.py executes th
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
@@ -140,7 +141,7 @@ def unix(text: str) -> float:
     return datetime.fromisoformat(text).timestamp()
 
 
-def condition_of(status: Object | None, kind: str) -> Object:
+def condition_of(status: Mapping[str, Any] | None, kind: str) -> Object:
     """Return the condition of type `kind` in any object's status, or an empty object."""
     conditions = (status or {}).get("conditions") or []
     return next((each for each in conditions if each["type"] == kind), {})
