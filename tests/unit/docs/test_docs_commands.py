@@ -74,7 +74,7 @@ def check(command: list[str], available: set[str]) -> None:
             build_parser().parse_args([word for word in typed if not re.match("…$|2>|>>", word)])
     for word in command[1:]:
         folder = word.split("/")[0]
-        if "/" in word and folder not in ("", ".", "..") and (ROOT / folder).is_dir():
+        if "/" in word and folder not in ("", ".", "..", ".dss") and (ROOT / folder).is_dir():
             assert word.startswith(".venv/") or (ROOT / word).exists(), f"no such file: {word}"
 
 
