@@ -74,7 +74,7 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
 def test_lowest_redis_libraries__run_django_and_a_cluster_on_sqlite(tmp_path: Path) -> None:
     run_tests(
         tmp_path,
-        lowest("django"),
+        [*lowest("django"), "django-redis"],
         "tests/processes/test_django_redis_methods.py",
         "tests/unit/django/test_redis_leftovers.py",
     )

@@ -209,11 +209,11 @@ def test_monitoring__monitors_of_the_watched_namespaces_rules_and_dashboard() ->
 
 def test_notes__the_next_commands_fit_the_values() -> None:
     text = notes({}, "dss-system")
-    assert "the DSSClusters of all namespaces." in text
+    assert "the DSSClusters in all namespaces." in text
     assert "kubectl -n dss-system rollout status deployment/dss-operator" in text
     values = EVERYTHING | {"watchNamespaces": ["team-a", "team-b"], "nodeImage": "other/node:7"}
     text = notes(values, "tools")
-    assert "the DSSClusters of team-a, team-b." in text
+    assert "the DSSClusters in team-a, team-b." in text
     assert "kubectl -n tools rollout status" in text
     (command,) = re.findall(r"echo '(.*)' \| kubectl -n team-a apply -f -", text)
     cluster = json.loads(command)
