@@ -27,15 +27,13 @@ from msgspec.structs import replace
 from dss.base.errors import ConfigProblem, CorruptData
 from dss.base.tasks import BackgroundService
 from dss.config.nodes import NodeConfig
-from dss.core.lineage import is_reverted, precedes
+from dss.core.lineage import STARTS_MAX, is_reverted, precedes
 from dss.core.metadata.commands import MEMBERS_MAX
 from dss.core.raft.follower import EntriesLost
 from dss.storage.advice import IF_LOST
 from dss.storage.lineage import read_lineage, record_start, write_lineage
 from dss.transport.ports import NO_LINEAGE, Lineage, Peer, Transport
 
-STARTS_MAX: Final = 32
-"""A peer that has missed more of this node's starts cannot tell whether it was reverted."""
 SAVE_RETRY_S: Final = 5.0
 RETRACT: Final = "node.retract"
 _LEFT_OUT: Final = "the cluster was recovered without {}, which can rejoin only if it is empty"
@@ -197,7 +195,9 @@ class Installation(BackgroundService):
             reason = f"{peer.node_id} has seen a newer copy of the data directory of {me}"
             self.on_outdated(EntriesLost(reason))
             return reason
-        if is_reverted(peer.incarnation, theirs.starts, saved.peers.get(peer.node_id)):
+        # A peer that was rolled back to 0.2.0 sends no starts.
+        seen = saved.peers.get(peer.node_id) if theirs.starts else None
+        if is_reverted(peer.incarnation, theirs.starts, seen):
             return f"{peer.node_id} has an older copy of its data directory. Put the latest back"
         return ""
 

@@ -1,6 +1,6 @@
 """`lineage.json`: a data directory's installation, and the starts that it has seen.
 
-Earlier releases ignore the file. A directory without it is accepted like one of theirs.
+Earlier releases ignore the file. If it is missing, the log's copy supplies the starts.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class SavedLineage(msgspec.Struct, frozen=True):
 def read_lineage(path: Path) -> SavedLineage:
     """Return the lineage of the data directory `path`, or raise CorruptData."""
     if not (path / LINEAGE_NAME).exists():
-        return SavedLineage()
+        return read_lineage(path / "wal") if (path / "wal").is_dir() else SavedLineage()
     try:
         return read_json_file(ReadOnlyFiles(path), LINEAGE_NAME, SavedLineage)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
