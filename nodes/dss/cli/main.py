@@ -66,7 +66,7 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
     _configure_encoding()
     args, unknown = parser.parse_known_args(argv)
     if unknown:
-        parser.error(_unknown_arguments_message(args, unknown))
+        vars(args).get("parser", parser).error(_unknown_arguments_message(args, unknown))
     if _needs_posix(args) and not hasattr(os, "fork"):
         return _report_error(args, _NO_NODES_ON_WINDOWS, EXIT_FAILED, "unsupported_platform")
     if bad := _decode_arguments(args):

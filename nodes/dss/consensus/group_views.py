@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 from dss.base.errors import NoQuorum, Unavailable
+from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.consensus.forwarder import Forwarder
 from dss.core.payloads import Payloads
 from dss.core.raft import effects as fx
@@ -92,14 +93,17 @@ class GroupViews:
     def no_quorum(self, group: int) -> NoQuorum:
         """Return a NoQuorum error that explains why no leader can serve a request for `group`."""
         leader = self.leader_of(group)
+        name = f"group {group}"
+        if group >= FIRST_PARTITION_GROUP:
+            name += f" (queue partition {group - FIRST_PARTITION_GROUP})"
         if leader is None or leader == self.node_id:
-            reason = f"no leader with a quorum is known for group {group}"
+            reason = f"no leader with a quorum is known for {name}"
         elif self.links.peer(leader) is None:
-            reason = f"{leader}, the last known leader of group {group}, cannot be reached"
+            reason = f"{leader}, the last known leader of {name}, cannot be reached"
         elif not self.forwarder.is_reachable(leader):
-            reason = f"{leader} leads group {group}, but is not receiving this node's messages"
+            reason = f"{leader} leads {name}, but is not receiving this node's messages"
         else:
-            reason = f"{leader} is the leader of group {group}, but is not accepting requests yet"
+            reason = f"{leader} is the leader of {name}, but is not accepting requests yet"
         return NoQuorum(
             f"{reason}; nothing was done",
             retry_after_ms=self.settings.election_max_ms,

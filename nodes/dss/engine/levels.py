@@ -61,8 +61,8 @@ def check_level(gid: int, level: int, supported: int) -> None:
     else:
         remedy = "start the release that raised it, or a newer one"
     raise ConfigProblem(
-        f"group {gid} is at feature level {level}, this node supports up to {supported} (its "
-        f"release {FEATURE_LEVEL}): a level never falls, so {remedy}. Nothing was changed"
+        f"group {gid} is at feature level {level}, this node supports up to {supported}: "
+        f"a level never falls, so {remedy}. Nothing was changed"
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from dss.backup.archive import Progress, no_progress, read_manifest
@@ -13,6 +14,7 @@ from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
 from dss.local.datadir import DataDir
 from dss.local.options import UpOptions
+from dss.storage.identity import IDENTITY_NAME
 from dss.storage.manifest import Manifest
 from dss.storage.seed import SEED_NAME, Seed
 
@@ -23,10 +25,16 @@ def restore_all(source: Location, options: UpOptions, progress: Progress = no_pr
     An interrupted restore can be rerun.
 
     Raises:
-        ConfigProblem: the directory already holds a cluster, or the backup is incompatible.
+        ConfigProblem: the directory already holds data, or the backup is incompatible.
     """
     manifest = read_manifest(source)
     cluster = cluster_of(options.lock, options.queue, options.cache)
+    if all(os.path.exists(options.data_dir / name) for name in (IDENTITY_NAME, "wal")):
+        raise ConfigProblem(
+            f"{options.data_dir} is the directory of one node, and a restore creates a whole new "
+            "cluster: choose another --data-dir. To repair one node, start it with an empty "
+            "directory and run dss members replace. Nothing was changed"
+        )
     with DataDir(options.data_dir, options) as data:
         if data.saved_counts() is not None:
             raise ConfigProblem(

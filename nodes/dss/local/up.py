@@ -178,7 +178,8 @@ class _Cluster:
                 return 0
             if self._background is not None:
                 self._screen.failure(f"the cluster did not start  (log: {_short_path(self._log)})")
-                self._screen.line("To keep the nodes running during a repair, omit --detach.")
+                if not self._supervisor.failed_nodes():
+                    self._screen.line("To keep the nodes running during a repair, omit --detach.")
             if self._stop.is_set():
                 return 0
             return EXIT_CONFIG if self._supervisor.failed_nodes() else EXIT_FAILED

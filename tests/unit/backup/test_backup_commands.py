@@ -196,6 +196,17 @@ def test_local_restore__resumes_but_never_overwrites_a_cluster(back_up, tmp_path
     assert "already holds a cluster" in capsys.readouterr().err
 
 
+def test_local_restore__names_a_mistaken_destination(back_up, tmp_path, capsys):
+    source, node = back_up().out.split()[0], tmp_path / "queue-1"
+    (node / "wal").mkdir(parents=True)
+    (node / "identity.json").touch()
+    assert main(["restore", "--from", source, f"--data-dir={node}"]) == EXIT_CONFIG
+    assert "dss members replace" in capsys.readouterr().err
+    assert sorted(path.name for path in node.iterdir()) == ["identity.json", "wal"]
+    assert main(["restore", "--from", source, f"--data-dir={source}/data"]) == 0
+    assert "is in the backup's folder" in capsys.readouterr().err
+
+
 def test_progress__prints_the_total_every_few_seconds(fake_clock, capsys):
     report = commands._progress("copied")
     for size in (MIB, 2 * MIB - 1, MIB):

@@ -115,6 +115,13 @@ def test_unknown_command__gets_a_hint(
     assert capsys.readouterr().err.endswith(f"{hint}\n")
 
 
+@pytest.mark.parametrize("command", ["up", "queue list"])
+def test_unknown_option__points_to_the_help_of_its_command(capsys, command):
+    with pytest.raises(SystemExit, match="2"):
+        main([*command.split(), "--datadir=x"])
+    assert capsys.readouterr().err.endswith(f"Try: dss {command} --help\n")
+
+
 def test_missing_env_file__the_example_is_suggested_only_where_it_exists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -147,7 +147,7 @@ class _MessageView(msgspec.Struct, omit_defaults=True, kw_only=True):
     message.
     """
     age_ms: int
-    """The time since the message was sent, in ms."""
+    """The time since the message was sent, in ms, without the cluster's downtime."""
     body: Any = None
     body_base64: str | None = None
     headers: dict[str, str] | None = None

@@ -140,6 +140,12 @@ def restore(args: argparse.Namespace) -> int:
         program=program(),
     )
     manifest = restore_all(source, options, _progress("copied"))
+    if options.data_dir.resolve().is_relative_to(Path(source.address).resolve()):
+        print(
+            f"warning: {options.data_dir} is in the backup's folder, so deleting the backup would "
+            "delete the cluster. Restore to another --data-dir instead",
+            file=sys.stderr,
+        )
     _warn_of_missing_cache(manifest)
     print(f"restored: {_summary(manifest)}\nStart it: {options.command_line()}")
     serve = ServeOptions(data_dir=args.data_dir, program=program())

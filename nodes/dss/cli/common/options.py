@@ -36,7 +36,10 @@ class Parser(argparse.ArgumentParser):
         """
         words = list(sys.argv[1:] if args is None else args)
         if "--" not in words or self._subparsers is not None:
-            return super().parse_known_args(words, namespace or argparse.Namespace())
+            parsed, unknown = super().parse_known_args(words, namespace or argparse.Namespace())
+            if unknown:  # The innermost command gets here first, and has the relevant help.
+                vars(parsed).setdefault("parser", self)
+            return parsed, unknown
         cut = words.index("--")
         words, operands = words[:cut], words[cut + 1 :]
         if self.get_default("command_line") is not None:

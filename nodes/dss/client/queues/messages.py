@@ -74,7 +74,7 @@ class PeekedMessage(_Content, frozen=True, kw_only=True):
     state: str
     """`ready`, `leased`, `delayed`, or `behind` (waiting for an earlier message with its key)."""
     age: float
-    """Seconds since the message was sent."""
+    """Seconds since the message was sent, without the cluster's downtime."""
     due: float | None = None
     """Seconds until the message's lease or delay ends."""
     priority: int = 0
@@ -100,7 +100,7 @@ class DeadLetter(_Content, frozen=True, kw_only=True):
     reason: str | None = None
     """The reason that the consumer gave with its nack or reject."""
     age: float
-    """Seconds since the message was sent."""
+    """Seconds since the message was sent, without the cluster's downtime."""
     dead: float | None = None
     """Seconds since the message became a dead letter."""
     priority: int = 0

@@ -6,7 +6,10 @@ of callers all cause one, and all their requests complete. Only under overload d
 
 from __future__ import annotations
 
+import logging
 from typing import Final
+
+log = logging.getLogger("dss.node")
 
 INTERVAL_S: Final = 0.25
 PEAKS_MIN: Final = 4
@@ -59,6 +62,10 @@ class OverloadDetector:
             has_grown = level - self._first >= max(GROWTH_MIN, GROWTH_INTERVALS * started)
             is_justified = may_shed or self._dropped > 0
             self.is_shedding = self._peaks >= PEAKS_MIN and has_grown and is_justified
+            if self.is_shedding:
+                log.warning("this node is overloaded and refuses some requests: add CPU or nodes")
         if self._calm >= CALM_INTERVALS:
+            if self.is_shedding:
+                log.info("this node is no longer overloaded")
             self.is_shedding = False
             self._dropped = self._first = self._peak = self._peaks = 0

@@ -22,6 +22,7 @@ from dss.base.errors import Overloaded
 from dss.base.limits import MIB
 from dss.services.admission.control import AdmissionControl
 from dss.services.admission.flows import Flow, Job
+from dss.services.admission.overload import OverloadDetector
 
 seeds = pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 20))]
@@ -328,3 +329,11 @@ async def test_writes_beside_a_stuck_key__start_in_order_within_the_window(node)
     assert isinstance((await asyncio.gather(*stuck, return_exceptions=True))[-1], Overloaded)
     assert all(numbers == sorted(numbers) for numbers in started.values())
     assert (writes._in_flight, writes._running, writes._queued) == (0, {}, {})
+
+
+def test_shedding__is_logged_once_when_it_begins_and_ends(caplog):
+    caplog.set_level("INFO")
+    detector = OverloadDetector()
+    for backlog in [*range(0, 20_000, 1_000), *[0] * 20]:
+        detector.observe(backlog, 100, dropped=bool(backlog), intervals=1, may_shed=True)
+    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
