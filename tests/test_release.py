@@ -94,7 +94,7 @@ def run_ci(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text((ROOT / ".ci/run").read_text() if path == script else stub)
         path.chmod(0o755)
-    for name in ("bash", "dirname"):
+    for name in ("bash", "cat", "dirname"):
         (programs / name).symlink_to(shutil.which(name))
     environment = {"PATH": str(programs), "HOME": str(folder)}
     return subprocess.run(
@@ -117,6 +117,15 @@ def test_ci_script_with_the_shared_folder__fails_instead_of_skipping(tmp_path):
     assert "=== released versions: FAILED" in done.stdout
     assert "skipped" not in done.stdout
     assert "\ntest no_skips=1\n" in done.stdout
+
+
+@pytest.mark.parametrize(("status", "result"), [(0, "passed"), (1, "FAILED")])
+def test_ci_script__reports_the_check_that_ran_in_the_background(tmp_path, status, result):
+    check = tmp_path / "shared/released/check"
+    check.parent.mkdir(parents=True)
+    check.write_text(f"#!/bin/sh\necho its output\nexit {status}\n")
+    check.chmod(0o755)
+    assert f"its output\n=== released versions: {result}" in run_ci(tmp_path).stdout
 
 
 @pytest.mark.parametrize(("arguments", "shard"), [((), 3), (("2",), 2)])
