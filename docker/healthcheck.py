@@ -39,7 +39,7 @@ def connect(host: str, port: int, uses_tls: bool) -> _socket.socket:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    return context.wrap_socket(plain)  # type: ignore[arg-type]
+    return context.wrap_socket(plain)  # type: ignore[arg-type] # it accepts the base class too
 
 
 try:

@@ -37,7 +37,8 @@ class Parser(argparse.ArgumentParser):
         words = list(sys.argv[1:] if args is None else args)
         if "--" not in words or self._subparsers is not None:
             parsed, unknown = super().parse_known_args(words, namespace or argparse.Namespace())
-            if unknown:  # The innermost command gets here first, and has the relevant help.
+            if any(word.startswith("-") for word in unknown):
+                # The innermost command gets here first, and its help lists the valid options.
                 vars(parsed).setdefault("parser", self)
             return parsed, unknown
         cut = words.index("--")
