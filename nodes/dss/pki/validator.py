@@ -28,6 +28,9 @@ _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the `ssl` module has no name."""
 _HOST_MISMATCH: Final = 62
 """OpenSSL's verification code for a certificate that does not name the host."""
+_WEAK_SIGNATURE: Final = 68
+"""The verification code for a weak signature. Older versions of OpenSSL refuse to load one."""
+_STRENGTH_ADVICE: Final = "Use ECDSA P-256 or RSA with 2048 bits, and SHA-256, or stronger"
 _TOO_WEAK: Final = {
     "EE_KEY_TOO_SMALL": "has a key that is too weak",
     "CA_KEY_TOO_SMALL": "has a CA whose key is too weak",
@@ -122,6 +125,8 @@ def _problem(
         return _handshake_problem(identity, valid, purpose)
     except ssl.SSLCertVerificationError as error:
         failure = f"does not verify against {labels.bundle}: {error.verify_message}"
+        if error.verify_code == _WEAK_SIGNATURE:
+            return f"{_TOO_WEAK['CA_MD_TOO_WEAK']}. {_STRENGTH_ADVICE}"
         if error.verify_code in UNKNOWN_ISSUER:
             needed = path[-1].subject if fingerprint(path[-1]) in bundle else path[-1].issuer
             return f"{failure}. The bundle needs the certificate of the CA {_quoted(needed)}"
@@ -130,7 +135,7 @@ def _problem(
                 return blame(ca, problem)
     except ssl.SSLError as error:
         if weakness := _TOO_WEAK.get(error.reason):
-            return f"{weakness}. Use ECDSA P-256 or RSA with 2048 bits, and SHA-256, or stronger"
+            return f"{weakness}. {_STRENGTH_ADVICE}"
         failure = f"cannot be used for TLS: {str(error.reason or error).lower().replace('_', ' ')}"
     subjects = ", ".join(_quoted(each.subject) for each in path)
     return f"{failure}. Check the extensions and keys of {subjects} with: openssl x509 -text"

@@ -125,6 +125,9 @@ class Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None:
             self.reason = describe_error(exc)
+            if self.peer is not None and getattr(exc, "reason", "") == "RECORD_LAYER_FAILURE":
+                # Newer versions of OpenSSL use this reason for a plaintext peer too.
+                self.reason = "TLS failed: a record was damaged on the network"
             if isinstance(exc, ssl.SSLError) and not self.node_id:
                 self.links.refused(self.reason, dialed=False)
         if self.deadline:

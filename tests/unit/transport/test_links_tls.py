@@ -42,6 +42,7 @@ class Net:
         self.specs = {spec.id: spec for spec in specs(*NAMES)}
         self.started = []
         self.roles = {}
+        self.servers = []
 
     async def start(self, name, mode="require", *, files_of="", knows=NAMES[:2], **options):
         """Start a node. With `files_of`, it uses the certificate of that other node."""
@@ -66,6 +67,8 @@ class Net:
             try:
                 await scenario()
             finally:
+                for server in self.servers:  # uvloop cannot close while a server listens.
+                    server.close()
                 for links in self.started:
                     await links.stop()
                 await asyncio.sleep(0.05)
@@ -381,6 +384,7 @@ def test_relay_changes_one_byte__only_tls_breaks_the_link_instead_of_delivering_
 
         detour = replace(net.specs["lock-1"], peer_port=free_port())
         server = await asyncio.start_server(relay, "127.0.0.1", detour.peer_port)
+        net.servers.append(server)
         one = await net.start("lock-1", mode, knows=["lock-1"])
         two = await net.start("lock-2", mode, peers=[detour])
         received, downs = [], []
@@ -394,7 +398,7 @@ def test_relay_changes_one_byte__only_tls_breaks_the_link_instead_of_delivering_
             assert received[0].count(b"1") == 1
         else:
             assert not received
-            assert "bad record mac" in downs[0]
+            assert downs[0].endswith(("bad record mac", "damaged on the network"))
             await until(lambda: one.up)
         await two.stop()
         server.close()
