@@ -283,6 +283,8 @@ class SqliteStore(OperationQueue):
             _enable_wal(database, busy_timeout_s)
             database.execute("PRAGMA synchronous=FULL")
             database.execute("PRAGMA fullfsync=ON")  # on macOS, fsync does not flush the drive
+            # Debian's SQLite would overwrite every freed page, so a large delete could time out.
+            database.execute("PRAGMA secure_delete=FAST")
             tables.prepare(database, self._cluster_id)
         except BaseException:
             database.close()
