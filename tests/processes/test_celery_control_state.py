@@ -10,6 +10,7 @@ from waiting import wait_until
 
 from dss.base.names import RECORDS_QUEUE
 from dss.celery import channel
+from dss.client import Cache, Indeterminate
 
 
 @pytest.fixture
@@ -145,3 +146,21 @@ def test_worker_whose_binding_is_lost__gets_named_commands_and_a_broadcast_raise
     wait_until("the consumer is noticed", raises, 30)
     lab.app.control.shutdown(destination=["worker@test"])
     assert queue.stats()["ready"] == 1
+
+
+def test_revoke_of_many_tasks__keeps_its_progress_when_a_write_times_out(lab, monkeypatch):
+    monkeypatch.setattr(channel, "COMMAND_S", 5)
+    set_many, written = Cache.set_many, []
+
+    async def fail_at_every_2500th_key(self, values, **options):
+        before = len(written)
+        written.extend(values)
+        if len(written) // 2_500 > before // 2_500:
+            raise Indeterminate("the backing store timed out")
+        return await set_many(self, values, **options)
+
+    monkeypatch.setattr(Cache, "set_many", fail_at_every_2500th_key)
+    ids = [str(number) for number in range(2_501)]
+    lab.app.control.revoke(ids)
+    prefix = f"{lab.namespace}/revoked/"
+    assert set(lab.client.cache.keys(prefix)) == {prefix + each for each in ids}

@@ -24,7 +24,7 @@ from kombu.transport import base
 
 from dss.base.celery_results import NOTICE_HEADER
 from dss.base.errors import DssError, NotFound
-from dss.base.limits import QUEUE_EXPIRES_MS_MIN
+from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.base.names import is_direct_queue
 from dss.celery import at_exit, cancellations, final_results, ignored_options
 from dss.celery.backlog import Backlog
@@ -317,8 +317,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             self._run(outbox.publish_reply, exchange, routing_key, outgoing)
         else:
             command = decode_command(message)
-            if task_ids := revoked_by(command):
-                self._run_command(connection.revocations.add, task_ids)
+            task_ids = revoked_by(command)
+            for at in range(0, len(task_ids), BATCH_ITEMS_MAX):  # A retry repeats only its batch.
+                self._run_command(connection.revocations.add, task_ids[at : at + BATCH_ITEMS_MAX])
             workers = command.get("destination") or []
             self._run_command(outbox.publish_command, exchange, workers, outgoing)
         if outgoing.unique is not None:
