@@ -255,6 +255,9 @@ class Channel:
                         response = await throttle.send(attempt)
                     else:
                         response = await transport.request(op, args, on_late_response)
+                        if throttle.is_active or self._bulk_throttle.is_active:
+                            throttle.note_unthrottled(started_s, response)
+                            self._bulk_throttle.note_unthrottled(started_s, response)
                     if retries is not None:
                         response = retries.adjusted(response)
                         if self.spares and response[0] < 400:

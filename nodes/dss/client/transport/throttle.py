@@ -70,7 +70,7 @@ class Throttle:
         self._growing_until_s = self._limited_s = self._accepted_s = self._refused_s = 0.0
         self._drained = 0
         """The number of woken calls, minus the number of new calls that had to wait."""
-        self._responded_s = -math.inf
+        self._responded_s = self._activated_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     def backlog(self) -> int:
@@ -81,7 +81,8 @@ class Throttle:
         """Start limiting the requests, after a refusal."""
         self._limited_s = self._refused_s = clock_s()
         if not self.is_active:
-            self.is_active, self._accepted_s = True, self._limited_s
+            self.is_active = True
+            self._activated_s = self._accepted_s = self._limited_s
             self._window, self._growth, self._peak = WINDOW_INITIAL, 1.0, 0
             self._tick()
 
@@ -89,6 +90,11 @@ class Throttle:
         """Start limiting the requests, although no node has refused one."""
         if not self.is_active:
             self.activate()
+
+    def note_unthrottled(self, started_s: float, response: Response) -> None:
+        """Keep the calls waiting while the nodes complete those that preceded the window."""
+        if started_s <= self._activated_s and response[0] < 400:
+            self._accepted_s = clock_s()
 
     def close(self) -> None:
         """Let all waiting calls continue."""

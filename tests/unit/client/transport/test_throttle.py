@@ -94,3 +94,17 @@ async def test_node_refuses_everything__every_call_ends_with_overloaded():
     calls = [node.call() for _ in range(50)] + [node.call(1.5, timeout_s=0.002)]
     assert set(await asyncio.gather(*calls)) == {None}
     assert node.refused < 150
+
+
+@pytest.mark.parametrize("reason", ["queue_delay", "memory"])
+@instant
+async def test_slow_node_refuses_until_the_start_of_a_burst_is_done__the_burst_completes(reason):
+    durations_s, done_s = list(range(1, 11)), clock_s() + 10
+
+    class SlowNode(Node):
+        async def request(self, op, args, on_late_response):
+            is_accepted = bool(durations_s) or clock_s() >= done_s
+            await asyncio.sleep(durations_s.pop() if durations_s else 0.01)
+            return (200, {}) if is_accepted else (429, {"code": "overloaded", "reason": reason})
+
+    assert None not in await asyncio.gather(*map(SlowNode().call, [0] * 50))
