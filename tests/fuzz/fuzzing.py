@@ -39,11 +39,8 @@ a node waits 5 s for a new member.
 NAMES: Final = ("a", "b", "c", "orders/42", "ünï", "a b", "%2F", "x" * 40)
 STREAMING_PATHS: Final = frozenset({"/v1/locks:events"})
 """Paths that stream server-sent events, so the response never ends."""
-CHECKS: Final[list[CheckFunction]] = [
-    status_code_conformance,
-    content_type_conformance,
-    response_schema_conformance,
-]
+HEADER_CHECKS: Final[list[CheckFunction]] = [status_code_conformance, content_type_conformance]
+CHECKS: Final[list[CheckFunction]] = [*HEADER_CHECKS, response_schema_conformance]
 ROUND_CASES: Final = 1_000
 """The approximate number of cases in one pass over all operations. Each pass meets a new node
 state.
@@ -162,8 +159,11 @@ class Fuzzer:
         self._remember(response.content and _json(response))
         if response.status_code == 500:
             self._record_failure(f"{route}: 500", case, response.text[:300])
+        declared = case.operation.definition.raw["responses"].get(str(response.status_code), {})
+        # A stored value has the media type that its writer claimed, so it must not be parsed.
+        is_opaque = "*/*" in declared.get("content", {})
         try:
-            case.validate_response(response, checks=CHECKS)
+            case.validate_response(response, checks=HEADER_CHECKS if is_opaque else CHECKS)
         except FailureGroup as group:
             for failure in group.exceptions:
                 self._record_check_failure(
