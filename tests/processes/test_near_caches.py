@@ -20,7 +20,6 @@ from dss.client import sync
 pytestmark = pytest.mark.slow
 
 KEYS = 40
-SECONDS = 12
 PAUSE_S = 0.8
 """More than twice the lease."""
 READER = Path(__file__).with_name("near_reader.py")
@@ -31,7 +30,7 @@ class Writer(threading.Thread):
 
     def __init__(self, url: str, board_path: Path) -> None:
         super().__init__(daemon=True)
-        board_path.write_bytes(bytes(8 * KEYS))
+        board_path.write_bytes(bytes(8 * (KEYS + 1)))
         self.board = board_of(str(board_path))
         self.url = url
         self.stopped = threading.Event()
@@ -61,14 +60,22 @@ def test_reader_paused_and_its_node_killed__never_reads_a_stale_value(tmp_path: 
         one, two = nodes.urls("cache")
         writer = Writer(two, tmp_path / "board")
         command = [sys.executable, str(READER), f"{one},{two}", str(tmp_path / "board")]
-        reader = subprocess.Popen(
-            [*command, str(KEYS), str(SECONDS)], stdout=subprocess.PIPE, text=True
-        )
+        reader = subprocess.Popen([*command, str(KEYS)], stdout=subprocess.PIPE, text=True)
         assert reader.stdout is not None
         assert reader.stdout.readline() == "reads\n"
+
+        def wait_for_hits():
+            hits, writes = writer.board[KEYS] + 5 * KEYS, len(writer.took_s) + KEYS // 2
+
+            def has_read():
+                assert reader.poll() is None, reader.stdout.read()
+                return writer.board[KEYS] > hits and len(writer.took_s) > writes
+
+            nodes.until(has_read, "the reader uses its near cache during writes")
+
         writer.start()
         for _ in range(4):
-            time.sleep(1)
+            wait_for_hits()
             os.kill(reader.pid, signal.SIGSTOP)
             time.sleep(PAUSE_S)
             done = len(writer.took_s)
@@ -77,19 +84,15 @@ def test_reader_paused_and_its_node_killed__never_reads_a_stale_value(tmp_path: 
                 "writes continue without the reader",
             )
             os.kill(reader.pid, signal.SIGCONT)
-        slowest_s = max(writer.took_s)
+        wait_for_hits()
         nodes.kill("cache-1")
         nodes.start_node("cache-1")
         nodes.wait_ready()
-        output, _ = reader.communicate(timeout=60)
+        wait_for_hits()
         writer.stopped.set()
         writer.join(30)
-        assert reader.returncode == 0, output
-        reads, hits = map(int, output.split())
-        print(f"{reads:,} reads, {hits:,} without a request; the slowest write: {slowest_s:.2f} s")
-        assert hits > reads // 2
     finally:
         if reader is not None:
             reader.kill()
-            reader.wait()
+            reader.communicate()
         nodes.stop()
