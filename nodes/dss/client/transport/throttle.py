@@ -30,6 +30,8 @@ WINDOW_MAX: Final = 256.0
 """It is too small to fill a lock session's sequence numbers, where calls would queue again."""
 GROWTH: Final = 0.125
 """An accepted request adds this to the window, and a refused one subtracts 1."""
+FAST_S: Final = 0.2
+"""During the slow start, a faster response adds 1 instead, which doubles the window."""
 TICK_S: Final = 0.25
 SLOW_S: Final = 0.4
 """Until CALM_S after a refusal, a slower response does not widen the window."""
@@ -60,7 +62,7 @@ class Throttle:
         self.reason = reason
         """The kind of refusal that narrows the window."""
         self.is_active = False
-        self._window, self._growth = WINDOW_INITIAL, 1.0
+        self._window, self._is_slow_start = WINDOW_INITIAL, True
         self._sent: dict[object, float] = {}
         self._waiting: deque[tuple[float, asyncio.Future[bool]]] = deque()
         """The waiting calls, by their start. A future's result is False if its call is given up."""
@@ -83,7 +85,7 @@ class Throttle:
         if not self.is_active:
             self.is_active = True
             self._activated_s = self._accepted_s = self._limited_s
-            self._window, self._growth, self._peak = WINDOW_INITIAL, 1.0, 0
+            self._window, self._is_slow_start, self._peak = WINDOW_INITIAL, True, 0
             self._tick()
 
     def suspect_overload(self) -> None:
@@ -186,10 +188,13 @@ class Throttle:
         now_s = self._accepted_s = clock_s()
         self._refusals, is_calm = 0, now_s - self._refused_s >= CALM_S
         if self._waiting and (is_calm or now_s - sent_s < SLOW_S):
-            self._window = min(WINDOW_MAX, self._window + (1 if is_calm else self._growth))
+            doubles = is_calm or (self._is_slow_start and now_s - sent_s < FAST_S)
+            self._window = min(WINDOW_MAX, self._window + (1 if doubles else GROWTH))
 
     def _on_refused(self) -> None:
-        self._window, self._growth = max(1.0, self._window - 1), GROWTH
+        # The first refusals show only that the node still has the backlog from before the window.
+        self._is_slow_start &= self._window <= WINDOW_INITIAL
+        self._window = max(1.0, self._window - 1)
         if self._window == 1:
             self._held += 1
             asyncio.get_running_loop().call_later(BACKOFF.delay_s(self._refusals), self._reopen)

@@ -16,8 +16,8 @@ SERVICE_S = 0.2
 
 
 class Node:
-    def __init__(self, places=10):
-        self.places, self.refused = places, 0
+    def __init__(self, places=10, service_s=SERVICE_S):
+        self.places, self.service_s, self.refused = places, service_s, 0
         self.channel = Channel("cache", self, Mock(), Mock(is_direct_call=lambda: False))
 
     async def request(self, op, args, on_late_response):
@@ -26,7 +26,7 @@ class Node:
             await asyncio.sleep(0.01)
             return 429, {"code": "overloaded", "reason": "queue_delay", "retry_after_ms": 500}
         self.places -= 1
-        await asyncio.sleep(SERVICE_S)
+        await asyncio.sleep(self.service_s)
         self.places += 1
         return 200, {}
 
@@ -86,6 +86,15 @@ async def test_three_times_the_capacity__new_calls_stay_fast_and_old_ones_fail()
     assert sum(each is not None and each < 1 for each in latencies) > 800
     assert latencies.count(None) > 1_000
     assert node.refused < 300
+
+
+@pytest.mark.parametrize("backlog_s", [0.1, 0.4, 0.8])
+@instant
+async def test_node_has_worked_off_its_backlog__the_client_regains_its_speed_in_a_second(backlog_s):
+    node, began_s = Node(places=0, service_s=0.05), clock_s()
+    asyncio.get_running_loop().call_later(backlog_s, setattr, node, "places", 100)
+    assert None not in await asyncio.gather(*(node.call() for _ in range(200)))
+    assert clock_s() - began_s < backlog_s + 1
 
 
 @instant
