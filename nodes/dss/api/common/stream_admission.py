@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from itertools import groupby
+from operator import itemgetter
 from typing import Annotated, Any, Final, NoReturn, Protocol
 
 import msgspec
@@ -23,6 +25,8 @@ Request = tuple[int, str, msgspec.Raw]
 
 JOB_REQUESTS_MAX: Final = 128
 """A message with more requests, or with several that exceed LIGHT_BYTES, becomes several jobs."""
+_UNSHEDDABLE_OPS: Final = URGENT_OPS | {CANCEL_OP}
+_op_of: Final = itemgetter(1)
 
 
 class _Backlog(msgspec.Struct, forbid_unknown_fields=True):
@@ -80,6 +84,11 @@ class StreamFlow(Flow):
             is_plain = count <= JOB_REQUESTS_MAX and len(payload) <= LIGHT_BYTES
         if is_plain and before + count <= STREAM_IN_FLIGHT_MAX and self._admission.try_start(job):
             self._connection.execute(requests, payload)
+            return
+        is_small = len(payload) <= SMALL_REQUEST_BYTES and before + count <= STREAM_IN_FLIGHT_MAX
+        if is_plain and is_small and _UNSHEDDABLE_OPS.isdisjoint(map(_op_of, requests)):
+            job.requests = requests  # This is the usual case under overload, so it must be cheap.
+            self._admission.enqueue(job)
             return
         for request in requests:
             del pending[request[0]]
@@ -144,7 +153,7 @@ class StreamFlow(Flow):
             self._refuse(requests, refusal)
 
     def _refuse(self, requests: Sequence[Request], refusal: Overloaded) -> None:
-        body = msgspec.Raw(msgspec.msgpack.encode(refusal.body()))
+        body = _encoded(refusal)
         for request in requests:
             self._connection.respond(request[0], refusal.status, body)
         self._connection.flush_soon()
@@ -242,6 +251,12 @@ class StreamFlow(Flow):
     def keep_alive(self) -> None:
         self._websocket.last_read_s = now_s = self._websocket.loop.time()
         self._websocket.report_progress(now_s)
+
+
+@lru_cache(1)
+def _encoded(refusal: Overloaded) -> msgspec.Raw:
+    """Encode a refusal once for all the jobs that are shed together."""
+    return msgspec.Raw(msgspec.msgpack.encode(refusal.body()))
 
 
 def _is_cancel(request: Request) -> bool:
