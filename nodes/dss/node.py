@@ -302,6 +302,7 @@ class Node:
         host = self._make_host(data_dir, links) if config.role != "cache" else None
         self.installation = links.gate = Installation(config, data_dir.incarnation, links)
         if host is not None:
+            self._admission.send_heartbeats = host.send_overdue_heartbeats
             self.installation.on_outdated = host.on_fatal_error
             self.installation.has_data = lambda: bool(host.engine.groups or host.engine.recovered)
         self._services.append(self.installation)

@@ -3,6 +3,9 @@
 A later start lets more writes share one fsync, and an earlier start lowers the latency. See
 docs/internals/decisions.md#group-commit. A cycle normally starts in the next event loop iteration,
 after all ready sockets have been read, or LINGER_ITERATIONS later if more proposals are likely.
+
+The cycle also sends the heartbeats, so it lingers for at most one heartbeat interval. An overloaded
+node's iterations are slow, and several of them could exceed the followers' election timeout.
 """
 
 from __future__ import annotations
@@ -35,11 +38,13 @@ class CycleScheduler:
         self._linger_iterations = 0
         """The event loop iterations that remain until the requested cycle starts."""
         self._has_lingered = False
+        self._requested_s = 0.0
+        self._linger_s_max = engine.settings.heartbeat_ms / 1_000
 
     def wake(self) -> None:
         """Request a cycle. It never starts during this call."""
         if not self._is_requested:
-            self._is_requested = True
+            self._is_requested, self._requested_s = True, self._loop.time()
             if self._engine.applier.submissions_completed >= LINGER_FROM_SUBMISSIONS:
                 self._linger_iterations = LINGER_ITERATIONS
             self._loop.call_soon(self._start)
@@ -50,9 +55,10 @@ class CycleScheduler:
             self._has_lingered, self._linger_iterations = True, LINGER_ITERATIONS
 
     def _start(self) -> None:
-        if self._linger_iterations:
+        if self._linger_iterations and self._loop.time() - self._requested_s < self._linger_s_max:
             self._linger_iterations -= 1
             self._loop.call_soon(self._start)
         else:
+            self._linger_iterations = 0
             self._is_requested = self._has_lingered = False
             self._run_cycle()

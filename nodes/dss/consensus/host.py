@@ -261,6 +261,7 @@ class Host(GroupViews):
                     future = self.loop.run_in_executor(self._sync_thread, self.engine.sync)
                     future.add_done_callback(self._synced)
                     self.wake()
+                    self._arm()
                     return
                 self.engine.sync()
             self.engine.finish(_YIELD_CPU)
@@ -272,9 +273,14 @@ class Host(GroupViews):
 
     def _overlap(self) -> None:
         self._is_overlap_due = False
-        if self._syncing and self.engine.may_overlap:
+        if self._syncing and not self._is_disk_stalled:
             self.engine.overlap()
             self._arm()
+
+    @property
+    def _is_disk_stalled(self) -> bool:
+        """True during an overlong sync. A busy event loop is late to notice that one has ended."""
+        return not self.engine.may_overlap and self._wal.sync_started_ns != 0
 
     def _synced(self, future: asyncio.Future[None]) -> None:
         self._syncing = False
@@ -346,23 +352,42 @@ class Host(GroupViews):
 
     def _tick(self) -> None:
         self._timer = None
-        if self._stopped or (self._syncing and not self.engine.may_overlap):
+        if self._stopped or (self._syncing and self._is_disk_stalled):
             return
         late_ms = self.now_ms() - self._timer_at_ms
         if late_ms > self.settings.heartbeat_ms and not self._deferred_tick:
             # The event loop was blocked. Read the messages that peers sent in the meantime before
             # an election timer can fire, which takes one more loop iteration.
             self._deferred_tick = True
-            self._timer_at_ms = self.now_ms()
+            self._timer_at_ms = 0  # `_arm` must not replace this timer with an immediate one.
             self._timer = self.loop.call_later(0.001, self._tick)
+            self.send_overdue_heartbeats()
             return
-        self._deferred_tick = False
+        is_late, self._deferred_tick = self._deferred_tick, False
         try:
             self.engine.tick()
             if not self.engine.pending:  # Otherwise the pending cycle sets the timer.
                 self._arm()
+            elif is_late:
+                self._work_now()
         except Exception as error:
             self.on_fatal_error(error)
+
+    def send_overdue_heartbeats(self) -> None:
+        """Send the heartbeats that are due, without waiting for the next loop iteration.
+
+        An overloaded node's iterations can be so long that its followers would elect another
+        leader. Do not call this from the engine's hooks or sinks.
+        """
+        is_silent = self._stopped or (self._syncing and self._is_disk_stalled)
+        if not is_silent and self.engine.ticker.tick_leaders():
+            self._run_step(self._work_now)
+
+    def _work_now(self) -> None:
+        if self._syncing:
+            self._overlap()
+        else:
+            self._cycle()
 
     def _reclaim(self) -> None:
         self._reclaim_space(early=False)

@@ -70,6 +70,23 @@ class Ticker:
         if self._engine.pending:
             self._engine.hooks.wake()
 
+    def tick_leaders(self) -> bool:
+        """Fire only the heartbeat timers of the groups that this node leads. Return True if any.
+
+        After a long stall, a timer is left to `tick`. The leader would otherwise step down for lack
+        of the responses that it has not read yet.
+        """
+        engine, now_ms = self._engine, self._engine.hooks.now_ms()
+        stalled_ms = now_ms - engine.settings.election_min_ms
+        due = [
+            group
+            for group in engine.groups.values()
+            if group.raft.role == "leader" and stalled_ms < group.raft.next_deadline_ms <= now_ms
+        ]
+        for group in due:
+            engine.push(group, fx.Tick())
+        return bool(due)
+
     def _check_quiescent_peers(self, now_ms: int) -> None:
         """Send node-level heartbeats on behalf of idle Raft groups, and detect silent peers.
 

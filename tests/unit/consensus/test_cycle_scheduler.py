@@ -1,13 +1,22 @@
-"""A group commit starts in the next loop iteration, or later if more proposals are likely."""
+"""A group commit starts in the next loop iteration, or later if more proposals are likely.
+
+Slow iterations must not delay its heartbeats.
+"""
 
 import asyncio
+import time
+from concurrent.futures import Future
+from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
-from raft_world import GROUP, Process, Sink, specs
+from raft_world import GROUP, Process, Sink, run_with_hosts, specs
 from waiting import run, until
 
 from dss.consensus.cycle_scheduler import LINGER_FROM_SUBMISSIONS, LINGER_ITERATIONS
-from dss.core.raft.messages import Configuration, Member
+from dss.core.raft.messages import AppendRequest, Configuration, Heartbeat, Member
+from dss.services.admission.control import AdmissionControl
+from dss.services.admission.flows import Flow, Job
 
 
 class Clients:
@@ -90,3 +99,64 @@ def test_sync_runs_in_a_thread__next_command_waits_for_it():
         assert clients.sink.statuses[2] == 200
 
     with_one_writer(scenario)
+
+
+@pytest.mark.parametrize("is_threaded", [False, True])
+@pytest.mark.parametrize("commands", [0, 1, 2 * LINGER_FROM_SUBMISSIONS])
+@pytest.mark.parametrize("iteration_s", [0.021, 0.025, 0.03])
+def test_loop_iterations_are_slow__followers_hear_from_the_leader_within_three(
+    iteration_s, commands, is_threaded, monkeypatch
+):
+    async def scenario(world):
+        clients, host = Clients(world.leader), world.leader.host
+        host.sync_policy.threaded = is_threaded
+        sent_in, buffer = {follower.name: [0] for follower in world.followers}, host.links.buffer
+
+        def record(peer, message):
+            if isinstance(message, AppendRequest | Heartbeat):
+                sent_in[peer].append(iteration)
+            buffer(peer, message)
+
+        def run_at_once(executor, function):
+            """Do a thread's work in no time, so that the clock stays virtual."""
+            done = Future()
+            done.set_result(function())
+            return asyncio.wrap_future(done)
+
+        iteration = 0
+        monkeypatch.setattr(host.loop, "run_in_executor", run_at_once)
+        monkeypatch.setattr(host.links, "buffer", record)
+        while (iteration := iteration + 1) <= 30:
+            for _ in range(commands):
+                clients.submit()
+            time.monotonic.__self__.advance(iteration_s)
+            await asyncio.sleep(0)
+        for iterations in sent_in.values():
+            assert max(b - a for a, b in pairwise([*iterations[2:], iteration])) <= 3
+        await clients.finish()
+
+    run_with_hosts(scenario)
+
+
+@pytest.mark.parametrize("connections", [1, 100])
+def test_one_iteration_queues_requests_for_longer_than_an_election__heartbeats_continue(
+    connections, monkeypatch
+):
+    async def scenario(world):
+        host, admission, sent_ms = world.leader.host, AdmissionControl(), []
+        admission.send_heartbeats, buffer = host.send_overdue_heartbeats, host.links.buffer
+
+        def record(peer, message):
+            sent_ms.append(host.now_ms())
+            buffer(peer, message)
+
+        monkeypatch.setattr(host.links, "buffer", record)
+        flows = [Flow(Mock(is_closing=lambda: False)) for _ in range(connections)]
+        sent_ms.append(host.now_ms())
+        for number in range(2_000):
+            admission.enqueue(Job(flows[number % connections], 1, 10, lambda *_: None))
+            time.monotonic.__self__.advance(0.0001)
+        gaps_ms = [b - a for a, b in pairwise([*sent_ms, host.now_ms()])]
+        assert max(gaps_ms) < host.settings.election_min_ms / 2
+
+    run_with_hosts(scenario)

@@ -52,6 +52,8 @@ limits the jobs that finish immediately, so that the node keeps reading its sock
 """
 SAMPLE_JOBS: Final = 16
 """The length of a loop iteration is measured once per this many jobs."""
+HEARTBEAT_JOBS: Final = 64
+"""Overdue heartbeats are sent once per this many queued jobs, which take about a millisecond."""
 FREE_PASSES: Final = 128
 QUANTUM: Final = 8
 """The cost that each connection may start per round."""
@@ -82,6 +84,8 @@ class AdmissionControl:
         free_passes: how many small requests may start without a job, if each is the only one of its
             connection. The caller subtracts them. It is 0 unless the node keeps up.
         is_store_backlogged: `BackingStore.is_backlogged`, on a cache node.
+        send_heartbeats: `Host.send_overdue_heartbeats`, on a lock or queue node. It is called while
+            jobs are queued or shed, because the clients decide how many one loop iteration has.
     """
 
     def __init__(
@@ -95,13 +99,14 @@ class AdmissionControl:
         self.overload = OverloadDetector()
         self.free_passes = 0
         self.is_store_backlogged: Callable[[bool], bool] = lambda _: False
+        self.send_heartbeats: Callable[[], None] = lambda: None
         self._cpu_s = cpu_s
         self._ready: deque[Flow] = deque()
         self._blocked: list[Flow] = []
         """A flow with waiting jobs is in one of these two. A blocked one waits for memory."""
         self._listed: set[Flow] = set()
         self._window, self._quota = WINDOW_INITIAL, QUOTA_INITIAL
-        self._executing = 0
+        self._executing = self._enqueued = 0
         self._generation = 1
         """Only the jobs that were started in this generation count as executing."""
         self._iteration_cost = self._iteration_jobs = self._started = self._dropped = 0
@@ -158,6 +163,9 @@ class AdmissionControl:
         self._calm_intervals = 0
         self._schedule()
         self._watch()
+        self._enqueued += 1
+        if not self._enqueued % HEARTBEAT_JOBS:
+            self.send_heartbeats()
 
     def finish(self, job: Job) -> None:
         """Release everything that the job holds."""
@@ -277,8 +285,11 @@ class AdmissionControl:
                 else:
                     kept.append(jobs.popleft())
             jobs.extendleft(reversed(kept))
-            for job in late:
-                job.on_decision(job, self.refusal(SHED_REASON, job.left))
+            if late:
+                refusal = self.refusal(SHED_REASON, sum([job.left for job in late]))
+                for job in late:
+                    job.on_decision(job, refusal)
+                self.send_heartbeats()
 
     # --- the timer ----------------------------------------------------------------------------
 
