@@ -377,10 +377,11 @@ class Host(GroupViews):
         """Send the heartbeats that are due, without waiting for the next loop iteration.
 
         An overloaded node's iterations can be so long that its followers would elect another
-        leader. Do not call this from the engine's hooks or sinks.
+        leader. The call may run a whole cycle, which syncs the WAL and responds to clients, so the
+        engine's hooks and sinks must not make it.
         """
         is_silent = self._stopped or (self._syncing and self._is_disk_stalled)
-        if not is_silent and self.engine.ticker.tick_leaders():
+        if not is_silent and self.engine.ticker.tick_heartbeats():
             self._run_step(self._work_now)
 
     def _work_now(self) -> None:

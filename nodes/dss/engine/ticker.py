@@ -70,19 +70,19 @@ class Ticker:
         if self._engine.pending:
             self._engine.hooks.wake()
 
-    def tick_leaders(self) -> bool:
-        """Fire only the heartbeat timers of the groups that this node leads. Return True if any.
+    def tick_heartbeats(self) -> bool:
+        """Fire the heartbeat timers that are due. Return True if a group needs a cycle for that.
 
-        After a long stall, a timer is left to `tick`. The leader would otherwise step down for lack
-        of the responses that it has not read yet.
+        After a long stall, a group's timer is left to `tick`. Its leader would otherwise step down
+        for lack of the responses that it has not read yet.
         """
         engine, now_ms = self._engine, self._engine.hooks.now_ms()
-        stalled_ms = now_ms - engine.settings.election_min_ms
-        due = [
-            group
-            for group in engine.groups.values()
-            if group.raft.role == "leader" and stalled_ms < group.raft.next_deadline_ms <= now_ms
-        ]
+        settings = engine.settings
+        # `tick` sends the node heartbeat every one or two intervals, unless `tick` itself is late.
+        if settings.quiesce_after and now_ms - self._node_heartbeat_ms > 2 * settings.heartbeat_ms:
+            self._send_node_heartbeat(self._contact_ms, now_ms)
+        stalled_ms, groups = now_ms - settings.election_min_ms, engine.groups.values()
+        due = [group for group in groups if stalled_ms < group.raft.heartbeat_due_ms <= now_ms]
         for group in due:
             engine.push(group, fx.Tick())
         return bool(due)
@@ -113,6 +113,9 @@ class Ticker:
             group.raft.quiescent or not group.members for group in self._engine.groups.values()
         ):
             return
+        self._send_node_heartbeat(peers, now_ms)
+
+    def _send_node_heartbeat(self, peers: Iterable[str], now_ms: int) -> None:
         self._node_heartbeat_ms = now_ms
         for peer in peers:
             self._engine.hooks.send(peer, NODE_HEARTBEAT)

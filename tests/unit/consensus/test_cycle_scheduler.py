@@ -4,13 +4,15 @@ Slow iterations must not delay its heartbeats.
 """
 
 import asyncio
+import math
 import time
 from concurrent.futures import Future
 from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
-from raft_world import GROUP, Process, Sink, run_with_hosts, specs
+from msgspec.structs import replace
+from raft_world import GROUP, SETTINGS, Process, Sink, run_with_hosts, specs
 from waiting import run, until
 
 from dss.consensus.cycle_scheduler import LINGER_FROM_SUBMISSIONS, LINGER_ITERATIONS
@@ -129,7 +131,7 @@ def test_loop_iterations_are_slow__followers_hear_from_the_leader_within_three(
         while (iteration := iteration + 1) <= 30:
             for _ in range(commands):
                 clients.submit()
-            time.monotonic.__self__.advance(iteration_s)
+            advance(iteration_s)
             await asyncio.sleep(0)
         for iterations in sent_in.values():
             assert max(b - a for a, b in pairwise([*iterations[2:], iteration])) <= 3
@@ -138,25 +140,80 @@ def test_loop_iterations_are_slow__followers_hear_from_the_leader_within_three(
     run_with_hosts(scenario)
 
 
+def advance(seconds):
+    """Let time pass on the controlled clock, as if this loop iteration were busy."""
+    time.monotonic.__self__.advance(seconds)
+
+
+def record_sends(host, monkeypatch):
+    """Return a list that gets the time of each message to a peer."""
+    sent_ms, buffer = [], host.links.buffer
+
+    def record(peer, message):
+        sent_ms.append(host.now_ms())
+        buffer(peer, message)
+
+    monkeypatch.setattr(host.links, "buffer", record)
+    return sent_ms
+
+
+@pytest.mark.parametrize("is_quiescent", [False, True])
 @pytest.mark.parametrize("connections", [1, 100])
-def test_one_iteration_queues_requests_for_longer_than_an_election__heartbeats_continue(
-    connections, monkeypatch
+def test_node_queues_and_sheds_requests_for_longer_than_an_election__heartbeats_continue(
+    connections, is_quiescent, monkeypatch
+):
+    monkeypatch.setattr("raft_world.SETTINGS", replace(SETTINGS, quiesce_after=2 * is_quiescent))
+
+    async def scenario(world):
+        host, admission, refusals = world.leader.host, AdmissionControl(), []
+        await until(lambda: host.engine.groups[GROUP].raft.quiescent == is_quiescent)
+        admission.send_heartbeats = host.send_overdue_heartbeats
+        flows = [Flow(Mock(is_closing=lambda: False)) for _ in range(connections)]
+
+        def refuse(job, refusal):
+            refusals.append(refusal)
+            advance(0.0001)
+
+        began_ms, sent_ms = host.now_ms(), record_sends(host, monkeypatch)
+        for number in range(1_200):
+            admission.enqueue(Job(flows[number % connections], 1, 10, refuse))
+            advance(0.0001)
+        admission._shed(math.inf)
+        gaps_ms = [b - a for a, b in pairwise([began_ms, *sent_ms, host.now_ms()])]
+        assert len(refusals) == 1_200
+        assert max(gaps_ms) < 0.6 * SETTINGS.election_min_ms
+
+    run_with_hosts(scenario)
+
+
+@pytest.mark.parametrize("is_hung", [False, True])
+def test_loop_has_not_seen_the_end_of_a_sync__only_a_hung_disk_silences_the_leader(
+    is_hung, monkeypatch
 ):
     async def scenario(world):
-        host, admission, sent_ms = world.leader.host, AdmissionControl(), []
-        admission.send_heartbeats, buffer = host.send_overdue_heartbeats, host.links.buffer
+        host, synced = world.leader.host, asyncio.get_running_loop().create_future()
+        host.sync_policy.threaded = True
+        with monkeypatch.context() as patch:
+            patch.setattr(host.loop, "run_in_executor", lambda *_: synced)
+            await Clients(world.leader).append()
+        host.engine.wal.sync_started_ns = int(is_hung)
+        for _ in range(2):  # The first round outlasts the time for which any sync is tolerated.
+            sent_ms = record_sends(host, monkeypatch)
+            for _ in range(11):
+                advance(0.01)
+                host.send_overdue_heartbeats()
+        assert bool(sent_ms) != is_hung
+        host.engine.sync()
+        synced.set_result(None)
 
-        def record(peer, message):
-            sent_ms.append(host.now_ms())
-            buffer(peer, message)
+    run_with_hosts(scenario)
 
-        monkeypatch.setattr(host.links, "buffer", record)
-        flows = [Flow(Mock(is_closing=lambda: False)) for _ in range(connections)]
-        sent_ms.append(host.now_ms())
-        for number in range(2_000):
-            admission.enqueue(Job(flows[number % connections], 1, 10, lambda *_: None))
-            time.monotonic.__self__.advance(0.0001)
-        gaps_ms = [b - a for a, b in pairwise([*sent_ms, host.now_ms()])]
-        assert max(gaps_ms) < host.settings.election_min_ms / 2
+
+def test_leader_was_paused_with_its_followers__it_reads_their_responses_before_its_next_tick():
+    async def scenario(world):
+        host = world.leader.host
+        advance(2 * SETTINGS.election_max_ms / 1_000)
+        host.send_overdue_heartbeats()
+        assert host.is_leader(GROUP)
 
     run_with_hosts(scenario)

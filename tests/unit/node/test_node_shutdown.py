@@ -45,6 +45,14 @@ def run_with_node(folder, scenario):
     return run(within())
 
 
+def test_node_runs__its_admission_control_can_send_its_heartbeats(tmp_path):
+    async def scenario(node, host, http):
+        assert node._admission.send_heartbeats == host.send_overdue_heartbeats
+        node.stop()
+
+    assert run_with_node(tmp_path, scenario) == 0
+
+
 async def _acquire(http, wait_ms):
     async with http.post("/v1/sessions", json={"ttl_ms": 10_000}) as response:
         session = (await response.json())["session"]

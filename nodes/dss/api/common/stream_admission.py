@@ -26,6 +26,7 @@ Request = tuple[int, str, msgspec.Raw]
 JOB_REQUESTS_MAX: Final = 128
 """A message with more requests, or with several that exceed LIGHT_BYTES, becomes several jobs."""
 _UNSHEDDABLE_OPS: Final = URGENT_OPS | {CANCEL_OP}
+"""A message that must wait is split if it has one of these."""
 _op_of: Final = itemgetter(1)
 
 

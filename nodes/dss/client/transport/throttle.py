@@ -31,7 +31,7 @@ WINDOW_MAX: Final = 256.0
 GROWTH: Final = 0.125
 """An accepted request adds this to the window, and a refused one subtracts 1."""
 FAST_S: Final = 0.2
-"""During the slow start, a faster response adds 1 instead, which doubles the window."""
+"""During the slow start, a faster response adds 1, which doubles the window per round trip."""
 TICK_S: Final = 0.25
 SLOW_S: Final = 0.4
 """Until CALM_S after a refusal, a slower response does not widen the window."""
@@ -94,7 +94,7 @@ class Throttle:
             self.activate()
 
     def note_unthrottled(self, started_s: float, response: Response) -> None:
-        """Keep the calls waiting while the nodes complete those that preceded the window."""
+        """Count the success of a call from before the window as progress, for the waiting calls."""
         if started_s <= self._activated_s and response[0] < 400:
             self._accepted_s = clock_s()
 

@@ -91,6 +91,12 @@ class Raft(Follower):
         return NEVER_MS if passive else self._election_ms
 
     @property
+    def heartbeat_due_ms(self) -> int:
+        """The time of the leader's next heartbeat, or NEVER_MS if this node sends none."""
+        leading = self._leading
+        return NEVER_MS if leading is None or self.quiescent else leading.heartbeat_due_ms
+
+    @property
     def snapshot_in_transfer(self) -> int | None:
         """The index of the oldest snapshot being sent to a follower, or None.
 

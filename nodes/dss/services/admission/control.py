@@ -53,7 +53,7 @@ limits the jobs that finish immediately, so that the node keeps reading its sock
 SAMPLE_JOBS: Final = 16
 """The length of a loop iteration is measured once per this many jobs."""
 HEARTBEAT_JOBS: Final = 64
-"""Overdue heartbeats are sent once per this many queued jobs, which take about a millisecond."""
+"""Overdue heartbeats are sent once per this many queued or shed jobs: about a millisecond."""
 FREE_PASSES: Final = 128
 QUANTUM: Final = 8
 """The cost that each connection may start per round."""
@@ -85,7 +85,8 @@ class AdmissionControl:
             connection. The caller subtracts them. It is 0 unless the node keeps up.
         is_store_backlogged: `BackingStore.is_backlogged`, on a cache node.
         send_heartbeats: `Host.send_overdue_heartbeats`, on a lock or queue node. It is called while
-            jobs are queued or shed, because the clients decide how many one loop iteration has.
+            jobs are queued or shed, because one loop iteration can receive any number of requests.
+            The Raft engine's hooks and sinks must therefore not call `enqueue`.
     """
 
     def __init__(
@@ -106,7 +107,9 @@ class AdmissionControl:
         """A flow with waiting jobs is in one of these two. A blocked one waits for memory."""
         self._listed: set[Flow] = set()
         self._window, self._quota = WINDOW_INITIAL, QUOTA_INITIAL
-        self._executing = self._enqueued = 0
+        self._executing = 0
+        self._handled = 0
+        """The jobs that were queued or shed since the last call of `send_heartbeats`."""
         self._generation = 1
         """Only the jobs that were started in this generation count as executing."""
         self._iteration_cost = self._iteration_jobs = self._started = self._dropped = 0
@@ -163,8 +166,12 @@ class AdmissionControl:
         self._calm_intervals = 0
         self._schedule()
         self._watch()
-        self._enqueued += 1
-        if not self._enqueued % HEARTBEAT_JOBS:
+        self._count_handled()
+
+    def _count_handled(self) -> None:
+        self._handled += 1
+        if self._handled >= HEARTBEAT_JOBS:
+            self._handled = 0
             self.send_heartbeats()
 
     def finish(self, job: Job) -> None:
@@ -289,7 +296,7 @@ class AdmissionControl:
                 refusal = self.refusal(SHED_REASON, sum([job.left for job in late]))
                 for job in late:
                     job.on_decision(job, refusal)
-                self.send_heartbeats()
+                    self._count_handled()
 
     # --- the timer ----------------------------------------------------------------------------
 

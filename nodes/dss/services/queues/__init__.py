@@ -23,8 +23,8 @@ are batched in seven places, from the client to the disk:
 5. An ack that arrives together with a long poll is piggybacked: it waits up to 2 ms for another
    proposal (scheduler.py).
 6. On a queue node, the first proposal delays the next engine cycle (one pass of Raft log writing
-   and replication) by three event-loop iterations, so that related proposals are included in that
-   cycle (consensus/host.py).
+   and replication) by three event-loop iterations, but at most one heartbeat interval, so that
+   related proposals are included in that cycle (consensus/cycle_scheduler.py).
 7. The engine cycle makes one log entry of each partition's pending proposals, and syncs all
    partitions together (group commit).
 """
