@@ -190,6 +190,8 @@ def test_node_queues_and_sheds_requests_for_longer_than_an_election__heartbeats_
 def test_loop_has_not_seen_the_end_of_a_sync__only_a_hung_disk_silences_the_leader(
     is_hung, monkeypatch
 ):
+    monkeypatch.setattr("raft_world.SETTINGS", replace(SETTINGS, quiesce_after=1_000))
+
     async def scenario(world):
         host, synced = world.leader.host, asyncio.get_running_loop().create_future()
         host.sync_policy.threaded = True
