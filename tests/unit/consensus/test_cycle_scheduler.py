@@ -5,7 +5,6 @@ Slow iterations must not delay its heartbeats.
 
 import asyncio
 import math
-import time
 from concurrent.futures import Future
 from itertools import pairwise
 from unittest.mock import Mock
@@ -103,11 +102,23 @@ def test_sync_runs_in_a_thread__next_command_waits_for_it():
     with_one_writer(scenario)
 
 
+@pytest.fixture
+def advance(fake_clock, monkeypatch):
+    """Return a function that lets time pass, as if the loop iteration were busy."""
+
+    def advance(seconds):
+        # An idle executor thread would make the clock follow real time.
+        monkeypatch.setattr(fake_clock, "loop_is_alone", lambda: True)
+        fake_clock.advance(seconds, virtual=True)
+
+    return advance
+
+
 @pytest.mark.parametrize("is_threaded", [False, True])
 @pytest.mark.parametrize("commands", [0, 1, 2 * LINGER_FROM_SUBMISSIONS])
 @pytest.mark.parametrize("iteration_s", [0.021, 0.025, 0.03])
 def test_loop_iterations_are_slow__followers_hear_from_the_leader_within_three(
-    iteration_s, commands, is_threaded, monkeypatch
+    iteration_s, commands, is_threaded, advance, monkeypatch
 ):
     async def scenario(world):
         clients, host = Clients(world.leader), world.leader.host
@@ -140,11 +151,6 @@ def test_loop_iterations_are_slow__followers_hear_from_the_leader_within_three(
     run_with_hosts(scenario)
 
 
-def advance(seconds):
-    """Let time pass on the controlled clock, as if this loop iteration were busy."""
-    time.monotonic.__self__.advance(seconds)
-
-
 def record_sends(host, monkeypatch):
     """Return a list that gets the time of each message to a peer."""
     sent_ms, buffer = [], host.links.buffer
@@ -160,7 +166,7 @@ def record_sends(host, monkeypatch):
 @pytest.mark.parametrize("is_quiescent", [False, True])
 @pytest.mark.parametrize("connections", [1, 100])
 def test_node_queues_and_sheds_requests_for_longer_than_an_election__heartbeats_continue(
-    connections, is_quiescent, monkeypatch
+    connections, is_quiescent, advance, monkeypatch
 ):
     monkeypatch.setattr("raft_world.SETTINGS", replace(SETTINGS, quiesce_after=2 * is_quiescent))
 
@@ -174,6 +180,7 @@ def test_node_queues_and_sheds_requests_for_longer_than_an_election__heartbeats_
             refusals.append(refusal)
             advance(0.0001)
 
+        advance(0)
         began_ms, sent_ms = host.now_ms(), record_sends(host, monkeypatch)
         for number in range(1_200):
             admission.enqueue(Job(flows[number % connections], 1, 10, refuse))
@@ -188,7 +195,7 @@ def test_node_queues_and_sheds_requests_for_longer_than_an_election__heartbeats_
 
 @pytest.mark.parametrize("is_hung", [False, True])
 def test_loop_has_not_seen_the_end_of_a_sync__only_a_hung_disk_silences_the_leader(
-    is_hung, monkeypatch
+    is_hung, advance, monkeypatch
 ):
     monkeypatch.setattr("raft_world.SETTINGS", replace(SETTINGS, quiesce_after=1_000))
 
@@ -211,7 +218,7 @@ def test_loop_has_not_seen_the_end_of_a_sync__only_a_hung_disk_silences_the_lead
     run_with_hosts(scenario)
 
 
-def test_leader_was_paused_with_its_followers__it_reads_their_responses_before_its_next_tick():
+def test_leader_was_paused_with_its_followers__overdue_heartbeats_do_not_depose_it(advance):
     async def scenario(world):
         host = world.leader.host
         advance(2 * SETTINGS.election_max_ms / 1_000)
