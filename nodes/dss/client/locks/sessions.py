@@ -187,6 +187,7 @@ class Session:
                         channel.throttle.suspect_overload()
                     raise
                 until_s += clock_s() - queued_s
+                channel.throttle.note_withheld(channel.stream.withheld)
             args["seq"], args["session"], args["ack"] = seq, self.id, window.floor
         elif first is not None and ask_again is not None:
             window.add_wait(args["seq"], ask_again)

@@ -121,7 +121,8 @@ class Stream:
         """The queued requests up to this id have been checked for urgent ones."""
         self._cancelled = 0
         """How many queued requests were cancelled since the queue was last empty."""
-        self._withheld = 0
+        self.withheld = 0
+        """The number of calls inside `withholding`."""
         self.count_throttled: Callable[[], int] = int
         """Returns the number of calls that wait for the congestion window."""
         self._flush_scheduled = False
@@ -265,11 +266,11 @@ class Stream:
     @contextmanager
     def withholding(self) -> Iterator[None]:
         """Count a call that must wait for earlier requests in the backlog that the node learns."""
-        self._withheld += 1
+        self.withheld += 1
         try:
             yield
         finally:
-            self._withheld -= 1
+            self.withheld -= 1
 
     def move_when_idle(self, endpoints: Sequence[str]) -> None:
         """Switch to the first working node of `endpoints`, once no request is in flight."""
@@ -365,7 +366,7 @@ class Stream:
         link, task = self.link, self._replacing
         if link is not None:
             self._cancelled = self._cancelled if self._waiting else 0
-            withheld = self._withheld + self.count_throttled()
+            withheld = self.withheld + self.count_throttled()
             link.report_backlog(len(self._waiting) + self._cancelled + withheld)
         if link is not None and link.watchdog.is_suspect:
             if task is None or task.done():

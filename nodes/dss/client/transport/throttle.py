@@ -41,6 +41,10 @@ CALM_S: Final = 2.0
 """The window ends when no call has waited or been refused for this long."""
 GROWING_S: Final = 1.0
 """The backlog counts as growing for this long after each new peak."""
+OVERLOAD_S: Final = 2.0
+WITHHELD_STEP: Final = 16
+"""Withheld calls show overload once their number has kept growing in such steps for OVERLOAD_S."""
+_NO_GROWTH: Final = (0.0, -math.inf)
 DRAIN_S: Final = 0.75
 """An overdue call fails unless the backlog shrinks in each such period, which exceeds BACKOFF."""
 BACKOFF: Final = Backoff(0.15, 0.5, jitter=True)
@@ -73,6 +77,8 @@ class Throttle:
         self._drained = 0
         """The number of woken calls, minus the number of new calls that had to wait."""
         self._responded_s = self._activated_s = -math.inf
+        self._withheld_peak, self._growth_s = 0, _NO_GROWTH
+        """When `note_withheld` saw the first and the latest peak of the current series."""
         self._timer: asyncio.TimerHandle | None = None
 
     def backlog(self) -> int:
@@ -92,6 +98,24 @@ class Throttle:
         """Start limiting the requests, although no node has refused one."""
         if not self.is_active:
             self.activate()
+
+    def note_withheld(self, count: int) -> None:
+        """Limit the requests if ever more calls wait for earlier ones, until none waits.
+
+        A node cannot refuse the calls that wait in this client. Call this whenever one stops
+        waiting, so that an outage does not count as overload.
+        """
+        now_s = clock_s()
+        if not count:
+            self._withheld_peak, self._growth_s = 0, _NO_GROWTH
+            return
+        first_s, latest_s = self._growth_s
+        if latest_s - first_s >= OVERLOAD_S:
+            self.suspect_overload()
+            self._window = min(self._window, WINDOW_INITIAL)
+        elif count >= self._withheld_peak + WITHHELD_STEP:
+            self._withheld_peak = count
+            self._growth_s = first_s if now_s - latest_s <= GROWING_S else now_s, now_s
 
     def note_unthrottled(self, started_s: float, response: Response) -> None:
         """Count the success of a call from before the window as progress, for the waiting calls."""
