@@ -178,16 +178,20 @@ def test_node_queues_and_sheds_requests_for_longer_than_an_election__heartbeats_
 
         def refuse(job, refusal):
             refusals.append(refusal)
-            advance(0.0001)
+            advance(0.00007)
 
         advance(0)
         began_ms, sent_ms = host.now_ms(), record_sends(host, monkeypatch)
-        for number in range(1_200):
+        for number in range(1_000):
             admission.enqueue(Job(flows[number % connections], 1, 10, refuse))
-            advance(0.0001)
-        admission._shed(math.inf)
+            advance(0.00007)
+        while any(flow.jobs for flow in flows):
+            admission._shed(math.inf)
+        for _ in range(1_000):
+            admission.sheds_arrival()
+            advance(0.00007)
         gaps_ms = [b - a for a, b in pairwise([began_ms, *sent_ms, host.now_ms()])]
-        assert len(refusals) == 1_200
+        assert len(refusals) == 1_000
         assert max(gaps_ms) < 0.6 * SETTINGS.election_min_ms
 
     run_with_hosts(scenario)

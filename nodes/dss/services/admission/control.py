@@ -54,6 +54,10 @@ SAMPLE_JOBS: Final = 16
 """The length of a loop iteration is measured once per this many jobs."""
 HEARTBEAT_JOBS: Final = 64
 """Overdue heartbeats are sent once per this many queued or shed jobs: about a millisecond."""
+SHED_FLOWS_MIN: Final = 32
+"""One tick sheds from this many connections, or as many as the quota. Each then gets a response in
+the next loop iteration, which would otherwise hold up keepalives and heartbeats.
+"""
 FREE_PASSES: Final = 128
 QUANTUM: Final = 8
 """The cost that each connection may start per round."""
@@ -109,7 +113,7 @@ class AdmissionControl:
         self._window, self._quota = WINDOW_INITIAL, QUOTA_INITIAL
         self._executing = 0
         self._handled = 0
-        """The jobs that were queued or shed since the last call of `send_heartbeats`."""
+        """The jobs that were queued, shed or screened since the last call of `send_heartbeats`."""
         self._generation = 1
         """Only the jobs that were started in this generation count as executing."""
         self._iteration_cost = self._iteration_jobs = self._started = self._dropped = 0
@@ -208,6 +212,7 @@ class AdmissionControl:
         self._refused[SHED_REASON].inc()
         self._dropped += 1
         self._screened += 1
+        self._count_handled()
         return True
 
     # --- scheduling ---------------------------------------------------------------------------
@@ -280,7 +285,10 @@ class AdmissionControl:
 
     def _shed(self, before_s: float) -> None:
         """Refuse the jobs that have waited since `before_s`, unless they wait for their client."""
+        flows_left = max(SHED_FLOWS_MIN, self._quota)
         for flow in list(self._ready):
+            if not flows_left:
+                return
             jobs, kept, late = flow.jobs, [], []
             if not jobs or jobs[0].queued_s >= before_s or jobs[0].response_bytes:
                 continue
@@ -293,6 +301,7 @@ class AdmissionControl:
                     kept.append(jobs.popleft())
             jobs.extendleft(reversed(kept))
             if late:
+                flows_left -= 1
                 refusal = self.refusal(SHED_REASON, sum([job.left for job in late]))
                 for job in late:
                     job.on_decision(job, refusal)

@@ -81,3 +81,17 @@ async def test_half_closed_connection__only_a_sheddable_request_is_dropped(
     admission.overload.is_shedding = is_shedding
     request = f"POST /v1/locks/a/{op} HTTP/1.1\r\n\r\n".encode()
     assert tracker.refuses(Mock(recv=lambda *_: request)) == is_dropped
+
+
+@instant
+async def test_many_connections_are_shed__one_iteration_responds_to_only_a_part():
+    admission = AdmissionControl()
+    admission.try_start = admission._has_capacity = lambda *_: False
+    flows, connections = zip(*(new_flow(admission) for _ in range(500)), strict=True)
+    for flow in flows:
+        flow.submit([(number, "set", msgspec.Raw(b"\x80")) for number in range(1, 11)], b"")
+    refused = [0]
+    while refused[-1] < len(flows):
+        admission._shed(math.inf)
+        refused.append(sum(connection.respond.called for connection in connections))
+        assert 0 < refused[-1] - refused[-2] <= 200
