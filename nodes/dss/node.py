@@ -99,6 +99,7 @@ if TYPE_CHECKING:
     from dss.services.cache.service import CacheService
     from dss.services.cache.store_monitor import StoreMonitor
     from dss.services.locks.service import LockService
+    from dss.services.queues.service import QueueService
 
 log = logging.getLogger("dss.node")
 
@@ -197,6 +198,7 @@ class Node:
         self._routes: list[Route] = []
         self._members: RaftMembers | None = None
         self._locks: LockService | None = None
+        self._queues: QueueService | None = None
         self._cache: CacheService | None = None
         self._store: StoreMonitor | None = None
         self._host: Host | None = None
@@ -387,6 +389,8 @@ class Node:
         if self._cache is not None:
             await self._cache.hand_over()
         await web_app.stop_accepting(runner)
+        if self._queues is not None:
+            self._queues.polls.stop()
         if self._locks is not None:
             await self._locks.end_waits()
         await (self._shared.drain() if self._shared else web_app.drain(runner))
@@ -622,7 +626,7 @@ class Node:
             host.on_fatal_error(error)
 
         view.on_reverted = on_reverted
-        queues = QueueService(
+        queues = self._queues = QueueService(
             host, links, view, self.config, self.resources, self._seeding, self._admission
         )
         if self._shared is None:

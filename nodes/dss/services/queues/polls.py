@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from dss.base.errors import Overloaded
+from dss.base.errors import Overloaded, Unavailable
 from dss.base.limits import LONG_POLLS_MAX
 from dss.transport.ports import Peer, Transport
 
@@ -54,6 +54,10 @@ class Hint(msgspec.Struct, frozen=True, array_like=True):
 
 _decode_interest = msgspec.msgpack.Decoder(Interest).decode
 _decode_hint = msgspec.msgpack.Decoder(Hint).decode
+
+
+class _Stopping(Unavailable):
+    code = "stopping"
 
 
 class Poll:
@@ -100,6 +104,7 @@ class Polls:
         self.others = others
         self._polls: dict[str, dict[Poll, None]] = {}
         self._count = 0
+        self._is_stopped = False
         self._announced_s: dict[str, float] = {}
         """For each queue, the event-loop time at which this node last told its peers that it has
         long polls waiting.
@@ -137,6 +142,8 @@ class Polls:
         self._transport.on_link(self._on_link)
 
     def stop(self) -> None:
+        """End all long polls, including later ones. One that is leasing messages returns them."""
+        self._is_stopped = True
         if self._timer is not None:
             self._timer.cancel()
         for polls in self._polls.values():
@@ -144,6 +151,14 @@ class Polls:
                 poll.wake()
 
     # --- polls of this node -------------------------------------------------------------
+
+    def check_running(self) -> None:
+        """Raise `Unavailable` after `stop`, because the client may never get what a poll leases."""
+        if self._is_stopped:
+            raise _Stopping(
+                "this node is shutting down; nothing was received. Retry on another node.",
+                retry_after_ms=100,
+            )
 
     def begin(self, queue: str, disconnected: Callable[[], bool]) -> Poll:
         """Register a long poll, and ask the other nodes to report new messages in `queue`.

@@ -165,7 +165,7 @@ class QueueService:
         self._view.on_change(self._forget_counts)
 
     async def stop(self) -> None:
-        """Stop the background tasks, and wake all long polls."""
+        """Stop the background tasks, and end all long polls."""
         self.capacity.stop()
         self._maintenance.stop()
         self._reconciler.stop()

@@ -200,6 +200,7 @@ class Receiver:
         poll.known = known
         try:
             while not disconnected():
+                self._polls.check_running()
                 poll.arm()
                 hinted, poll.hinted = poll.hinted, None
                 leased = (
