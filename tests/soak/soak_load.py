@@ -101,5 +101,7 @@ PROGRAMS = {
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.WARNING)
+    with sync.connect() as creator:  # A producer may start before the first worker.
+        creator.queue(QUEUE).create()
     gc.freeze()  # collections then skip the imported modules
     PROGRAMS[sys.argv[1]]()
