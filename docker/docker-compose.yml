@@ -31,7 +31,8 @@ x-node: &node
     # timeout, Docker would start new checks on a starved machine before the old ones have exited.
     timeout: 30s
     retries: 6
-    start_period: 30s
+    # Restoring or loading a large backlog can take minutes. The first success ends this period.
+    start_period: 600s
 
 x-node-environment: &node-environment
   DATA_DIR: /data
@@ -171,7 +172,7 @@ services:
       interval: 5s
       timeout: 30s
       retries: 6
-      start_period: 10s
+      start_period: 600s
 
   prometheus:
     <<: *hardened
@@ -210,7 +211,7 @@ services:
       interval: 5s
       timeout: 30s
       retries: 6
-      start_period: 20s
+      start_period: 600s
 
   grafana:
     <<: *hardened
@@ -244,7 +245,7 @@ services:
       interval: 5s
       timeout: 30s
       retries: 12
-      start_period: 30s
+      start_period: 300s
 
 networks:
   # Published ports use `front`. Peer traffic, Redis and scraping use `internal`.

@@ -39,7 +39,7 @@ USER 10001:10001
 VOLUME /data
 EXPOSE 8000 8001 9000
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=5s --timeout=30s --start-period=30s --retries=6 \
+HEALTHCHECK --interval=5s --timeout=30s --start-period=600s --retries=6 \
     CMD ["python", "-I", "-S", "/opt/dss/healthcheck.py"]
 ENTRYPOINT ["dss"]
 CMD ["node"]

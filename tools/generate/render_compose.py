@@ -78,7 +78,8 @@ x-node: &node
     # timeout, Docker would start new checks on a starved machine before the old ones have exited.
     timeout: 30s
     retries: 6
-    start_period: 30s
+    # Restoring or loading a large backlog can take minutes. The first success ends this period.
+    start_period: 600s
 
 x-node-environment: &node-environment
   DATA_DIR: /data
@@ -133,7 +134,7 @@ _SUPPORT: Final = """\
       interval: 5s
       timeout: 30s
       retries: 6
-      start_period: 10s
+      start_period: 600s
 
   prometheus:
     <<: *hardened
@@ -170,7 +171,7 @@ _SUPPORT: Final = """\
       interval: 5s
       timeout: 30s
       retries: 6
-      start_period: 20s
+      start_period: 600s
 
   grafana:
     <<: *hardened
@@ -204,7 +205,7 @@ _SUPPORT: Final = """\
       interval: 5s
       timeout: 30s
       retries: 12
-      start_period: 30s
+      start_period: 300s
 """
 
 _NETWORKS: Final = """

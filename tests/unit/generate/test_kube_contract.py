@@ -155,6 +155,13 @@ def test_probes__match_the_compose_healthchecks(service: str) -> None:
         assert test.endswith(f"http://127.0.0.1:{port}{path}")
 
 
+@pytest.mark.parametrize("service", NAMES)
+def test_slow_start__compose_waits_as_long_as_kubernetes(service: str) -> None:
+    probe = container(service)["startupProbe"]
+    allowed_s = probe["periodSeconds"] * probe["failureThreshold"]
+    assert SERVICES[service]["healthcheck"]["start_period"] == f"{allowed_s}s"
+
+
 def test_redis__the_same_settings() -> None:
     def options(script: str) -> list[str]:
         return re.findall(r"--\S+ '?[^\s']*'?", script.partition("exec redis-server")[2])
