@@ -10,6 +10,7 @@ import pytest
 from node_processes import NodeProcesses
 
 from dss.client import connect
+from tools.cluster.http import metric
 
 pytestmark = pytest.mark.slow
 
@@ -43,10 +44,8 @@ def http_session(urls):
 def test_messages_become_due_throughout_a_shutdown__the_waiting_polls_get_them_all(
     tmp_path, open_client, poll
 ):
-    async def waiting_polls(url):
-        async with aiohttp.ClientSession() as session, session.get(f"{url}/metrics") as reply:
-            lines = (await reply.text()).splitlines()
-        return sum(float(x.split()[1]) for x in lines if x.startswith("dss_queue_waiting_receives"))
+    def all_polls_wait():
+        return metric(nodes.url("queue-1"), "dss_queue_waiting_receives") >= MESSAGES
 
     async def scenario():
         urls = nodes.urls("queue")
@@ -55,9 +54,7 @@ def test_messages_become_due_throughout_a_shutdown__the_waiting_polls_get_them_a
             # Every node leads a partition, so the SDK stays at the first node.
             await jobs.create(partitions=6, visibility=600)
             polls = asyncio.gather(*(poll(consumer, urls) for _ in range(MESSAGES)))
-            async with asyncio.timeout(20):
-                while await waiting_polls(urls[0]) < MESSAGES:  # noqa: ASYNC110
-                    await asyncio.sleep(0.1)
+            await asyncio.to_thread(nodes.until, all_polls_wait, "all polls wait", 20)
             await asyncio.gather(
                 *(jobs.send(n, delay=0.5 + DUE_WITHIN_S * n / MESSAGES) for n in range(MESSAGES))
             )
