@@ -147,7 +147,7 @@ def test_install__every_manifest_accepted(crd: None) -> None:
     result = kubectl("kustomize", str(ROOT / "manifests"))
     assert result.returncode == 0, result.stderr
     kinds = [each["kind"] for each in yaml.safe_load_all(result.stdout)]
-    assert kinds.count("CustomResourceDefinition") == 2
+    assert kinds.count("CustomResourceDefinition") == len(list(ROOT.glob("manifests/*crd.yaml")))
     assert sorted(set(kinds)) == [
         "ClusterRole", "ClusterRoleBinding", "CustomResourceDefinition", "Deployment",
         "Namespace", "Role", "RoleBinding", "Service", "ServiceAccount",

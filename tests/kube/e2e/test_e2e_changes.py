@@ -168,17 +168,28 @@ def test_released_cluster_with_the_default_image__keeps_it_when_replaced_or_recr
 
 @full
 def test_released_cluster__upgrade_rollback_and_level_raise_keep_its_data(kubectl, operator):
-    old = require_env("E2E_RELEASED_NODE_IMAGE", "a released cluster is upgraded")
+    def assert_refused(image, reason):
+        before = node_uids(cluster)
+        cluster.patch({"image": image})
+        wait_until("refused", lambda: reason in cluster.condition("Progressing", "message"))
+        assert node_uids(cluster) == before
+
+    purpose = "a released cluster is upgraded, one release at a time"
+    old = require_env("E2E_RELEASED_NODE_IMAGE", purpose)
+    previous = require_env("E2E_PREVIOUS_NODE_IMAGE", purpose)
     with cluster_with_data(kubectl, "old", "limits.memory=16Gi", image=old) as cluster:
-        for image, level_max in ((NODE_IMAGE, 2), (old, 2), (NODE_IMAGE, 0)):
+        assert_refused(NODE_IMAGE, "do not skip a minor release")
+        with clients(cluster, f"upgrade to {previous}") as failures:
+            cluster.patch({"image": previous})
+        # Below feature level 3, a cache node cannot hand over its keys before it stops.
+        assert [each for each in failures if not each.startswith("cache")] == []
+        level = cluster.status()["featureLevel"]
+        for image, level_max in ((NODE_IMAGE, level), (previous, level), (NODE_IMAGE, 0)):
             with clients(cluster, f"upgrade to {image}, featureLevelMax {level_max}") as failures:
                 cluster.patch({"image": image, "featureLevelMax": level_max})
-            # Below feature level 3, a cache node cannot hand over its keys before it stops.
-            assert [each for each in failures if not each.startswith("cache")] == []
-            assert {member["image"] for member in members(cluster)} == {image}
+            assert ({member["image"] for member in members(cluster)}, failures) == ({image}, [])
             assert cluster.status()["featureLevel"] == (level_max or FEATURE_LEVEL)
-        cluster.patch({"image": old})
-        wait_until("refused", lambda: "be lowered" in cluster.condition("Progressing", "message"))
+        assert_refused(previous, "be lowered")
 
 
 def test_all_roles_scaled_up_and_down__members_follow_and_nothing_restarts_or_is_lost(live_cluster):

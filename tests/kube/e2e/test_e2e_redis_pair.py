@@ -165,15 +165,17 @@ def machine_lost(kubectl, faults, machine):
 def test_migration_drains_and_a_lost_machine__lose_no_session_result_or_chord(
     released, kubectl, operator, faults
 ):
+    previous = require_env("E2E_PREVIOUS_NODE_IMAGE", "an upgrade cannot skip a release")
     cluster, before, drains = released, uids(released), []
     with shop(cluster) as pause_s:
         operator.install()
         wait_until("the new operator has reconciled", lambda: cluster.status().get("redis"), 180)
         cluster.wait_settled()
         assert (uids(cluster), cluster.status()["redis"]) == (before, {"replicas": 1})
-        cluster.patch({"image": NODE_IMAGE})
-        cluster.wait_settled()
-        pause_s("upgrade")
+        for image in (previous, NODE_IMAGE):
+            cluster.patch({"image": image})
+            cluster.wait_settled()
+            pause_s(f"upgrade to {image}")
         cluster.patch({"redis": {"replicas": 2}})
         wait_replicated(cluster)
         pause_s("migration to the pair")
