@@ -14,8 +14,18 @@ from dss.client.sync import connect
 pytestmark = pytest.mark.ui
 
 
+class ListedCluster(GrowingCluster):
+    """A cluster whose queue nodes list the later ones from the start.
+
+    They would otherwise dial a new node at the address that it announces, which bypasses the proxy.
+    """
+
+    def env_of(self, name):
+        return super().env_of(name) if name == "lock-1" else FaultCluster.env_of(self, name)
+
+
 def test_new_queue_node__its_moves_are_shown_until_they_finish(new_console, tmp_path, request):
-    cluster = GrowingCluster(tmp_path, {})
+    cluster = ListedCluster(tmp_path, {})
     request.addfinalizer(cluster.stop)
     cluster.start()
     cluster.grow(4)
