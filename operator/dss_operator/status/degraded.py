@@ -141,7 +141,8 @@ def _data_mismatch(inputs: StatusInputs) -> list[tuple[str, str]]:
         "partitions": spec.queue.partitions,
         "replicationFactor": spec.queue.replication_factor,
     }
-    is_restored = spec.restore_from.path or previous_condition(inputs.resource, "Restored")
+    restore = previous_condition(inputs.resource, "Restored")
+    is_restored = restore["status"] != "False" if restore else bool(spec.restore_from.path)
     differences = [
         f"spec.queue.{key} is {desired[key]}, but the data on the volumes has {value}"
         for key, value in queue_layout(inputs).items()

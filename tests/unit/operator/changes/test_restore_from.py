@@ -16,6 +16,8 @@ CLAIM = {"claimName": "backups", "path": "ns/b/made"}
 BUCKET = {"s3": {"bucket": "bucket", "secretName": "keys"}, "path": "ns/b/made"}
 TOKEN = "AWS_SESSION_TOKEN"
 UNWATCHED = {"prometheus": {"enabled": False}, "grafana": {"enabled": False}}
+CREATED_US = 1_767_225_600 * 10**6
+"""The creation time of every object in the fake API."""
 
 
 def _pod(lab: Lab, role: str) -> Object:
@@ -57,6 +59,7 @@ def test_cluster_has_served__nothing_restarts_and_nothing_needs_the_backup(place
 def test_field_is_removed__nothing_restarts_and_old_pods_keep_their_config(place: Object) -> None:
     async def scenario() -> None:
         lab = Lab(restoreFrom=place, monitoring=UNWATCHED, queue={"partitions": 8})
+        lab.nodes.origin = ("made", CREATED_US + 1)
         await lab.settle()
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].pop("restoreFrom"))
         await lab.settle()
@@ -85,10 +88,6 @@ def test_recreated_on_its_volumes_without_the_backup_pvc__gets_ready() -> None:
     run(scenario())
 
 
-CREATED_US = 1_767_225_600 * 10**6
-"""The creation time of every object in the fake API."""
-
-
 @pytest.mark.parametrize(
     ("origin", "condition", "expected"),
     [
@@ -101,7 +100,7 @@ def test_outcome_of_the_restore__is_a_condition_and_an_event(
     origin: tuple[str, int] | None, condition: tuple[str, str], expected: str
 ) -> None:
     async def scenario() -> None:
-        lab = Lab(restoreFrom=CLAIM)
+        lab = Lab(restoreFrom=CLAIM, queue={"partitions": 8})
         await lab.reconcile()
         assert lab.condition("Restored") == ("Unknown", "Restoring")
         lab.nodes.origin = origin
@@ -113,6 +112,9 @@ def test_outcome_of_the_restore__is_a_condition_and_an_event(
         assert expected in lab.message("Restored")
         (event,) = (each for each in lab.api.events if each["reason"] == condition[1])
         assert event["type"] == ("Normal" if condition[0] == "True" else "Warning")
+        # The nodes report another partition count than the spec's, which only a restore explains.
+        degraded = "AsDeclared" if condition[0] == "True" else "DataMismatch"
+        assert lab.condition("Degraded")[1] == degraded
 
     run(scenario())
 
