@@ -55,6 +55,8 @@ def test_dag__runs_each_task_once_while_nodes_are_killed(lab):
         "AIRFLOW__API__BASE_URL": f"http://127.0.0.1:{port}",
         "AIRFLOW__CORE__EXECUTION_API_SERVER_URL": f"http://127.0.0.1:{port}/execution/",
         "AIRFLOW__API_AUTH__JWT_SECRET": secrets.token_hex(32),
+        # On a busy machine, the API server's first response takes longer than the default of 5 s.
+        "AIRFLOW__WORKERS__EXECUTION_API_TIMEOUT": "120",
     }
     lab.run("airflow", "db", "migrate")
     lab.run("airflow", "dags", "reserialize")
