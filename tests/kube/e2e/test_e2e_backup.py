@@ -99,6 +99,7 @@ def test_mistyped_pvc_corrected__backed_up_and_restored_under_another_name(
     log(f"backed up to a claim: {made['bytes']} bytes, {time.monotonic() - began:.1f} s")
     restore(copy, ledger, PVC | {"path": made["path"]})
     copy.wait_settled()
+    wait_until("the backup's server is gone", lambda: "copy-restore-1" not in copy.pods())
     before = {pod["metadata"]["uid"] for pod in copy.pods().values()}
     copy.patch({"restoreFrom": None})
     copy.wait_settled()
