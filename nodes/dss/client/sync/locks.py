@@ -125,8 +125,11 @@ class Held:
             except Exception:
                 _log.exception("lock %r is lost, and guard(on_lost=%r) failed", self.name, on_lost)
 
+        loss: LockLost | None = None
+
         async def watch(start_callback: Callable[[], None]) -> None:
-            await self._inner.until_lost()
+            nonlocal loss
+            loss = await self._inner.until_lost()
             start_callback()
 
         async def start(start_callback: Callable[[], None]) -> asyncio.Task[None]:
@@ -144,6 +147,9 @@ class Held:
         finally:
             self._loop.run(stop(task))
         self.check()
+        # A late keepalive can renew the session, but the callback has already stopped the work.
+        if loss is not None and on_lost is not None:
+            raise loss
 
     def upgrade(self, *, wait: Duration = 5.0) -> int:
         """Make a shared lock exclusive once the other readers have left. Return the new token."""

@@ -8,7 +8,7 @@ import threading
 import msgspec
 import pytest
 from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
-from waiting import until
+from waiting import until, wait_until
 
 from dss.base.errors import Conflict, Indeterminate
 from dss.client import Client, DeadlockError, Held, Leader, LockLost, clock_s, connect, sync
@@ -347,9 +347,15 @@ def test_blocking_client__has_the_same_api() -> None:
     assert fake.machine.held == 0
 
 
-def test_blocking_guard__calls_back_and_raises_when_the_lock_is_lost() -> None:
+@pytest.mark.parametrize("is_renewed_late", [False, True])
+def test_blocking_guard__calls_back_and_raises_when_the_lock_is_lost(
+    is_renewed_late: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The callback stops the work, so a late keepalive must not make the block look complete."""
     fake = FakeCluster()
     stopped = threading.Event()
+    if is_renewed_late:
+        monkeypatch.setattr(type(fake.machine), "due", lambda *_: [])  # The session never expires.
 
     def scenario(client: sync.Client) -> None:
         def work() -> None:
@@ -357,6 +363,8 @@ def test_blocking_guard__calls_back_and_raises_when_the_lock_is_lost() -> None:
                 fake.refusals = [(503, {"code": "no_quorum", "message": "x"})] * 1_000
                 assert stopped.wait(5)
                 fake.refusals = []
+                if is_renewed_late:
+                    wait_until("a keepalive renews the session", lambda: held.is_safe)
 
         with pytest.raises(LockLost):
             work()
