@@ -6,6 +6,7 @@ Slow iterations must not delay its heartbeats.
 import asyncio
 import math
 from concurrent.futures import Future
+from functools import partial
 from itertools import pairwise
 from unittest.mock import Mock
 
@@ -15,6 +16,7 @@ from raft_world import GROUP, SETTINGS, Process, Sink, run_with_hosts, specs
 from waiting import run, until
 
 from dss.consensus.cycle_scheduler import LINGER_FROM_SUBMISSIONS, LINGER_ITERATIONS
+from dss.consensus.sync_policy import SyncPolicy
 from dss.core.raft.messages import AppendRequest, Configuration, Heartbeat, Member
 from dss.services.admission.control import AdmissionControl
 from dss.services.admission.flows import Flow, Job
@@ -104,14 +106,14 @@ def test_sync_runs_in_a_thread__next_command_waits_for_it():
 
 @pytest.fixture
 def advance(fake_clock, monkeypatch):
-    """Return a function that lets time pass, as if the loop iteration were busy."""
+    """Return a function that lets time pass, as if the loop iteration were busy.
 
-    def advance(seconds):
-        # An idle executor thread would make the clock follow real time.
-        monkeypatch.setattr(fake_clock, "loop_is_alone", lambda: True)
-        fake_clock.advance(seconds, virtual=True)
-
-    return advance
+    The machine's speed has no effect. An executor thread does not make the clock follow real time,
+    and a slow sync does not move the following ones to a thread.
+    """
+    monkeypatch.setattr(fake_clock, "loop_is_alone", lambda: True)
+    monkeypatch.setattr(SyncPolicy, "record", lambda *_: None)
+    return partial(fake_clock.advance, virtual=True)
 
 
 @pytest.mark.parametrize("is_threaded", [False, True])
@@ -180,7 +182,6 @@ def test_node_queues_and_sheds_requests_for_longer_than_an_election__heartbeats_
             refusals.append(refusal)
             advance(0.00007)
 
-        advance(0)
         began_ms, sent_ms = host.now_ms(), record_sends(host, monkeypatch)
         for number in range(1_000):
             admission.enqueue(Job(flows[number % connections], 1, 10, refuse))

@@ -145,8 +145,10 @@ def test_listing_keys__its_script_names_a_key(tmp_path: Path) -> None:
             client.config_set("slowlog-log-slower-than", 0)
             await memory.keys("", "", 10)
             commands = [entry["command"].split() for entry in client.slowlog_get(100)]
-            (script,) = (words for words in commands if words[0] == b"EVALSHA")
-            assert script[2:4] == [b"1", b"dss:{test}:slot:0"]
+            # The periodic sweep of expired keys may have run its script too.
+            scripts = [words for words in commands if words[0] == b"EVALSHA"]
+            keys = {tuple(words[2:4]) for words in scripts if b"dss:{test}:line:*" in words}
+            assert keys == {(b"1", b"dss:{test}:slot:0")}
 
         run_with_acquired_slot(port, scenario)
 
