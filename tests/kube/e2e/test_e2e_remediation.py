@@ -60,15 +60,17 @@ def clusters(
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
     made = {name: Cluster(kubectl, name, NAMESPACE) for name in INITIAL_MODES if name in used}
-    start_split_votes(list(made.values()))
-    yield made
-    for cluster in made.values():
-        cluster.close()
-    for node in kubectl.items("nodes"):
-        if node["spec"].get("unschedulable"):
-            kubectl("uncordon", node["metadata"]["name"])
-    operator.set_env(ALLOW_TEST_MODE="")
-    kubectl.delete_namespace(NAMESPACE, wait_s=0)
+    try:
+        start_split_votes(list(made.values()))
+        yield made
+    finally:  # Clusters that a failed setup left behind would starve the later tests.
+        for cluster in made.values():
+            cluster.close()
+        for node in kubectl.items("nodes"):
+            if node["spec"].get("unschedulable"):
+                kubectl("uncordon", node["metadata"]["name"])
+        operator.set_env(ALLOW_TEST_MODE="")
+        kubectl.delete_namespace(NAMESPACE, wait_s=0)
 
 
 @pytest.fixture
