@@ -50,6 +50,10 @@ def simulate(seed: int, events: Events) -> list[float]:
     plan = production_plan(seed, state, events, quiesce_after=QUIESCE_AFTER)
     plan.workloads = ("queues",) * partitions
     plan.clients, plan.queues.maintain_every_ms = min(1, plan.clients), 1_000
+    if {Kind.THROTTLE, Kind.OVERLOAD} <= {event.kind for event in events}:
+        # Each chunk of a snapshot takes a round trip. With tiny chunks, a snapshot that contains
+        # the burst would need half a minute on the throttled link. Real chunks have 512 KiB.
+        plan.chunk_bytes = max(plan.chunk_bytes, LARGE_BYTES // 3)
     with plan.queues.constants():
         return QueueCluster(seed, setup=Setup(plan, replicas, nodes)).play(state, events)
 

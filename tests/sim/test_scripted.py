@@ -33,6 +33,13 @@ def test_a_leader_that_leaves_its_partition_does_not_hand_over_to_a_full_disk():
     assert not outcome.failure, outcome.failure
 
 
+def test_a_snapshot_with_a_burst_crosses_the_only_link_of_a_majority_although_it_is_throttled():
+    throttled = "throttle queue-1 queue-2; throttle queue-1 queue-3"
+    events = parse(f"{throttled}; overload queue-2; cold-start queue-1,queue-3")
+    outcome = replay("queues", 1708, events)
+    assert not outcome.failure, outcome.failure
+
+
 def commits_wait_for_every_voter(monkeypatch):
     commit = Leadership._advance_commit
 
