@@ -1,7 +1,8 @@
 """The operator detects real split votes, and ends them when it is allowed and safe to do so.
 
 The lock nodes start in a test mode without pre-vote and with equal election timeouts, so all
-members campaign at the same moment, indefinitely. There are four clusters:
+members campaign at the same moment, indefinitely. There are four clusters, and only one runs
+at a time, because together they would starve a machine with two cores:
 
 * `split` recovers after `POST /v1/raft/backoff`.
 * `stubborn` accepts that request but ignores it, so a pod has to be evicted.
@@ -51,46 +52,40 @@ def spec(mode: str) -> Object:
 
 
 @pytest.fixture(scope="module")
-def clusters(
-    request: pytest.FixtureRequest, kubectl: Kubectl, operator: Operator
-) -> Iterator[dict[str, Cluster]]:
-    """Bootstrap the clusters that the selected tests use, each without a leader."""
-    used = {name for item in request.session.items for name in item.fixturenames}
+def clusters(kubectl: Kubectl, operator: Operator) -> Iterator[dict[str, Cluster]]:
+    """Yield the clusters by name. `only_split` creates them."""
     operator.set_env(ALLOW_TEST_MODE="1")
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
-    made = {name: Cluster(kubectl, name, NAMESPACE) for name in INITIAL_MODES if name in used}
-    try:
-        start_split_votes(list(made.values()))
-        yield made
-    finally:  # Clusters that a failed setup left behind would starve the later tests.
-        for cluster in made.values():
-            cluster.close()
-        for node in kubectl.items("nodes"):
-            if node["spec"].get("unschedulable"):
-                kubectl("uncordon", node["metadata"]["name"])
-        operator.set_env(ALLOW_TEST_MODE="")
-        kubectl.delete_namespace(NAMESPACE, wait_s=0)
+    made = {name: Cluster(kubectl, name, NAMESPACE) for name in INITIAL_MODES}
+    yield made
+    for cluster in made.values():
+        cluster.close()
+    for node in kubectl.items("nodes"):
+        if node["spec"].get("unschedulable"):
+            kubectl("uncordon", node["metadata"]["name"])
+    operator.set_env(ALLOW_TEST_MODE="")
+    kubectl.delete_namespace(NAMESPACE, wait_s=0)
 
 
 @pytest.fixture
 def split(clusters: dict[str, Cluster]) -> Cluster:
-    return still_split(clusters["split"])
+    return only_split(clusters, "split")
 
 
 @pytest.fixture
 def stubborn(clusters: dict[str, Cluster]) -> Cluster:
-    return still_split(clusters["stubborn"])
+    return only_split(clusters, "stubborn")
 
 
 @pytest.fixture
 def wedged(clusters: dict[str, Cluster]) -> Cluster:
-    return still_split(clusters["wedged"])
+    return only_split(clusters, "wedged")
 
 
 @pytest.fixture
 def unreachable(clusters: dict[str, Cluster]) -> Cluster:
-    return still_split(clusters["unreachable"])
+    return only_split(clusters, "unreachable")
 
 
 def variables(pod: Object) -> dict[str, str]:
@@ -139,36 +134,24 @@ def closed(cluster: Cluster) -> bool:
     return all("recoveredAt" in row for row in rows(cluster))
 
 
-def still_split(cluster: Cluster) -> Cluster:
-    """Return the cluster, after recreating it if a member has won an election in the meantime."""
-    if not split_lasts(cluster):
-        log(f"{cluster.name}: a member has won an election")
-        start_split_votes([cluster])
-    return cluster
-
-
-def start_split_votes(pending: list[Cluster]) -> None:
-    """Recreate the clusters until each of them is in a lasting split vote."""
+def only_split(clusters: dict[str, Cluster], name: str) -> Cluster:
+    """Return the named cluster in a lasting split vote, after deleting the other clusters."""
+    cluster = clusters[name]
+    for other in clusters.values():
+        if other is not cluster:
+            other.delete()
+    if cluster.pods() and split_lasts(cluster):
+        return cluster
+    test_mode, mode = INITIAL_MODES[name]
     for attempt in range(1, SPLIT_ATTEMPTS + 1):
-        pending = recreate(pending)
-        if not pending:
-            return
-        names = ", ".join(cluster.name for cluster in pending)
-        log(f"attempt {attempt} for {names}: a member won an election")
-    raise AssertionError(f"no split vote in {SPLIT_ATTEMPTS} attempts")
-
-
-def recreate(clusters: list[Cluster]) -> list[Cluster]:
-    """Recreate the clusters, and return those that did not stay in a split vote."""
-    for cluster in clusters:
         cluster.delete()
-    for cluster in clusters:
-        wait_until("the last one is gone", lambda c=cluster: not c.pods())  # type: ignore[misc]
-        test_mode, mode = INITIAL_MODES[cluster.name]
+        wait_until("no pod is left", lambda: not cluster.kubectl.items("-n", NAMESPACE, "pods"))
         cluster.apply(spec(mode), **{"dss.io/test-mode": test_mode})
-    for cluster in clusters:
-        wait_until(f"the lock nodes of {cluster.name} run", lambda c=cluster: rolled(c))  # type: ignore[misc]
-    return [cluster for cluster in clusters if not split_lasts(cluster)]
+        wait_until(f"the lock nodes of {name} run", lambda: rolled(cluster))
+        if split_lasts(cluster):
+            return cluster
+        log(f"attempt {attempt} for {name}: a member won an election")
+    raise AssertionError(f"no split vote in {SPLIT_ATTEMPTS} attempts")
 
 
 def split_lasts(cluster: Cluster) -> bool:
