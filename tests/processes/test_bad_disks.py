@@ -1,5 +1,6 @@
 """Real nodes whose disks, processes or networks fail: what they do, and what they report."""
 
+import asyncio
 import contextlib
 import itertools
 import json
@@ -8,11 +9,14 @@ import socket
 import threading
 import time
 
+import aiohttp
 import pytest
 from cluster_process import dss, request
 from fault_proxy import PASS, FaultProxy
 from node_processes import NodeProcesses
+from raw_stream import RawStream
 
+from dss.api.queues.stream import PATH
 from dss.base.limits import DISK_EXIT_MS
 from dss.base.node_problems import MESSAGES
 from dss.services.queues.replicas.leadership import INTERVAL_S
@@ -99,6 +103,56 @@ def test_process_keeps_stalling__it_hands_over_and_is_named_until_it_recovers(st
     with stalling(nodes, bad, pause_s):
         nodes.check_gives_way(bad, "process_slow")
     nodes.until(lambda: "process_slow" not in nodes.causes(bad), "the report ends", 60)
+
+
+@pytest.mark.parametrize("fault", ["hung disk", "paused"])
+@pytest.mark.parametrize("protocol", ["stream", "http"])
+def test_client_leaves_a_node_that_froze_during_its_receive__the_lease_is_not_renewed(
+    start, protocol, fault
+):
+    lease_s, frozen_s = 12, 8
+
+    async def receive_and_leave():
+        args = {"visibility_ms": lease_s * 1_000}
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=False)) as http:
+            if protocol == "stream":
+                stream = RawStream(await http.ws_connect(nodes.url(bad) + PATH))
+                await stream.send(("receive", {"queue": "jobs", **args}))
+            else:
+                posting = http.post(f"{nodes.url(bad)}/v1/queues/jobs/receive", json=args)
+                waiting = asyncio.ensure_future(posting)
+            await asyncio.to_thread(nodes.until, is_leased, "the leader leases the message")
+            if fault == "paused":
+                nodes.send([bad], signal.SIGSTOP)
+            else:
+                nodes.host(bad).set(disk_hung=True)
+            await asyncio.sleep(1)
+            if protocol == "stream":
+                with contextlib.suppress(ConnectionError):
+                    await stream.ws.ping()  # The node reads this before it sees the disconnect.
+            else:
+                waiting.cancel()
+
+    def is_leased():
+        return nodes.get(leader, "/v1/queues/jobs/stats").body["leased"]
+
+    with contextlib.ExitStack() as stack:
+        stack.callback((proxy := FaultProxy()).stop)
+        nodes = start((1, 3, 0), proxy, PARTITIONS="1")
+        nodes.until(lambda: any(map(nodes.led, nodes.names("queue"))), "there is a leader")
+        bad, _, leader = sorted(nodes.names("queue"), key=nodes.led)
+        url = f"{nodes.url(leader)}/v1/queues/jobs"
+        assert request("PUT", url, {}).status == 201
+        assert request("POST", f"{url}/messages", {"body": 1}).status == 201
+        proxy.change([(leader, bad)], PASS, delay_ms=500)  # The response arrives during the freeze.
+        asyncio.run(receive_and_leave())
+        proxy.change([(leader, bad)], PASS)
+        time.sleep(frozen_s - 1)
+        nodes.host(bad).set()
+        nodes.send([bad], signal.SIGCONT)
+        # The wait outlasts the lease, even after a leader change, but not a renewed lease.
+        response = request("POST", f"{url}/receive", {"wait_ms": (lease_s - 1) * 1_000}, timeout=30)
+        assert [message["deliveries"] for message in response.body["messages"]] == [2]
 
 
 def test_distant_node__leads_nothing_until_it_is_near_again(start):

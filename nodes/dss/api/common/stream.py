@@ -217,6 +217,11 @@ class StreamConnection:
         return len(self._pending)
 
     @property
+    def is_open(self) -> bool:
+        """True if a response can still be sent."""
+        return self._websocket.is_open
+
+    @property
     def unread_bytes(self) -> int:
         """The number of bytes that are buffered because the client has not read them yet."""
         return self._websocket.unsent_bytes

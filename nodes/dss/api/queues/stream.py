@@ -395,6 +395,9 @@ class QueueStream(StreamDispatcher):
         except asyncio.CancelledError:
             self._service.release_undelivered(queue, taken)
             raise
+        if taken and not self.connection.is_open:  # The disconnect has not cancelled this task yet.
+            self._service.release_undelivered(queue, taken)
+            return []
         return taken
 
     async def _wait_for_client(self) -> None:
