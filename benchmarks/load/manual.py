@@ -32,7 +32,8 @@ def _sizing(found: dict[str, Any]) -> list[tuple[str, ...]]:
         (service.title, max(service.counts), found[f"overload-{role}"]["capacity_per_s"])
         for role, service in SERVICES.items()
     ]
-    for role, title in (("queue", "queue messages in batches of 10"), ("cache", "cache reads")):
+    titles = {"queue": "queue messages in batches of 10, in 12 queues", "cache": "cache reads"}
+    for role, title in titles.items():
         rates = next(iter(found[f"scale-{role}"].values()))
         rows += [(title, size, median(rates[str(size)])) for size in targets.SCALING[role][:2]]
     cells = [(title, str(nodes), f"{float(f'{rate:.2g}'):,.0f}") for title, nodes, rate in rows]

@@ -31,7 +31,7 @@ def draw_overload(found: dict[str, Any], path: Path) -> None:
     latency.set(title="Latency of the successful requests", ylabel="p99, ms")
     for axes in figure.axes:
         axes.set_xlabel("offered load ÷ capacity")
-    _save(figure, path)
+    _save(figure, path, legend_columns=2)
 
 
 def draw_scale_out(found: dict[str, Any], path: Path) -> None:
@@ -46,13 +46,13 @@ def draw_scale_out(found: dict[str, Any], path: Path) -> None:
         guide.set_label("linear scaling")
         axes.set(title=role.title(), xlabel=f"{role} nodes", ylabel="per second", xticks=sizes)
         axes.yaxis.set_major_formatter("{x:,.0f}")
-    _save(figure, path)
+    _save(figure, path, legend_columns=1)
 
 
-def _save(figure: Figure, path: Path) -> None:
+def _save(figure: Figure, path: Path, legend_columns: int) -> None:
     for axes in figure.axes:
         axes.set_ylim(0, 1.25 * axes.get_ylim()[1])  # The legend needs the space at the top.
         axes.grid(alpha=0.25)
         axes.spines[["top", "right"]].set_visible(False)
-        axes.legend(frameon=False, loc="upper left", ncols=2)
+        axes.legend(frameon=False, loc="upper left", ncols=legend_columns)
     figure.savefig(path, dpi=120)
