@@ -267,9 +267,9 @@ class FlowModel:
         """Admit up to `limit` keys that have a token again, and return how many have one."""
         self.paused_until_ms *= self.paused_until_ms > now_ms
         own = [key for key in self.own if self.own[key].due_ms <= now_ms]
-        for each in sorted(own, key=lambda key: (self.own[key].due_ms, key_hash(key)))[:limit]:
+        admitted = sorted(own, key=lambda key: (self.own[key].due_ms, key_hash(key)))[:limit]
+        for each in admitted:
             self.own[each].update(now_ms)
-            self.rank(each)
         due = sorted(
             (bucket.token_ms, key_hash(key), key)
             for key, bucket in self.exhausted.items()
@@ -277,7 +277,10 @@ class FlowModel:
         )
         for _, _, key in due[: max(0, limit - len(own))]:
             del self.exhausted[key]
-            self.rank(key)
+            admitted.append(key)
+        # If one entry ends a key's pause and refills its bucket, the pause decides its position.
+        for each in admitted:
+            self.rank(each)
         return len(own) + len(due)
 
     def rank(self, key: Key) -> None:

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from dss.base.levels import FEATURE_LEVEL
+from dss.core.queues.commands import Configure, Message, Pause, QueueSettings, Rate, Receive, Send
 from dss.core.queues.machine import QueueMachine
 from simulation.plan import Plan, seeds_with
 from simulation.queueing import flow_users
@@ -91,6 +92,22 @@ def compare_without_raft(seed: int, entries: int = 2_000) -> Counter[str]:
 @pytest.mark.parametrize("seed", range(8))
 def test_generated_commands__agree_with_the_model_and_with_a_restored_copy(seed):
     assert compare_without_raft(seed)["delivered"]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_pauses_end_and_buckets_refill_in_one_entry__the_machine_agrees_with_the_model(seed):
+    rng, machine, model = random.Random(seed), QueueMachine(0), PartitionModel()
+    model.level = machine.level = FEATURE_LEVEL
+    commands = [
+        Configure("jobs", 1, 1, QueueSettings(fair=True, key_rate=Rate(1))),
+        Send("jobs", 1, tuple(Message(b"", key=key) for key in "abcde" * 2)),
+        *[Receive("jobs")] * 5,
+        *(Pause("jobs", rng.randint(100, 1_900), key) for key in rng.sample("abcde", 2)),
+    ]
+    for now_ms, command in [*enumerate(commands, 1), (2_000, Receive("jobs", 5))]:
+        [result] = machine.apply(now_ms, now_ms, [command])
+        model.applied(now_ms, now_ms, [(command, result, ())])
+    assert model.counts["delivered"] == 10
 
 
 @pytest.mark.slow
