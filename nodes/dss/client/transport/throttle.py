@@ -32,6 +32,8 @@ GROWTH: Final = 0.125
 """An accepted request adds this to the window, and a refused one subtracts 1."""
 FAST_S: Final = 0.2
 """During the slow start, a faster response adds 1, which doubles the window per round trip."""
+SMOOTHING: Final = 0.5
+"""The weight of the latest response in the average response time."""
 TICK_S: Final = 0.25
 SLOW_S: Final = 0.4
 """Until CALM_S after a refusal, a slower response does not widen the window."""
@@ -74,6 +76,8 @@ class Throttle:
         """The places of woken calls that have not run yet, and of refusals that are backing off."""
         self._peak = self._refusals = 0
         self._growing_until_s = self._limited_s = self._accepted_s = self._refused_s = 0.0
+        self._round_trip_s = 0.0
+        """The moving average of the accepted requests' response times."""
         self._drained = 0
         """The number of woken calls, minus the number of new calls that had to wait."""
         self._responded_s = self._activated_s = -math.inf
@@ -92,6 +96,7 @@ class Throttle:
             self.is_active = True
             self._activated_s = self._accepted_s = self._limited_s
             self._window, self._is_slow_start, self._peak = WINDOW_INITIAL, True, 0
+            self._round_trip_s = 0.0
             self._tick()
 
     def suspect_overload(self) -> None:
@@ -174,6 +179,10 @@ class Throttle:
                 expiry.cancel()
             if future.done() and not future.cancelled() and future.result():
                 self._held -= 1
+        # The node would spend its CPU on a call whose timeout expires before the response arrives.
+        if clock_s() + self._round_trip_s > deadline_s:
+            self._wake()
+            raise _error(self.reason)
 
     def check_retry(self, due_s: float) -> None:
         """Raise Overloaded if a refused call is overdue, and the nodes accept no other call."""
@@ -202,7 +211,9 @@ class Throttle:
                 return response
             self._responded_s = clock_s()
             if attempt in self._sent:
-                self._on_accepted(self._sent[attempt])
+                sent_s = self._sent[attempt]
+                self._round_trip_s += SMOOTHING * (self._responded_s - sent_s - self._round_trip_s)
+                self._on_accepted(sent_s)
             return response
         finally:
             self._sent.pop(attempt, None)

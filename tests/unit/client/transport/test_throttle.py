@@ -88,6 +88,17 @@ async def test_three_times_the_capacity__new_calls_stay_fast_and_old_ones_fail()
     assert node.refused < 300
 
 
+@pytest.mark.parametrize("timeout_s", [2.0, 2.8, 3.6])
+@instant
+async def test_burst_outlasts_its_timeout__calls_that_would_be_late_are_not_sent(timeout_s):
+    node = Node(places=50, service_s=0.8)
+    node.channel.throttle.suspect_overload()
+    # A call that is sent too late raises CallTimeoutError.
+    latencies = await asyncio.gather(*(node.call(timeout_s=timeout_s) for _ in range(50)))
+    assert None in latencies
+    assert max(filter(None, latencies)) > timeout_s - node.service_s
+
+
 @pytest.mark.parametrize("backlog_s", [0.1, 0.4, 0.8])
 @instant
 async def test_node_has_worked_off_its_backlog__the_client_regains_its_speed_in_a_second(backlog_s):
