@@ -79,10 +79,12 @@ class StreamFlow(Flow):
             pending.setdefault(request[0], job)
         if len(pending) != before + count or 0 in pending:
             self._reject_ids(job)
-        if count == 1:
-            is_plain = requests[0][1] != BACKLOG_OP
-        else:
-            is_plain = count <= JOB_REQUESTS_MAX and len(payload) <= LIGHT_BYTES
+        if count == 1 and requests[0][1] == BACKLOG_OP and len(payload) <= 2 * LIGHT_BYTES:
+            job.cost = 0  # Reports would inflate the throughput, from which the window follows.
+            self._admission.start(job)
+            self._on_backlog(requests[0])
+            return
+        is_plain = count == 1 or (count <= JOB_REQUESTS_MAX and len(payload) <= LIGHT_BYTES)
         if is_plain and before + count <= STREAM_IN_FLIGHT_MAX and self._admission.try_start(job):
             self._connection.execute(requests, payload)
             return
@@ -120,10 +122,7 @@ class StreamFlow(Flow):
             self._on_decision(job, admission.refusal(IN_FLIGHT, len(excess)))
         if urgent:
             admission.start(job := self._register(urgent))
-            if len(requests) == 1 and urgent[0][1] == BACKLOG_OP:
-                self._on_backlog(urgent[0])
-            else:
-                self._on_decision(job, None)
+            self._on_decision(job, None)
         for is_cancel, run in groupby(ordinary, _is_cancel):
             self._offer(list(run), len(requests), is_sheddable=not is_cancel)
 

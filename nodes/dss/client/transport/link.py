@@ -26,6 +26,11 @@ HEADER_BYTES: Final = 5
 """The size of the msgpack array header of a message."""
 ONE_ITEM: Final = b"\x91"
 """The msgpack header of an array with one item."""
+REPORT_STEP: Final = 16
+REPORT_S: Final = 1.0
+"""A change of the backlog below REPORT_STEP is reported only this often. Many clients would
+otherwise send an overloaded node more reports than requests.
+"""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 decode_responses: Final = msgspec.msgpack.Decoder(list[tuple[int, Any, Any]]).decode
@@ -82,7 +87,7 @@ class Link:
         self._timer: asyncio.TimerHandle | None = None
         self._ticked_s = clock_s()
         self._read_s = end.last_read_s
-        self._unsent = 0
+        self._unsent, self._reported_s = 0, 0.0
         self._abandoned: set[int] = set()
         self._awaited_pong = b""
         """After a freeze, the payload of the pong that proves the connection alive. Other input
@@ -160,9 +165,12 @@ class Link:
             for request in self.sent.values()
             if request[1].done() or type(request[1]) is _LateResponse
         }
-        if (new := abandoned - self._abandoned) or unsent != self._unsent:
+        change = abs(unsent - self._unsent)
+        is_due = change >= REPORT_STEP or (change and clock_s() - self._reported_s >= REPORT_S)
+        if (new := abandoned - self._abandoned) or is_due:
             self._send((BACKLOG_OP, {"unsent": unsent, "abandoned": list(new)}))
-        self._unsent, self._abandoned = unsent, abandoned
+            self._unsent, self._reported_s = unsent, clock_s()
+        self._abandoned = abandoned
 
     def is_suspect(self) -> bool:
         """Return True if the node is unresponsive, counting the input since the last tick."""

@@ -6,8 +6,9 @@ queues are served round robin. Urgent requests, such as keepalives, never wait.
 
 The window protects the CPU, so a request that waits for something else must not occupy it: a long
 poll, an election, a slow disk or a stuck partition. Whenever the process is idle for a tick, or no
-job has finished for several, the running jobs therefore stop counting. A backlog at the cache's
-backing store holds up new jobs too, so that it grows here, where it can be shed.
+job has finished for several, the running jobs therefore stop counting. A busy process may never be
+in that state, so old jobs stop counting too. A backlog at the cache's backing store also holds up
+new jobs, so that it grows here, where it can be shed.
 
 Requests may wait for long during a burst. Under sustained overload (overload.py), those that have
 waited for TARGET_S are refused. While the node keeps up, no timer runs.
@@ -40,10 +41,15 @@ from dss.services.admission.writes import WriteWindow
 TARGET_S: Final = SHED_WAIT_MS / 1_000
 TICK_S: Final = 0.01
 STALLED_TICKS: Final = 10
+GENERATION_S: Final = 2.0
+SHEDDING_GENERATION_S: Final = 0.5
+"""A job occupies the window for at most two such periods."""
 WINDOW_MIN: Final = 32
 WINDOW_INITIAL: Final = 256
 WINDOW_MAX: Final = 4_096
 """The window is a sum of `Job.cost`. It follows the node's throughput while requests wait."""
+SHEDDING_WINDOW_MIN: Final = 8
+"""On a slow node, the usual minimum would be so much work that every response is too late."""
 ITERATION_S: Final = 0.03
 QUOTA_MIN: Final = 8
 QUOTA_INITIAL: Final = 128
@@ -111,11 +117,12 @@ class AdmissionControl:
         """A flow with waiting jobs is in one of these two. A blocked one waits for memory."""
         self._listed: set[Flow] = set()
         self._window, self._quota = WINDOW_INITIAL, QUOTA_INITIAL
-        self._executing = 0
+        self._executing = self._previous_cost = 0
+        """The cost in the window, and the part of it that belongs to the previous generation."""
         self._handled = 0
         """The jobs that were queued, shed or screened since the last call of `send_heartbeats`."""
-        self._generation = 1
-        """Only the jobs that were started in this generation count as executing."""
+        self._generation, self._generation_s = 2, 0.0
+        """Only the jobs of this and the previous generation count. Unstarted jobs have 0."""
         self._iteration_cost = self._iteration_jobs = self._started = self._dropped = 0
         self._expected = self._screened = 0
         """How many arrivals `sheds_arrival` has passed and refused in this loop iteration."""
@@ -184,8 +191,10 @@ class AdmissionControl:
         self.memory.request_bytes -= job.size
         if job.response_bytes and job.generation:
             self.memory.reserve(job.flow, -job.response_bytes)
-        if job.generation == self._generation:
+        if (age := self._generation - job.generation) < 2:
             self._executing -= job.cost
+            if age:
+                self._previous_cost -= job.cost
             self._stalled_ticks = 0
             if self._ready:
                 self._schedule()
@@ -323,11 +332,7 @@ class AdmissionControl:
     def _tick(self, since_s: float, cpu_s: float) -> None:
         now_s, memory = asyncio.get_running_loop().time(), self.memory
         # A process at its container's CPU limit uses little CPU time, but its timers are late.
-        busy_s = self._cpu_s() - cpu_s + now_s - since_s - TICK_S
-        self._stalled_ticks += 1
-        if busy_s < TICK_S / 2 or self._stalled_ticks >= STALLED_TICKS:
-            self._generation += 1
-            self._executing = self._stalled_ticks = 0
+        self._age_jobs(now_s, busy_s=self._cpu_s() - cpu_s + now_s - since_s - TICK_S)
         if now_s - self._interval_s >= INTERVAL_S:
             self._end_interval(now_s)
         if self.overload.is_shedding:
@@ -347,6 +352,17 @@ class AdmissionControl:
         else:
             self._is_watching, self._window, self._quota = False, WINDOW_INITIAL, QUOTA_INITIAL
 
+    def _age_jobs(self, now_s: float, busy_s: float) -> None:
+        """Remove the jobs from the window that seem to wait for something other than the CPU."""
+        period_s = SHEDDING_GENERATION_S if self.overload.is_shedding else GENERATION_S
+        self._stalled_ticks += 1
+        if busy_s < TICK_S / 2 or self._stalled_ticks >= STALLED_TICKS:
+            self._generation, self._generation_s = self._generation + 2, now_s
+            self._executing = self._previous_cost = self._stalled_ticks = 0
+        elif now_s - self._generation_s >= period_s:
+            self._generation, self._generation_s = self._generation + 1, now_s
+            self._executing = self._previous_cost = self._executing - self._previous_cost
+
     def _unblock(self, now_s: float) -> None:
         blocked, self._blocked = self._blocked, []
         for flow in blocked:
@@ -363,7 +379,8 @@ class AdmissionControl:
 
     def _end_interval(self, now_s: float) -> None:
         per_s = self._started / (now_s - self._interval_s)
-        window = 2 * max(WINDOW_MIN, min(WINDOW_MAX, round(per_s * TARGET_S)))
+        window_min = SHEDDING_WINDOW_MIN if self.overload.is_shedding else WINDOW_MIN
+        window = 2 * max(window_min, min(WINDOW_MAX, round(per_s * TARGET_S)))
         # Throughput shows the node's capacity only while requests are waiting.
         is_saturated = self.overload.is_shedding or (self._ready and not self._has_drained)
         self._window = window if is_saturated else max(window, self._window)

@@ -13,6 +13,7 @@ from instant_timers import instant
 from dss.api.common.stream_admission import StreamFlow
 from dss.api.server import connections
 from dss.base.limits import MIB
+from dss.client.transport.link import Link
 from dss.client.transport.stream import UNSENT_BYTES_MAX, Stream
 from dss.services.admission.control import AdmissionControl
 
@@ -41,6 +42,26 @@ async def test_cancel_waits__it_keeps_its_position():
 async def test_stream_is_at_its_limit__a_cancel_is_still_executed(monkeypatch):
     monkeypatch.setattr("dss.api.common.stream_admission.STREAM_IN_FLIGHT_MAX", 1)
     assert await executed_after_waiting("acquire", "get", "cancel") == ["acquire", "cancel"]
+
+
+@instant
+async def test_many_backlog_reports__do_not_delay_a_request():
+    admission = AdmissionControl()
+    flow, connection = new_flow(admission)
+    connection.respond = lambda request_id, *_: flow._forget(request_id)
+    for number, op in enumerate(["backlog"] * 200 + ["set"], 1):
+        flow.submit([(number, op, msgspec.Raw(b"\x80"))], b"")
+    assert connection.execute.call_count == 1
+
+
+@instant
+async def test_backlog_of_a_client_changes__small_changes_are_reported_once_per_second():
+    link, reports = Link("cache", "", Mock(), [], Mock()), []
+    link.usable_until_s, link._send = math.inf, lambda report: reports.append(report[1]["unsent"])
+    for unsent in (100, 200, 5, 6, 4, 7, 3, 2, 0, 0, 0, 0, 0, 0, 0, 0):
+        link.report_backlog(unsent)
+        await asyncio.sleep(0.26)
+    assert reports == [100, 200, 5, 3, 0]
 
 
 @instant

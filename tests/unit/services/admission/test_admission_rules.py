@@ -2,7 +2,7 @@
 
 1. Every job gets one decision, a connection's jobs start in order, and all accounts return to zero.
 2. A burst, a fixed number of callers, a stall, a slow disk and stuck requests cause no refusal.
-3. Under overload, the node keeps its goodput, and a light client is not refused.
+3. Under overload, even a slow node keeps its goodput, and a light client is not refused.
 4. Unread responses stay within their limit, and clients that never read do not starve the others.
 """
 
@@ -207,6 +207,47 @@ async def test_overload__keeps_the_goodput_and_spares_a_light_client(node):
     assert len(served) > 0.85 * 3 * node.capacity
     assert max(served) < 0.5
     assert None not in light
+
+
+@contextmanager
+def busy_with_keepalives(node):
+    """Spend all of the node's spare CPU time on urgent requests."""
+
+    async def work():
+        while True:
+            node.admission.start(job := Job(Flow(Socket()), 1, 100, Mock()))
+            node.admission.finish(job)
+            for _ in range(25):
+                node.loop.busy_s += 0.002
+                await asyncio.sleep(0)
+
+    task = asyncio.create_task(work())
+    yield
+    task.cancel()
+
+
+@simulated
+async def test_overload_of_a_slow_node__admitted_requests_finish_in_time(node):
+    per_s = node.rng.randint(60, 120)
+    with slow_store(node, lambda size: size / per_s), busy_with_keepalives(node):
+        node.flows = node.flows[:1]
+        latencies = await node.offer(3 * per_s / node.capacity, 15)
+    assert sum(each is not None and each < 0.5 for each in latencies[-9 * per_s :]) > 2.4 * per_s
+
+
+@simulated
+async def test_long_polls_begin_under_overload__the_goodput_returns(node):
+    node.flows, node.capacity = node.flows[:1], node.rng.randint(100, 300)
+    with busy_with_keepalives(node):
+        load = asyncio.create_task(node.offer(3, 14))
+        await asyncio.sleep(3)
+        polls = []
+        for _ in range(node.rng.randint(70, 100)):
+            polls.append(node.request(Flow(Socket()), wait_s=20))
+            await asyncio.sleep(0.05)
+        latencies = (await load)[-9 * node.capacity :]
+    assert len(latencies) - latencies.count(None) > 2 * node.capacity
+    await asyncio.gather(*polls)
 
 
 @pytest.mark.slow
