@@ -252,7 +252,8 @@ class Channel:
                 try:
                     if is_throttled:
                         attempt = partial(transport.request, op, args, on_late_response)
-                        response = await throttle.send(attempt)
+                        is_sample = deadline_s < math.inf and not args.get("wait_ms")
+                        response = await throttle.send(attempt, is_sample)
                     else:
                         response = await transport.request(op, args, on_late_response)
                         if throttle.is_active or self._bulk_throttle.is_active:

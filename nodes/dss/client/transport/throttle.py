@@ -201,8 +201,13 @@ class Throttle:
         else:
             future.set_result(False)
 
-    async def send(self, attempt: Callable[[], Awaitable[Response]]) -> Response:
-        """Make one attempt, and adapt the window to its outcome."""
+    async def send(self, attempt: Callable[[], Awaitable[Response]], is_sample: bool) -> Response:
+        """Make one attempt, and adapt the window to its outcome.
+
+        Args:
+            is_sample: True if the response time predicts that of other calls with a timeout.
+                A scan's or a long poll's does not.
+        """
         self._sent[attempt] = clock_s()
         try:
             response = await attempt()
@@ -211,9 +216,10 @@ class Throttle:
                 return response
             self._responded_s = clock_s()
             if attempt in self._sent:
-                sent_s = self._sent[attempt]
-                self._round_trip_s += SMOOTHING * (self._responded_s - sent_s - self._round_trip_s)
-                self._on_accepted(sent_s)
+                if is_sample:
+                    took_s = self._responded_s - self._sent[attempt]
+                    self._round_trip_s += SMOOTHING * (took_s - self._round_trip_s)
+                self._on_accepted(self._sent[attempt])
             return response
         finally:
             self._sent.pop(attempt, None)

@@ -99,6 +99,18 @@ async def test_burst_outlasts_its_timeout__calls_that_would_be_late_are_not_sent
     assert max(filter(None, latencies)) > timeout_s - node.service_s
 
 
+@pytest.mark.parametrize(
+    ("op", "args", "options"), [("claim", {"wait_ms": 900}, {"timeout_s": 1.2}), ("keys", {}, {})]
+)
+@instant
+async def test_load_wait_or_scan_takes_long__later_calls_are_still_sent(op, args, options):
+    node = Node(service_s=0.8)
+    node.channel.throttle.suspect_overload()
+    await node.channel.call(op, args, **options)
+    node.service_s = 0.001
+    assert None not in await asyncio.gather(*(node.call(timeout_s=0.05) for _ in range(10)))
+
+
 @pytest.mark.parametrize("backlog_s", [0.1, 0.4, 0.8])
 @instant
 async def test_node_has_worked_off_its_backlog__the_client_regains_its_speed_in_a_second(backlog_s):
