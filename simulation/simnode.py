@@ -135,6 +135,9 @@ class SimNode:
             self._wall_offset_ms = offset_ms
         return self._wall_offset_ms
 
+    def unix_ms(self) -> int:
+        return EPOCH_MS + int(self.sim.world.now + (self.wall_skew_ms or 0))
+
     def send(self, peer: str, message: GroupMessage) -> None:
         if type(message) is VoteResponse and message.granted and not message.pre:
             self.sim.invariants[message.group].voted(self.incarnation, message.term, peer)

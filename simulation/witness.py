@@ -145,8 +145,8 @@ class Observed:
     def checkpoint(self, logged_ms: int) -> Any | None:
         return self.inner.checkpoint(logged_ms)
 
-    def clock_update(self, log_ms: int, wall_ms: int | None) -> Any | None:
-        return self.inner.clock_update(log_ms, wall_ms)
+    def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> Any | None:
+        return self.inner.clock_update(log_ms, wall_ms, own_ms)
 
     def snapshot(self) -> bytes:
         return self.inner.snapshot()

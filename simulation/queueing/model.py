@@ -24,6 +24,7 @@ from dss.base.levels import (
     PROVISIONAL_LEVEL,
     QUEUES_LEVEL,
     RETRY_REASONS_LEVEL,
+    UNIQUE_IDS_LEVEL,
 )
 from dss.base.limits import (
     DUE_ITEMS_MAX,
@@ -111,6 +112,8 @@ class PartitionModel:
         self.restored_bodies: Counter[bytes] = Counter()
         self.level = BASE_LEVEL
         self._newest = 0
+        self._has_skipped_ids = False
+        """True once the current leader has moved the ids up to a clock."""
         self._token = 0
         self._expired_by_receives = self._indexed = 0
         self.now_ms = 0
@@ -127,6 +130,7 @@ class PartitionModel:
         no leader.
         """
         self.has_wall_clock = False
+        self._has_skipped_ids = False
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
         if self.level < QUEUES_LEVEL <= level:
@@ -162,13 +166,21 @@ class PartitionModel:
         """Return the model of a new cluster that is restored from a backup of this moment."""
         new = PartitionModel(self._due_items_max, self._sweep_items_max)
         new.level, new.now_ms, new._wall_offset_ms = self.level, self.now_ms, self._wall_offset_ms
-        new._newest = new._token = floor
+        new._newest, new._token = max(self._newest, floor), floor
         new.queues = copy.deepcopy(self.queues)
         for queue in new.queues.values():
             leased = [(at, one) for at, one in sorted(queue.messages.items()) if one.leased]
             receipts = tuple((at, one.secret or one.deliveries) for at, one in leased)
             new._settle(queue, Release(queue.name, receipts))
         return new
+
+    def _skip_ids(self, unix_ms: int) -> None:
+        """Move the ids up to the clock, or by the downtime if they are ahead of the clock."""
+        self._has_skipped_ids |= unix_ms > 0
+        if self._newest <= 1_000 * unix_ms:
+            self._newest = 1_000 * unix_ms
+        elif self._wall_offset_ms:
+            self._newest += 1_000 * max(0, unix_ms - self._wall_offset_ms - self.now_ms)
 
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
@@ -189,6 +201,8 @@ class PartitionModel:
                 continue
             if isinstance(command, SetClock):
                 assert self.level >= SetClock.since_level, f"{command} at level {self.level}"
+                if self.level >= UNIQUE_IDS_LEVEL:
+                    self._skip_ids(command.wall_ms or command.own_ms)
                 self.has_wall_clock = command.wall_ms is not None
                 if command.wall_ms is not None:
                     self._wall_offset_ms = command.wall_ms - log_ms
@@ -454,6 +468,8 @@ class PartitionModel:
         message.unique_id = unique_id
 
     def _add(self, queue: QueueModel, item: MessageWithOptions) -> int:
+        is_safe = self._has_skipped_ids or self.level < UNIQUE_IDS_LEVEL
+        assert is_safe, "a leader issues an id that a lost state of its partition may have issued"
         self._newest += 1
         sent, now_ms = item.message, self.now_ms
         delay_ms = item.delay_ms or sent.delay_ms

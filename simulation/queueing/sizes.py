@@ -8,7 +8,13 @@ from collections.abc import Iterator
 from typing import Final
 from unittest import mock
 
-from dss.base.levels import BASE_LEVEL, FLOW_CONTROL_LEVEL, PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
+from dss.base.levels import (
+    BASE_LEVEL,
+    FLOW_CONTROL_LEVEL,
+    KEY_CONTROL_LEVEL,
+    PAYLOAD_FILES_LEVEL,
+    QUEUES_LEVEL,
+)
 from dss.base.limits import MIB
 from dss.engine.payloads import PayloadManager
 
@@ -48,6 +54,8 @@ class QueuePlan:
         # New draws go last, so that the seeds in zoo/seeds.json keep their other parameters.
         if rng.random() < 0.25:
             self.old_level = FLOW_CONTROL_LEVEL
+        elif rng.random() < 0.25:
+            self.old_level = KEY_CONTROL_LEVEL
 
     def configure(self, payloads: PayloadManager) -> None:
         payloads.budget_bytes = self.budget_bytes

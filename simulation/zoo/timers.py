@@ -32,9 +32,21 @@ def delay_ignores_downtime() -> Iterator[None]:
     """Planted bug: later leaders continue from the wall clock that the first one recorded."""
     original = QueueMachine.clock_update
 
-    def broken(self: QueueMachine, log_ms: int, wall_ms: int | None) -> Any:
+    def broken(self: QueueMachine, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> Any:
         stale_ms = log_ms + self._wall_offset_ms
-        return original(self, log_ms, stale_ms if self._wall_offset_ms else wall_ms)
+        return original(self, log_ms, stale_ms if self._wall_offset_ms else wall_ms, own_ms)
+
+    with mock.patch.object(QueueMachine, "clock_update", broken):
+        yield
+
+
+@contextlib.contextmanager
+def ids_need_an_agreed_clock() -> Iterator[None]:
+    """Planted bug: a leader without an agreed time continues from the last message id."""
+    original = QueueMachine.clock_update
+
+    def broken(self: QueueMachine, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> Any:
+        return original(self, log_ms, wall_ms, 0 if wall_ms is None else own_ms)
 
     with mock.patch.object(QueueMachine, "clock_update", broken):
         yield
@@ -45,9 +57,10 @@ def delay_counts_earlier_downtime() -> Iterator[None]:
     """Planted bug: update the wall clock only once the partition has a delayed message."""
     original = QueueMachine.clock_update
 
-    def broken(self: QueueMachine, log_ms: int, wall_ms: int | None) -> Any:
+    def broken(self: QueueMachine, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> Any:
         is_needed = not self._wall_offset_ms or self._timers.wall.next_ms() is not None
-        return original(self, log_ms, wall_ms if is_needed else log_ms + self._wall_offset_ms)
+        stale_ms = log_ms + self._wall_offset_ms
+        return original(self, log_ms, wall_ms if is_needed else stale_ms, own_ms)
 
     with mock.patch.object(QueueMachine, "clock_update", broken):
         yield
@@ -69,5 +82,6 @@ QUEUE_BUGS: Final = (
     quiet_partition_forgets_time,
     delay_ignores_downtime,
     delay_counts_earlier_downtime,
+    ids_need_an_agreed_clock,
 )
 LOCK_BUGS: Final = (quiet_lock_group_forgets_time, failed_wait_gets_no_response)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import re
 import secrets
+import time
 from collections.abc import Callable, Iterable, Set
 from datetime import UTC, datetime
 from typing import Final, Protocol
@@ -130,7 +131,9 @@ class _Contents(msgspec.Struct):
             disks = {replica.incarnation for row in machine.table for replica in row.replicas}
             self.queue_disks = tuple(sorted(disks))
         else:
-            self.counter_max = max(self.counter_max, machine.counter_max)
+            # Message ids follow the clock. One that was once ahead must not prevent the restore.
+            limit = max(machine.last_token, time.time_ns() // 1_000)
+            self.counter_max = max(self.counter_max, min(machine.counter_max, limit))
         if isinstance(machine, QueueMachine):
             self.messages += sum(machine.length(q) + machine.dead(q) for q in machine.queues())
 

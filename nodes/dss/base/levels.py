@@ -13,7 +13,7 @@ from typing import Final
 
 BASE_LEVEL: Final = 1
 """The initial feature level of a Raft group, also assumed for a node that announces none."""
-FEATURE_LEVEL: Final = 6
+FEATURE_LEVEL: Final = 7
 """The highest feature level that this release supports. It supports all lower ones too."""
 
 CACHE_HAND_OVER_LEVEL: Final = 3
@@ -104,6 +104,11 @@ KEY_CONTROL_LEVEL: Final = 6
 for single keys, and changes of a queue's `fair` setting.
 """
 
+UNIQUE_IDS_LEVEL: Final = 7
+"""The lowest feature level at which each leader of a partition moves its message ids up to the
+clock, so that data that has returned to an older copy issues no id again.
+"""
+
 LEVELS: Final[dict[int, str]] = {
     1: "the basic behaviour of locks, queues and the cache",
     2: "snapshots record their feature level; locks: saved wait queue positions expire, "
@@ -122,5 +127,6 @@ LEVELS: Final[dict[int, str]] = {
     6: "an installation id, recovery from one replica; queues: restoring one queue, timed "
     "pauses, limits for one key, making a queue fair, refunds of unused tokens; cache: a "
     "prompt takeover from a node that no survivor has met",
+    7: "queues: message ids do not repeat after the data returns to a snapshot",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

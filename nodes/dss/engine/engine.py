@@ -22,7 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base import limits
-from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
+from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL, UNIQUE_IDS_LEVEL
 from dss.core.machine import Machine, join_items
 from dss.core.raft import effects as fx
 from dss.core.raft.log import SnapshotMeta
@@ -587,9 +587,13 @@ class Engine:
         self.hooks.flush()
 
     def _take_pending(self, group: Group, events: list[fx.Event], now_ms: int) -> None:
+        own_ms = 0
+        if group.clock_term != group.raft.term and group.level >= UNIQUE_IDS_LEVEL:
+            group.clock_term = group.raft.term
+            own_ms = self.hooks.unix_ms()
         # The wall clock must be correct before any other command is applied. Otherwise the first
         # delay after an outage would count from the start of the outage, and end too early.
-        if (update := self.ticker.clock_update(group, now_ms)) is not None:
+        if (update := self.ticker.clock_update(group, now_ms, own_ms)) is not None:
             item = group.machine.codec.encode_item(0, update)
             # NULL_SINK would mark the update as a timer command. Each applied update would then
             # allow another timer command, which brings another update, in a growing loop.
@@ -601,6 +605,9 @@ class Engine:
             payload = join_items(len(proposal.rids), proposal.items)
             events.append(fx.Propose(ref, payload))
         group.pending = []
+        if group.changes_by_ref:
+            # These proposals were prepared for the current feature level, so a raise follows them.
+            events.sort(key=lambda event: type(event) is fx.RaiseLevel)
 
     def _execute_effects(self, group: Group, effects: Sequence[fx.Effect], now_ms: int) -> None:
         for effect in effects:
@@ -646,6 +653,7 @@ class Engine:
                 self.hooks.voted(group.gid, effect.term, effect.voted_for)
         elif isinstance(effect, fx.Refused):
             proposal = group.proposals_by_ref.pop(effect.ref)
+            group.clock_term = 0  # The proposal may have carried this node's clock.
             if any(sink is NULL_SINK for _, sink in proposal.sinks):
                 # The timer commands may share an entry with client commands.
                 group.due_in_flight = False

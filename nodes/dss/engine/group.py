@@ -66,6 +66,9 @@ class EngineHooks(Protocol):
         Each change of the value costs a log entry per group.
         """
 
+    def unix_ms(self) -> int:
+        """Return the trustworthy Unix time if there is one, and otherwise this node's own."""
+
     def send(self, peer: str, message: GroupMessage) -> None:
         """Buffer a message for `peer` until the next `flush`."""
 
@@ -143,6 +146,7 @@ class Group:
         "bootstrapped_ms",
         "changes",
         "changes_by_ref",
+        "clock_term",
         "configuration",
         "dirty",
         "due_in_flight",
@@ -180,6 +184,8 @@ class Group:
         self.machine = machine
         self.configuration = configuration  # As of `applied_index`.
         self.members = incarnations(raft.membership.configuration)
+        self.clock_term = 0
+        """The last term in which this node, as the leader, has proposed its own clock's time."""
         self.level = raft.membership.configuration.feature_level
         """The feature level as of the last log entry, which may be ahead of the state machine's.
 

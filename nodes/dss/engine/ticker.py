@@ -139,13 +139,13 @@ class Ticker:
         if command is not None:
             self._propose(group, [command])
 
-    def clock_update(self, group: Group, now_ms: int) -> Any | None:
+    def clock_update(self, group: Group, now_ms: int, own_ms: int = 0) -> Any | None:
         """Return the command that corrects the group's wall clock at `now_ms`, if it needs one."""
         if group.level < TIMERS_LEVEL:
             return None
         offset_ms = self._engine.hooks.wall_offset_ms()
         wall_ms = None if offset_ms is None else now_ms + offset_ms
-        return group.machine.clock_update(group.raft.log_ms(now_ms), wall_ms)
+        return group.machine.clock_update(group.raft.log_ms(now_ms), wall_ms, own_ms)
 
     def _propose(self, group: Group, commands: list[Any]) -> None:
         encode = group.machine.codec.encode_item

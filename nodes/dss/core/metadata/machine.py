@@ -134,7 +134,7 @@ class MetaMachine:
     def checkpoint(self, logged_ms: int) -> None:
         return None
 
-    def clock_update(self, log_ms: int, wall_ms: int | None) -> None:
+    def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> None:
         return None
 
     def snapshot(self) -> bytes:

@@ -20,6 +20,7 @@ from dss.base.levels import (
     MANAGED_LEVEL,
     PROVISIONAL_LEVEL,
     TIMERS_LEVEL,
+    UNIQUE_IDS_LEVEL,
 )
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
@@ -652,16 +653,19 @@ class Expire(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
 
-class SetClock(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SetClock(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Record the Unix time at this command's log entry. Only the leader proposes this.
 
     The partition derives the wall-clock time of later entries from their log time.
     """
 
     since_level: ClassVar[int] = TIMERS_LEVEL
+    field_levels: ClassVar[dict[str, int]] = {"own_ms": UNIQUE_IDS_LEVEL}
 
     wall_ms: int | None
     """None if the leader no longer knows the time."""
+    own_ms: int = 0
+    """The leader's own clock, in its first entry. Message ids follow it if `wall_ms` is None."""
 
 
 QUEUE_OPS: dict[str, type[msgspec.Struct]] = {

@@ -193,9 +193,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
     def checkpoint(self, logged_ms: int) -> Expire | None:
         return None if self.next_due_ms() is None else Expire()
 
-    def clock_update(self, log_ms: int, wall_ms: int | None) -> SetClock | None:
+    def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> SetClock | None:
         known_ms = log_ms + self._wall_offset_ms if self._has_wall_clock else None
-        return None if wall_ms == known_ms else SetClock(wall_ms)
+        return SetClock(wall_ms, own_ms) if own_ms or wall_ms != known_ms else None
 
     def snapshot(self) -> bytes:
         return b"".join(self.snapshot_pieces())
@@ -282,6 +282,11 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
     # --- backups and checks ---
 
     @property
+    def last_token(self) -> int:
+        """The fencing token of the latest delivery."""
+        return self._token
+
+    @property
     def counter_max(self) -> int:
         """The highest number that this partition has issued.
 
@@ -296,9 +301,10 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         delivery's fencing token will be greater than `floor`, so that they cannot collide with
         those that the old cluster issued after the backup.
         """
-        assert self.counter_max < floor, (self.counter_max, floor)
+        assert self._token < floor, (self._token, floor)
         self._log_ms = log_ms
-        self._token = self._sequence = floor
+        self._token = floor
+        self._sequence = max(self._sequence, floor)  # A wrong clock may have put the ids ahead.
         for queue in self._queues.values():
             blocks = [block for block in queue.messages.blocks if LEASED in block.states]
             leased = [one for one in queue.messages.records(blocks=blocks) if one.state == LEASED]

@@ -21,6 +21,7 @@ from dss.base.levels import (
     PAYLOAD_FILES_LEVEL,
     PROVISIONAL_LEVEL,
     RETRY_REASONS_LEVEL,
+    UNIQUE_IDS_LEVEL,
 )
 from dss.base.limits import (
     DUE_ITEMS_MAX,
@@ -77,7 +78,7 @@ _Range = tuple[int, list[int]]
 
 
 def first_sequence(wall_ms: int) -> int:
-    """Return the number above which a new partition's sequence numbers start.
+    """Return the number above which a new partition's sequence numbers start at feature level 6.
 
     Task results are stored by message id, and may outlive a cluster. This number grows faster than
     a partition's, so a new cluster repeats no id. It is half of a restored cluster's, so that a
@@ -242,12 +243,29 @@ class Settlements(DeadLetters):
         return DONE  # `apply` has already fired the timers.
 
     def _set_clock(self, command: SetClock) -> Result:
+        if self.level >= UNIQUE_IDS_LEVEL:
+            self._skip_ids(command.wall_ms or command.own_ms)
         self._has_wall_clock = command.wall_ms is not None
         if command.wall_ms is not None:
             self._wall_offset_ms = command.wall_ms - self._log_ms
             if not self._sequence and self.level >= INSTALLATION_LEVEL:
                 self._sequence = first_sequence(command.wall_ms)
         return DONE
+
+    def _skip_ids(self, unix_ms: int) -> None:
+        """Skip the message ids that a later, lost state of this partition may have issued.
+
+        The data may have returned to a snapshot, while task results remain stored under those ids.
+        No partition averages a million messages per second, so the Unix time in microseconds is
+        above them all.
+        """
+        floor = 1_000 * unix_ms
+        if floor < self._sequence and self._wall_offset_ms:
+            # A clock that was once ahead has put the ids ahead too. Skip one id for each
+            # microsecond of downtime instead, which includes the whole life of a lost state.
+            downtime_ms = unix_ms - (self._log_ms + self._wall_offset_ms)
+            floor = self._sequence + 1_000 * downtime_ms
+        self._sequence = max(self._sequence, min(floor, TOKEN_FLOOR_MAX))
 
     # --- timers --------------------------------------------------------------------------
 
