@@ -73,6 +73,8 @@ from dss.services.cache.agreement import make_peer_list
 from dss.services.cache_restore import CacheRestore
 from dss.services.installation import Installation, Superseded
 from dss.services.peer_lists import PeerLists
+from dss.services.rollback.check import RollbackCheck
+from dss.services.rollback.witness import Witness
 from dss.services.watched_file import WatchedFile
 from dss.storage.cache_files import CacheSeed
 from dss.storage.disk_meter import DiskMeter
@@ -206,6 +208,7 @@ class Node:
         self._handover: HandoverMonitor | None = None
         self._service_problems: Callable[[], list[str]] = list
         self._seeding: Seeding | None = None
+        self._rollback: RollbackCheck | None = None
         self._nodes: Callable[[], NodeConfig] = lambda: config
         self._peer_lists = PeerLists(config)
         self._tls = None if config.tls == "off" else Tls(config)
@@ -307,7 +310,8 @@ class Node:
             self._admission.send_heartbeats = host.send_overdue_heartbeats
             self.installation.on_outdated = host.on_fatal_error
             self.installation.has_data = lambda: bool(host.engine.groups or host.engine.recovered)
-        self._services.append(self.installation)
+        self._witness = Witness(config, self.installation, links)
+        self._services += [self.installation, self._witness]
         build: dict[str, Callable[[Host | None, Links, DataDir], _ReadStatus]] = {
             "lock": self._build_lock_role,
             "queue": self._build_queue_role,
@@ -384,6 +388,8 @@ class Node:
         if self._failure:
             return
         self._ending.is_set = True
+        if self._rollback is not None:
+            self._rollback.announce()  # The witnesses may be shutting down too.
         if host is not None:
             await host.drain()
         if self._cache is not None:
@@ -579,6 +585,7 @@ class Node:
     def _build_lock_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api.cluster import queue_nodes
         from dss.api.locks import routes as locks_api
+        from dss.services.locks.grants import refusing_grants
         from dss.services.locks.memory import LockMemory
         from dss.services.locks.service import LockService, register_metrics
         from dss.services.metadata.queue_nodes import QueueNodes
@@ -598,11 +605,14 @@ class Node:
         locks = LockService(host, links)
         memory = LockMemory(host, self.resources, self._shared.lock_bytes if self._shared else 0)
         self._service_problems = lambda: node_status.lock_problems(memory.usage())
+        doubts = (bootstrap.doubt, self.installation.doubt)
+        rollback = self._rollback = RollbackCheck(host, self._witness, self.installation, doubts)
+        host.set_admission(refusing_grants(rollback.refusal, memory.check))
         register_metrics(self.registry, locks)
         self._locks = locks
         self._members = RaftMembers(self.config, host, links)
         self._services += [bootstrap, metadata, locks, self._members, LevelUpgrader(host)]
-        self._services.append(Readmission(host, self._members))
+        self._services += [Readmission(host, self._members), rollback]
         if (seed := CacheSeed.open(Path(data_dir.path))) is not None:
             restore = CacheRestore(seed, host, links, self.config)
             metadata.is_restoring = lambda: restore.is_pending
@@ -626,8 +636,17 @@ class Node:
             host.on_fatal_error(error)
 
         view.on_reverted = on_reverted
+        doubts = (self.installation.doubt,)
+        rollback = self._rollback = RollbackCheck(host, self._witness, self.installation, doubts)
         queues = self._queues = QueueService(
-            host, links, view, self.config, self.resources, self._seeding, self._admission
+            host,
+            links,
+            view,
+            self.config,
+            self.resources,
+            self._seeding,
+            self._admission,
+            rollback.refusal,
         )
         if self._shared is None:
             log.info("this node's memory limit is %d MiB", self._memory_limit // limits.MIB)
@@ -637,7 +656,7 @@ class Node:
         queue_metrics.register(self.registry, queues)
         self._nodes = view.nodes
         host.wall_clock = WallClock(host, view.queue_node_count)
-        self._services += [host.wall_clock, view, queues, LevelUpgrader(host)]
+        self._services += [host.wall_clock, view, queues, LevelUpgrader(host), rollback]
         self._services.append(SavedMetadata(links, view, self.installation, Path(data_dir.path)))
         self._routes += queues_api.routes(queues)
         self._service_problems = lambda: node_status.queue_problems(queues, host)
@@ -654,6 +673,7 @@ class Node:
         from dss.services.cache.store_monitor import StoreMonitor
         from dss.services.cache.store_owner import StoreOwner
         from dss.services.metadata.store_roles import StoreRolesClient
+        from dss.services.rollback.store_witness import StoreWitness
 
         config = self.config
         roles = StoreRolesClient(
@@ -704,6 +724,7 @@ class Node:
             lambda: self.installation.id,
         )
         self._services += [cache, owner, self._store, feed, Importer(cache, links, owner.confirm)]
+        self._services.append(StoreWitness(memory, self._witness, self.installation))
         self._routes += cache_api.routes(cache) + store_api.routes(store, memory, owner)
         return lambda: node_status.cache_status(cache, store)
 

@@ -34,8 +34,8 @@ class NodeProcesses(LocalCluster):
     """A cluster without a supervisor: a node restarts only when the caller restarts it.
 
     Args:
-        counts: the numbers of lock, queue and cache nodes. The peer list of a role without nodes
-            names one node, which never runs.
+        counts: the numbers of lock, queue and cache nodes. Without lock nodes, RAFT_PEERS names
+            one that never runs.
         env: environment variables for every node, which override the generated ones.
     """
 
@@ -48,7 +48,10 @@ class NodeProcesses(LocalCluster):
         super().__init__(data_dir, counts, env)
         cluster = cluster_of(*(max(count, 1) for count in counts))
         rendered = render_local(cluster, data_dir, base_port=self.base_port, cluster_secret=_SECRET)
-        self._envs = {node.id: clean_environment() | node.env | self.env for node in rendered}
+        # A starting node would wait several seconds for a listed node that never runs.
+        lists = {"QUEUE_NODES": counts[1], "CACHE_PEERS": counts[2]}
+        own = {variable: "[]" for variable, count in lists.items() if not count} | self.env
+        self._envs = {node.id: clean_environment() | node.env | own for node in rendered}
         self._hosts: dict[str, HostFaults] = {}
         self.nodes: dict[str, subprocess.Popen[str]] = {}
         self.logs: dict[str, list[str]] = {name: [] for name in self.all_names()}

@@ -40,7 +40,9 @@ OWNER: Final = "owner"
 USAGE: Final = "usage"
 SWEEP: Final = "sweep"
 AUDIT: Final = "audit"
-UNSTAMPED: Final = frozenset((ACQUIRE, KEYS, OWNER, USAGE, SWEEP, AUDIT))
+TOKENS: Final = "tokens"
+SAVE_TOKENS: Final = "save tokens"
+UNSTAMPED: Final = frozenset((ACQUIRE, KEYS, OWNER, USAGE, SWEEP, AUDIT, TOKENS, SAVE_TOKENS))
 """The kinds of operation that any process may run, whether or not it owns the hash slot. They carry
 no data for an ownership check (no `ledger.Stamp`).
 """
@@ -336,6 +338,12 @@ class OperationQueue:
 
     def slot_owner(self, slot: int) -> asyncio.Future[Owner]:
         return self._put(Operation(OWNER, slot))
+
+    def tokens(self, installation: str) -> asyncio.Future[bytes]:
+        return self._put(Operation(TOKENS, key=installation))
+
+    def save_tokens(self, installation: str, record: bytes) -> asyncio.Future[None]:
+        return self._put(Operation(SAVE_TOKENS, key=installation, stored=Stored(record, 0, "", 0)))
 
     async def suspect_slots(self, slots: Sequence[int]) -> Sequence[int]:
         return slots

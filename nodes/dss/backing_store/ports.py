@@ -217,6 +217,14 @@ class BackingStore(Protocol):
         """Return the owner of any hash slot, even another node's. Raises StoreUnavailable."""
         ...
 
+    def tokens(self, installation: str) -> Future[bytes]:
+        """Return an installation's record of fencing tokens, or b"". Raises StoreUnavailable."""
+        ...
+
+    def save_tokens(self, installation: str, record: bytes) -> Future[None]:
+        """Replace an installation's record of fencing tokens. Raises StoreUnavailable."""
+        ...
+
     async def suspect_slots(self, slots: Sequence[int]) -> Sequence[int]:
         """Return those of this process's `slots` in which a read may find a loss or a new owner.
 

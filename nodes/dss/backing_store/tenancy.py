@@ -31,6 +31,7 @@ class Tenancy:
             nodes, but are never written.
         adopted: the foreign mark that an administrator wants replaced. It outlasts the adoption,
             because a pair's other server has that mark until it has copied the primary.
+        owner: the installation id in the mark that this node has last used or refused, or "".
         is_in_use: True while this node uses the store.
         losses: how often this node has had to give up the store that it was using.
         check_at: the monotonic time from which the mark must be read again.
@@ -40,6 +41,7 @@ class Tenancy:
         self.own: InstallationId | None = None
         self.hints: Collection[str] = (UNMARKED,)
         self.adopted = ""
+        self.owner = ""
         self.is_in_use = False
         self.losses = 0
         self.check_at = 0.0
@@ -62,6 +64,9 @@ class Tenancy:
     def allows(self, mark: str) -> bool:
         """Return True if this node may use a server or file that has this mark."""
         return mark == self.adopted or self._is_own(mark)
+
+    def note_owner(self, mark: str) -> None:
+        self.owner = mark if _is_id(mark) else ""
 
     def _is_own(self, mark: str) -> bool:
         own = self.own
@@ -90,6 +95,7 @@ class Tenancy:
 
     def check(self, mark: str) -> str:
         """Record the mark of the store that serves requests. Return why it is refused, or ""."""
+        self.note_owner(mark)
         if not self._may_serve(mark):
             self._give_up()
             return self.describe(mark)

@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
@@ -46,6 +47,11 @@ log = logging.getLogger("dss.raft")
 GROUPS: Final = (META_GROUP, LOCK_GROUP)
 POLL: Final = Backoff(0.1, 2.0)
 CALL_TIMEOUT_MS: Final = 1_000
+QUEUE_NODES_WAIT_S: Final = 5.0
+"""How long lock nodes without a partition table wait for a queue node, which would reveal that they
+are not a new cluster. They cannot wait for good, because locks need no queue node.
+"""
+_QUEUE_NODE: Final = "a queue node to confirm that this is a new cluster"
 _WITHOUT_QUORUM: Final = "(or dss recover, if most lock nodes are lost)"
 
 
@@ -128,7 +134,9 @@ class Bootstrap:
         self._voters = sorted(peer.id for peer in config.raft_peers)
         self._coordinator = self._voters[0]
         self._tasks = TaskSet()
-        self._occupied = ""
+        self._queue_nodes: dict[str, BootstrapStatus] = {}
+        """The latest status of each queue node. What it shows still holds after a disconnect."""
+        self._wait_until_s = time.monotonic() + QUEUE_NODES_WAIT_S
         self._lost: dict[str, str] = {}
         self.bootstrapped = asyncio.Event()
         self.waiting_for = "the other lock nodes to respond"
@@ -155,9 +163,7 @@ class Bootstrap:
     def readiness(self) -> str | None:
         """Return why this node is not ready, or None if it is a caught-up member of its groups."""
         if self.bootstrapped.is_set():
-            if self._occupied and not self._host.machine(META_GROUP).table:
-                return f"waiting for {self._occupied}"
-            return self._non_member_reason() or self._lagging_reason()
+            return self.doubt() or self._non_member_reason() or self._lagging_reason()
         if self._config.node_id == self._coordinator:
             return f"not bootstrapped: waiting for {self.waiting_for}"
         return (
@@ -166,14 +172,26 @@ class Bootstrap:
             f"{self._config.node_id} {_WITHOUT_QUORUM}"
         )
 
+    def doubt(self) -> str:
+        """Return why this node's groups may be new ones that stand in for lost data, or ""."""
+        if not (self._config.queue_nodes and self.bootstrapped.is_set()):
+            return ""
+        if self._host.machine(META_GROUP).table:
+            return ""
+        if occupied := _occupied_reason(self._queue_nodes):
+            return f"waiting for {occupied}"
+        is_alone = not any(self._links.peer(node.id) for node in self._config.queue_nodes)
+        is_early = time.monotonic() < self._wait_until_s
+        return f"waiting for {_QUEUE_NODE}" if is_alone and is_early else ""
+
     async def partitions_of(self, backup: str) -> int | None:
         """Return the number of partitions to create, or None if the table must wait.
 
         Only the queue nodes still have their copies of a backup when the table is created.
         """
-        statuses = await self._statuses([node.id for node in self._config.queue_nodes])
-        self._occupied = _occupied_reason(statuses)
-        if self._occupied or (backup and len(statuses) < len(self._config.queue_nodes)):
+        statuses = await self._queue_node_statuses()
+        is_incomplete = backup and len(statuses) < len(self._config.queue_nodes)
+        if is_incomplete or _occupied_reason(self._queue_nodes):
             return None
         counts = [each.partitions for each in statuses.values() if each.backup == backup]
         return max(counts, default=0) or self._config.partitions
@@ -280,6 +298,11 @@ class Bootstrap:
                 raise response
         return statuses
 
+    async def _queue_node_statuses(self) -> dict[str, BootstrapStatus]:
+        statuses = await self._statuses([node.id for node in self._config.queue_nodes])
+        self._queue_nodes |= statuses
+        return statuses
+
     async def _try_bootstrap(self, statuses: dict[str, BootstrapStatus]) -> None:
         me = self._config.node_id
         missing = [node for node in self._voters if node != me and node not in statuses]
@@ -323,16 +346,18 @@ class Bootstrap:
         """Return why the nodes cannot bootstrap yet, or "" if they can.
 
         If any node has a backup to restore, every node must have the same backup and no Raft
-        groups. Otherwise only the connected queue nodes are checked, because locks need none.
+        groups. Otherwise only the queue nodes that respond in time are checked.
         """
         queue_nodes = [node.id for node in self._config.queue_nodes]
-        of_queue_nodes = await self._statuses(queue_nodes)
-        if not self._backup and (reason := _occupied_reason(of_queue_nodes)):
-            return reason
+        of_queue_nodes = await self._queue_node_statuses()
         if self._backup:
             statuses = statuses | of_queue_nodes
             if missing := [node for node in queue_nodes if node not in statuses]:
                 return ", ".join(missing)
+        elif reason := _occupied_reason(self._queue_nodes):
+            return reason
+        elif queue_nodes and not self._queue_nodes and time.monotonic() < self._wait_until_s:
+            return _QUEUE_NODE
         for node, status in statuses.items():
             if not status.empty:
                 return f"empty queue nodes: a restore makes a new cluster, and {node} has data"

@@ -134,6 +134,10 @@ class GroupViews:
             return local.raft.log_ms(self.now_ms())
         return local.applied_log_ms
 
+    def joined_groups(self) -> list[int]:
+        """Return the running groups of which this node is a member."""
+        return [gid for gid, group in self.engine.groups.items() if group.raft.membership.is_member]
+
     def recovered_groups(self) -> dict[int, GroupState]:
         return self.engine.recovered
 

@@ -94,6 +94,7 @@ class Host(GroupViews):
         "fatal_error",
         "flush",
         "forwarder",
+        "has_applied",
         "incarnation",
         "linger_on_call",
         "links",
@@ -147,6 +148,8 @@ class Host(GroupViews):
         self._calls = CallSink(self.loop)
         self._role_listeners: list[Callable[[int, str, int, str | None], None]] = []
         self._applied_listeners: dict[int, list[Callable[[], None]]] = {}
+        self.has_applied = asyncio.Event()
+        """Set whenever any group has applied entries."""
         self._offloads = 0
         self._preparing = False
         self._spare_at_bytes = SPARE_EVERY_BYTES
@@ -229,6 +232,7 @@ class Host(GroupViews):
         self.events.voted(group, term, candidate)
 
     def applied(self, group: int) -> None:
+        self.has_applied.set()
         for listener in self._applied_listeners.get(group, ()):
             listener()
 

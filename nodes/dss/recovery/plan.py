@@ -2,7 +2,8 @@
 
 A group that still has a quorum is left alone. Any other group is *rebuilt*: the survivor with the
 newest log becomes its only member, and the others start empty. The metadata is always rebuilt,
-because it records which nodes may rejoin.
+because it records which nodes may rejoin. After a rollback of the data, every group is rebuilt,
+which raises its fencing tokens.
 """
 
 from __future__ import annotations
@@ -69,6 +70,8 @@ def make_plan(reports: Sequence[Report]) -> Plan:
     groups = [META_GROUP, LOCK_GROUP, *map(partition_group, partitions)]
     trusted = {each.node_id for each in reports if _is_trusted(each, reports, recoveries)}
     broken = {group for group in groups if not _has_quorum(group, reports, trusted)}
+    if any(_is_rolled_back(group, reports) for group in groups if group not in broken):
+        broken = set(groups)  # The other groups may lack tokens that no witness has heard of.
     # In a group that is left alone, the log of any replica may still win an election.
     sightings = (
         (partition, queue)
@@ -177,6 +180,16 @@ def _has_quorum(group: int, reports: Sequence[Report], trusted: set[str]) -> boo
     holders = {report.node_id for report in reports if group in report.copies}
     is_sound = {report.node_id for report in present} <= holders <= trusted
     return is_sound and source.member in voters and 2 * len(present) > len(voters)
+
+
+def _is_rolled_back(group: int, reports: Sequence[Report]) -> bool:
+    """Return True if a replica has heard of a token that no copy of the group has issued.
+
+    Other nodes are not asked, because a dry run may read them later, while the cluster is running.
+    """
+    holders = [report for report in reports if group in report.copies]
+    issued = max(report.copies[group].last_token for report in holders)
+    return any(report.tokens.get(group, 0) > issued for report in holders)
 
 
 def _with_nodes(state: State, reports: Sequence[Report]) -> State:

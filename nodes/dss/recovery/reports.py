@@ -32,6 +32,7 @@ class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
     metadata: State | None = None
     queues: tuple[QueueCopy, ...] = ()
     messages: int = 0
+    last_token: int = 0
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,6 +47,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     recoveries: tuple[str, ...]
     starts: tuple[int, ...]
     peers: dict[str, tuple[str, int]]
+    tokens: dict[int, int]
+    """The highest fencing token of each group that the node has heard of."""
     is_reverted: bool
     is_superseded: bool
     nodes: dict[str, str]

@@ -19,6 +19,7 @@ from dss.base.errors import ConfigProblem
 from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import TOKEN_FLOOR_MAX
+from dss.core.locks.machine import LockMachine
 from dss.core.metadata.machine import MetaMachine
 from dss.core.queues.machine import QueueMachine
 from dss.core.raft.messages import Configuration
@@ -109,7 +110,7 @@ def _rebuild(plan: Plan, state: GroupState, path: Path) -> GroupState:
             replay(state, machine)
             if machine.level < FEATURE_LEVEL:
                 machine.set_level(index, log_ms, FEATURE_LEVEL)
-            machine.reset_for_restore(log_ms, _floor(plan, machine.counter_max))
+            machine.reset_for_restore(log_ms, _floor(plan, machine))
             if isinstance(machine, QueueMachine):
                 for name, incarnation in plan.renumbered.get(machine.partition, {}).items():
                     if queue := machine.queue(name):
@@ -121,11 +122,14 @@ def _rebuild(plan: Plan, state: GroupState, path: Path) -> GroupState:
     return GroupState(group, members, term + TERM_JUMP, None, *mark, [])
 
 
-def _floor(plan: Plan, counter_max: int) -> int:
+def _floor(plan: Plan, machine: LockMachine | QueueMachine) -> int:
     """Return a number above all that the lost nodes have issued. See `seeding.origin_at`."""
+    # Message ids follow the clock. One that was once ahead must not prevent the recovery.
+    counter_max = machine.last_token if isinstance(machine, QueueMachine) else machine.counter_max
     starts = (start for report in plan.reports.values() for start in report.starts[:1])
+    witnessed = (token for report in plan.reports.values() for token in report.tokens.values())
     now_us = time.time_ns() // 1_000
-    if not max([counter_max, *starts]) < now_us <= TOKEN_FLOOR_MAX:
+    if not max([counter_max, *starts, *witnessed]) < now_us <= TOKEN_FLOOR_MAX:
         raise ConfigProblem(
             "fencing tokens continue from the current time, but this machine's clock is behind the "
             "data, or far in the future. Correct the clock, and retry"

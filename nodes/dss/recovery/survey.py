@@ -53,6 +53,7 @@ def survey(config: NodeConfig, progress: Progress) -> Report:
         recoveries=lineage.recoveries,
         starts=lineage.starts,
         peers=lineage.peers,
+        tokens=lineage.tokens,
         is_reverted=(path / REVERTED_NAME).exists(),
         is_superseded=(path / SUPERSEDED_NAME).exists(),
         nodes={node.id: "lock" for node in config.raft_peers}
@@ -107,8 +108,10 @@ def replay(state: GroupState, machine: AnyMachine) -> Configuration:
 
 def _describe(state: GroupState, machine: AnyMachine, configuration: Configuration) -> Copy:
     end, voters = log_end(state), configuration.voters
+    if isinstance(machine, MetaMachine):
+        return Copy(end, voters, machine.state())
     if not isinstance(machine, QueueMachine):
-        return Copy(end, voters, machine.state() if isinstance(machine, MetaMachine) else None)
+        return Copy(end, voters, last_token=machine.last_token)
     queues = tuple(
         QueueCopy(
             QueueEntry(queue.name, queue.incarnation, queue.version, queue.settings),
@@ -117,4 +120,4 @@ def _describe(state: GroupState, machine: AnyMachine, configuration: Configurati
         )
         for queue in filter(None, map(machine.queue, machine.queues()))
     )
-    return Copy(end, voters, None, queues, machine.messages_held)
+    return Copy(end, voters, None, queues, machine.messages_held, machine.last_token)

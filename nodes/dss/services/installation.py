@@ -76,6 +76,8 @@ class Installation(BackgroundService):
         self._is_dirty = asyncio.Event()
         self._is_retracted = False
         self._refusals: dict[str, str] = {}
+        self._strangers: set[str] = set()
+        """The configured nodes that belonged to another installation at their last handshake."""
         saved = self._saved = read_lineage(self._path)
         self.is_first_start = not saved.starts
         start = max(time.time_ns() // 1_000, max(saved.starts, default=0) + 1)
@@ -98,6 +100,18 @@ class Installation(BackgroundService):
     def recoveries(self) -> tuple[str, ...]:
         return self._saved.recoveries
 
+    @property
+    def tokens(self) -> dict[int, int]:
+        """This node's record of fencing tokens. A new value is saved by `save_soon` or `stop`."""
+        return self._saved.tokens
+
+    @tokens.setter
+    def tokens(self, tokens: dict[int, int]) -> None:
+        self._saved = replace(self._saved, tokens=tokens)
+
+    def save_soon(self) -> None:
+        self._is_dirty.set()
+
     def is_disputed(self) -> bool:
         """Return True if this node has met lock nodes, but none that has its installation."""
         locks = [node.id for node in self._config.raft_peers]
@@ -107,17 +121,25 @@ class Installation(BackgroundService):
     def adopt(self, installation: str) -> None:
         """Make this node a part of the installation that the metadata names."""
         if installation != self.id:
-            self._saved = replace(self._saved, installation=installation)
+            self._saved = replace(self._saved, installation=installation, tokens={})
             self._is_dirty.set()
             self.on_change()
 
     def readiness(self) -> str | None:
         """Return the reason for a refused link, if this node is likely to be the wrong one."""
+        if not self._refusals:
+            return None
         others = (*self._config.raft_peers, *self._config.queue_nodes)
         is_accepted = any(self._transport.peer(node.id) for node in others)
-        if not self._refusals or (is_accepted and not self.is_new()):
-            return None
-        return min(self._refusals.values())
+        return None if is_accepted and not self.is_new() else min(self._refusals.values())
+
+    def doubt(self) -> str:
+        """Return why this node's directory may belong to the wrong installation, or "".
+
+        Any other refusal shows that the peer is the one with the wrong directory.
+        """
+        strangers = self._strangers & self._refusals.keys()
+        return self._refusals[min(strangers)] if strangers and self.readiness() else ""
 
     def retract_start(self) -> None:
         """Make the peers forget this start, because the directory has turned out to be older.
@@ -137,14 +159,18 @@ class Installation(BackgroundService):
     def introduce(self, node_id: str) -> Lineage:
         saved = self._saved
         starts = () if self._is_retracted else saved.starts
-        return Lineage(self.id, starts, saved.peers.get(node_id), saved.recoveries)
+        return Lineage(self.id, starts, saved.peers.get(node_id), saved.recoveries, True)
 
     def refusal(self, peer: Peer) -> str:
         if "cache" in (peer.role, self._config.role):
             return self._follow(peer) if peer.role == "lock" else ""
-        if reason := self._foreign(peer) or self._other_recovery(peer) or self._reverted(peer):
+        self._strangers.discard(peer.node_id)
+        foreign = self._foreign(peer)
+        if reason := foreign or self._other_recovery(peer) or self._reverted(peer):
             if self._config.role_of(peer.node_id):
                 self._refusals[peer.node_id] = reason
+                if foreign:
+                    self._strangers.add(peer.node_id)
             return reason
         self._refusals.pop(peer.node_id, None)
         if peer.lineage.starts:

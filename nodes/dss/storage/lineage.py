@@ -26,6 +26,8 @@ class SavedLineage(msgspec.Struct, frozen=True):
     """The incarnation and the latest known start of each peer."""
     recoveries: tuple[str, ...] = ()
     """The ids of the cluster's latest recoveries, oldest first."""
+    tokens: dict[int, int] = {}
+    """The highest fencing token of each Raft group that this node has heard of."""
 
 
 def read_lineage(path: Path) -> SavedLineage:

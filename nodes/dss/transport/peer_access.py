@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 _FOR_ALL: Final = frozenset(
-    {"hb", "link.echo", "link.renew", "node.health", "node.leaving", "node.retract"}
+    {"hb", "link.echo", "link.renew", "node.health", "node.leaving", "node.retract", "node.tokens"}
 )
 _BETWEEN_ROLES: Final = {
     ("queue", "lock"): _FOR_ALL | {"meta.watch", "meta.propose", "meta.register", "meta.id"},

@@ -34,6 +34,8 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     seen: tuple[str, int] | None = None
     """The receiver's incarnation and latest start, as the sender remembers them."""
     recoveries: tuple[str, ...] = ()
+    is_witness: bool = False
+    """True if the node exchanges records of fencing tokens (services/rollback/)."""
 
 
 NO_LINEAGE: Final = Lineage()

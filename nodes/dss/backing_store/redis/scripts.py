@@ -221,6 +221,7 @@ SCRIPTS: Final = {
     batching.AUDIT: _NO_WRITES + _AUDIT,
     CONTROL + batching.WRITE: _DENY_OOM + _change(_INDEX + _WRITE),
     CONTROL + batching.DELETE: _ALLOW_OOM + _change(_UNINDEX + _DELETE),
+    batching.SAVE_TOKENS: _ALLOW_OOM + "return redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])",
     SWAP_MARK: _ALLOW_OOM + _SWAP_MARK,
     MESSAGE_CHUNK: _DENY_OOM + _change(_WRITE, _CHECK_HEADROOM),
     RESERVE: _ALLOW_OOM + _change(_INDEX + _WRITE, _CHECK_RESERVE),

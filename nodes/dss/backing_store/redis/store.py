@@ -370,6 +370,12 @@ class RedisStore(OperationQueue):
             ]  # fmt: skip
         if kind == batching.OWNER:
             return [("HMGET", f"{self._prefix}slot:{operation.slot}", "owner", "sequence")]
+        if kind == batching.TOKENS:
+            return [("HMGET", f"{self._prefix}tokens", operation.key)]
+        if kind == batching.SAVE_TOKENS:
+            assert operation.stored is not None
+            record = operation.stored.value
+            return [("EVALSHA", sha, 1, f"{self._prefix}tokens", operation.key, record)]
         if kind == batching.USAGE:
             return [*self._info, ("DEL", f"{self._prefix}probe")]  # no such key, so no disk write
         if kind == batching.AUDIT:
@@ -429,6 +435,10 @@ class RedisStore(OperationQueue):
             self.finish_acquire(operation, None if -1 in replies else acquired)
         elif operation.kind == batching.KEYS:
             operation.succeed(self._key_page(*replies[0]))
+        elif operation.kind == batching.TOKENS:
+            operation.succeed(replies[0][0] or b"")
+        elif operation.kind == batching.SAVE_TOKENS:
+            operation.succeed(None)
         elif operation.kind == batching.OWNER:
             owner, sequence = replies[0]
             operation.succeed(Owner((owner or b"").decode(), int(sequence or 0)))

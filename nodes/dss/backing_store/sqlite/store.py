@@ -39,7 +39,7 @@ _NO_SPACE: Final = object()
 _FILE_GONE: Final = (
     "the file was deleted, moved or replaced. Put it back, or restart the cache nodes without it"
 )
-_READS: Final = (batching.READ, batching.KEYS, batching.OWNER, batching.USAGE)
+_READS: Final = (batching.READ, batching.KEYS, batching.OWNER, batching.USAGE, batching.TOKENS)
 
 
 class SqliteStore(OperationQueue):
@@ -155,10 +155,10 @@ class SqliteStore(OperationQueue):
                     )
                 elif operation.kind == batching.ACQUIRE:
                     self.finish_acquire(operation, outcome)
-                elif operation.kind in (batching.KEYS, batching.OWNER):
-                    operation.succeed(outcome)
                 elif operation.kind == batching.USAGE:
                     operation.succeed(Usage(outcome, self._bytes_max, evicts=bool(self._bytes_max)))
+                elif operation.kind in batching.UNSTAMPED:
+                    operation.succeed(outcome)
                 else:
                     self.finish(operation, *outcome)
         if len(self):

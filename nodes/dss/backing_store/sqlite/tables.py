@@ -10,7 +10,8 @@ Schema version 1 (`PRAGMA user_version`) has these tables:
   hash ring (`epoch`), and the newest value version used in the slot (`sequence`).
 * `floors(slot, floor)`: after a data loss, values with a version up to `floor` count as missing.
   Older releases ignore this table, and can share the file with this release.
-* `meta(name, value)`: the cluster's id, and the installation's mark (tenancy.py).
+* `meta(name, value)`: the cluster's id, the installation's mark (tenancy.py), and its highest
+  fencing tokens (services/rollback/).
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ def _read_mark(database: sqlite3.Connection) -> str:
 
 def apply(
     database: sqlite3.Connection, operation: Operation
-) -> Outcome | dict[int, int] | KeyPage | Owner | int | None:
+) -> Outcome | dict[int, int] | KeyPage | Owner | int | bytes | None:
     """Execute one backing store operation, and return its result.
 
     An ACQUIRE operation, which takes ownership of hash slots, has the result of `acquire_slots`.
@@ -126,6 +127,8 @@ def apply(
         return slot_owner(database, operation.slot)
     if operation.kind == batching.USAGE:
         return excess_bytes(database, 0)
+    if operation.kind in (batching.TOKENS, batching.SAVE_TOKENS):
+        return _tokens(database, operation)
     assert operation.stamp is not None
     if operation.kind == batching.READ:
         return read(database, operation.stamp, operation.key)
@@ -135,6 +138,17 @@ def apply(
         return delete(database, operation.stamp, operation.key, operation.version)
     assert operation.stored is not None
     return write(database, operation.stamp, operation.key, operation.stored)
+
+
+def _tokens(database: sqlite3.Connection, operation: Operation) -> bytes | None:
+    """Read or replace an installation's record of fencing tokens."""
+    name = f"tokens of {operation.key}"
+    if operation.stored is not None:
+        record = operation.stored.value.decode()
+        database.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, record))
+        return None
+    row = database.execute("SELECT value FROM meta WHERE name=?", (name,)).fetchone()
+    return str(row[0]).encode() if row else b""
 
 
 def acquire_slots(

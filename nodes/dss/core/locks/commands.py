@@ -380,7 +380,7 @@ Read = (
 )
 Local = FollowEvents | UnfollowEvents
 
-_WRITES: Final[dict[str, type[msgspec.Struct]]] = {
+WRITE_OPS: Final[dict[str, type[msgspec.Struct]]] = {
     "session.create": SessionCreate,
     "session.keepalive": SessionKeepalive,
     "session.end": SessionEnd,
@@ -415,9 +415,9 @@ _INTERNAL: Final[dict[str, type[msgspec.Struct]]] = {
     "withdraw": Withdraw,
 }
 
-CLIENT_CODEC: Final = CommandCodec(_WRITES | _READS | _LOCAL)
+CLIENT_CODEC: Final = CommandCodec(WRITE_OPS | _READS | _LOCAL)
 """The operations that a WebSocket client may send. Only the writes go into the Raft log."""
-KEYED_CODEC: Final = CommandCodec(_WRITES | {"break": Break})
+KEYED_CODEC: Final = CommandCodec(WRITE_OPS | {"break": Break})
 """The operations that may be sent with an idempotency key, wrapped in a `Keyed` command."""
 
 
@@ -435,7 +435,7 @@ class LogCodec(CommandCodec):
         return max(own, KEYED_CODEC.level_of(KEYED_CODEC.decode_args(command.op, command.args)))
 
 
-LOG_CODEC: Final = LogCodec(_WRITES | _INTERNAL)
+LOG_CODEC: Final = LogCodec(WRITE_OPS | _INTERNAL)
 """The ops that may appear in a log entry."""
 READ_OPS: Final = frozenset(_READS)
 """The ops that the leader serves from its state machine after a ReadIndex round."""

@@ -51,7 +51,6 @@ class LockMemory:
         self._logged = self._logged_index = 0
         """The part of `_reserved` whose commands are in the log, and their highest index."""
         self._swept_s = self._warned_s = -math.inf
-        consensus.set_admission(self.check)
         consensus.on_applied(LOCK_GROUP, self._on_applied)
 
     def usage(self) -> Usage:

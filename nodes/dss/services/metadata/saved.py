@@ -7,6 +7,11 @@ missing. Only the installation id ties the copy to a cluster, so this needs feat
 A copy may list a queue that has been deleted since. A partition that has dropped the queue refuses
 to create it again (`Configure.drops`). In case it has missed the deletion too, a node without lock
 nodes also takes the newest copy of the queue nodes that it reaches.
+
+The queue may also have been created again. A message for the old one would be acknowledged, and
+then deleted with that queue. The node therefore accepts no send until the lock nodes have confirmed
+its metadata, or it has compared its copy with so many queue nodes that every partition has a quorum
+among them. It can then miss only a change that was made while no partition had a quorum.
 """
 
 from __future__ import annotations
@@ -35,6 +40,10 @@ SAVE_BYTES_PER_S: Final = 500_000
 """These two limit the disk writes while queues change often."""
 SAVE_RETRY_S: Final = 5.0
 EXCHANGE_INTERVAL_S: Final = 1.0
+_UNCONFIRMED: Final = (
+    "this node has started without the lock nodes, and too few queue nodes have confirmed that its "
+    "queues still exist. Start the other nodes"
+)
 
 NEWER_COPY: Final = Method[int, MetadataCopy | None]("metadata.newer_copy", 1_000)
 """The RPC that returns a queue node's copy of the metadata, if it is above the given version."""
@@ -50,7 +59,11 @@ class SavedMetadata(BackgroundService):
         self._saved: MetadataCopy | None = None
         """The copy that this process found at its start."""
         self._changed = asyncio.Event()
+        self._compared: set[str] = set()
+        """The other queue nodes whose copies this process has seen."""
+        view.unconfirmed = _UNCONFIRMED
         view.on_change(self._changed.set)
+        view.on_change(self._confirm)
 
     async def start(self) -> None:
         self._saved = await asyncio.to_thread(read_copy, self._path)
@@ -104,6 +117,18 @@ class SavedMetadata(BackgroundService):
         copies, _ = await NEWER_COPY.call_each(self._transport, view.queue_nodes, view.version)
         for copy in (*copies.values(), saved):
             self._use(copy)
+        self._compared.update(copies)
+        self._confirm()
+
+    def _confirm(self) -> None:
+        """Allow sends once the lock nodes, or enough queue nodes, have confirmed the metadata."""
+        view = self._view
+        if not view.unconfirmed:
+            return
+        missing = set(view.queue_nodes) - self._compared
+        replicas = min((len(row.replicas) for row in view.table), default=0)
+        if view.is_current or 2 * len(missing) < replicas:
+            view.unconfirmed = ""
 
     def _use(self, copy: MetadataCopy | None) -> None:
         """Give `copy` to the view, if it belongs to this cluster."""

@@ -88,6 +88,8 @@ class MetadataView:
         """
         self.registered_at: int | None = None
         """The version of the lock nodes' metadata when this process registered."""
+        self.unconfirmed = ""
+        """Why this node's metadata may be too old to accept sends, or "" (see saved.py)."""
         self._assigned = frozenset(node.id for node in config.queue_nodes)
         self.problem = "waiting for a lock node to respond"
         """The reason why this node is not registered, or an empty string if it is."""

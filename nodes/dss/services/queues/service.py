@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dss.base.errors import Conflict
+from dss.base.errors import Conflict, DssError, Unavailable
 from dss.base.heartbeats import Heartbeat, Interruptions
 from dss.base.limits import MIB
 from dss.config.nodes import NodeConfig
@@ -56,6 +56,9 @@ from dss.transport.ports import Transport
 class QueueService:
     """The entry point for all queue operations. Any queue node can serve any request.
 
+    Args:
+        refusal: returns the error for a send or a receive in a Raft group whose data is in doubt.
+
     Attributes:
         settlements: ack, nack, reject, release and extend.
         management: withdraw, purge, and the redrive or deletion of dead letters.
@@ -70,6 +73,7 @@ class QueueService:
         resources: Resources,
         seeds: Seeds | None = None,
         requests: AdmissionControl | None = None,
+        refusal: Callable[[int], DssError | None] = lambda group: None,
     ) -> None:
         partitions = self.partitions = Partitions(
             consensus, transport, view, config, self._became_ready, self._release_orphaned, seeds
@@ -77,7 +81,7 @@ class QueueService:
         self.capacity = Capacity(
             consensus, transport, partitions, resources, config.node_id, lambda: view.queue_nodes
         )
-        admission = self.admission = Admission(self.capacity, partitions)
+        admission = self.admission = Admission(self.capacity, partitions, refusal)
         consensus.set_admission(admission)
         self.counts: defaultdict[str, Counts] = defaultdict(Counts)
         self.polls = Polls(transport, lambda: view.queue_nodes)
@@ -128,6 +132,7 @@ class QueueService:
             requests.memory,
             self.payloads,
             config.node_id,
+            refusal,
         )
         self._limits = QueueLimits(transport, partitions)
         self._sender = Sender(
@@ -281,6 +286,8 @@ class QueueService:
     async def send(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         """Send a batch, and return one outcome per message, in order. See `Sender.send`."""
         entry = await self._registry.get(queue)
+        if self._view.unconfirmed:
+            raise Unavailable(self._view.unconfirmed, retry_after_ms=1_000)
         self._maintenance.before_send(entry)
         outcomes = await self._sender.send(entry, messages)
         self.counts[queue].sent += count_succeeded(outcomes)

@@ -26,15 +26,12 @@ class Leader(FakeConsensus):
         self.memory = LockMemory(self, self.resources, share)
         self.call(LOCK_GROUP, c.SessionCreate(3_600_000, session=SESSION))
 
-    def set_admission(self, admission):
-        self.admission = admission
-
     def log_end(self, group):
         return self.index + len(self.held or ()), 1
 
     def status_of(self, command):
         """Propose a command. Return its status, or None if it has no result yet."""
-        if refusal := self.admission(LOCK_GROUP, command):
+        if refusal := self.memory.check(LOCK_GROUP, command):
             assert "the memory for locks is full" in refusal[1]["message"]
             return refusal[0]
         result = self.call(LOCK_GROUP, command)

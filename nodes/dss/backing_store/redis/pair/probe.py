@@ -180,6 +180,8 @@ class Probe:
         if not (await observe(pipeline)).is_loading:
             await self._read_mark(pipeline)
         if not self._marks.tenancy.allows(self._mark):
+            if not self._marks.tenancy.is_in_use:
+                self._marks.tenancy.note_owner(self._mark)
             raise RedisError(self._marks.tenancy.describe(self._mark))
 
     async def _read_mark(self, pipeline: Pipeline) -> None:

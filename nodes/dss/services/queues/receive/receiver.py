@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dss.base.errors import DssError, Unavailable
+from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MAX
 from dss.base.tasks import TaskSet
 from dss.core.machine import Result
@@ -128,7 +129,9 @@ class Receiver:
         budget: TransferMemory,
         payloads: PayloadLoader,
         node_id: str,
+        refusal: Callable[[int], DssError | None],
     ) -> None:
+        self._refusal = refusal
         self._payloads = payloads
         self._budget = budget
         self._transport = transport
@@ -225,6 +228,9 @@ class Receiver:
 
         Only the partitions that this node leads are used. No command asks for messages that other
         pending receive requests will take. This avoids log entries that lease nothing.
+
+        Raises:
+            Unavailable: this node doubts its data, so a delivery could repeat a fencing token.
         """
         wanted, queue = request.max, request.queue
         if request.offered is None:
@@ -237,6 +243,8 @@ class Receiver:
             order.sort(key=lambda partition: self._balancer.rank(partition, queue), reverse=True)
         shares: list[tuple[int, int]] = []
         for partition in order[:RECEIVE_PARTITIONS_MAX]:
+            if (error := self._refusal(FIRST_PARTITION_GROUP + partition)) is not None:
+                raise error
             # Tokens may have accrued since the last log entry.
             throttled = self._partitions.machines[partition].throttled(queue)
             if share := min(wanted, available[partition] + throttled):

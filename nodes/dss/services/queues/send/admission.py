@@ -16,10 +16,11 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
+from collections.abc import Callable
 from itertools import product
 from typing import Any, Final
 
-from dss.base.errors import Unavailable
+from dss.base.errors import DssError, Unavailable
 from dss.base.ids import GroupId, group_partition
 from dss.base.levels import FULL_DISK_LEVEL
 from dss.base.limits import (
@@ -51,12 +52,19 @@ _REMEDIES: Final = {
 class Admission:
     """Checks sends and partition moves against the memory and disk that the replicas have left.
 
+    Args:
+        doubt: returns the error for a send to a Raft group whose data may be the wrong copy. The
+            message would be lost when the right copy is put back.
+
     Attributes:
         refused: how many sends this node has refused as a leader, by resource.
         left_behind: the peers whose disks are full, or that cannot catch up.
     """
 
-    def __init__(self, capacity: Capacity, partitions: Partitions) -> None:
+    def __init__(
+        self, capacity: Capacity, partitions: Partitions, doubt: Callable[[int], DssError | None]
+    ) -> None:
+        self._doubt = doubt
         self._capacity = capacity
         self._partitions = partitions
         self.refused: Counter[str] = Counter(dict.fromkeys(_REMEDIES, 0))
@@ -72,6 +80,8 @@ class Admission:
         """
         if not isinstance(command, (Send, SendBodies, SendWithOptions, Restore)):
             return self._check_redrive(group, command) if type(command) is Redrive else None
+        if (error := self._doubt(group)) is not None:
+            return error.status, error.body()
         added = send_memory(command)
         tight = [report for report in self._capacity.reports() if _is_tight(report, added)]
         if not tight:

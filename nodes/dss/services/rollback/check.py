@@ -1,0 +1,158 @@
+"""Decides whether a lock or queue node may grant anything, and announces the tokens it grants."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from time import monotonic
+from typing import Final, Protocol
+
+from dss.base.errors import DssError, Unavailable
+from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP, META_GROUP
+from dss.base.tasks import BackgroundService
+from dss.engine.ports import Consensus
+from dss.services.installation import Installation
+from dss.services.rollback.witness import Witness
+
+log = logging.getLogger("dss.node")
+
+ANNOUNCE_INTERVAL_S: Final = 0.25
+"""The first token after a pause is announced at once, and further ones at this interval."""
+SCAN_INTERVAL_S: Final = 0.02
+"""How often a node that applies entries without granting anything looks for new tokens."""
+CONFIRM_INTERVAL_S: Final = 0.1
+TRUST_S: Final = 0.1
+"""How long the absence of any doubt is remembered, so that a request need not check again."""
+_WAITING: Final = "waiting for another node to confirm that this node's data is the latest"
+
+
+class Groups(Consensus, Protocol):
+    """What the check needs to know about all of a node's Raft groups."""
+
+    node_id: str
+    has_applied: asyncio.Event
+
+    def joined_groups(self) -> list[int]: ...
+
+
+class RollbackCheck(BackgroundService):
+    """Refuses grants, and keeps the node unready, while it has reason to doubt its data.
+
+    Args:
+        doubts: further checks. Each returns its reason to doubt this node's data, or "".
+    """
+
+    def __init__(
+        self,
+        host: Groups,
+        witness: Witness,
+        installation: Installation,
+        doubts: Sequence[Callable[[], str]],
+    ) -> None:
+        super().__init__()
+        self._host = host
+        self._witness = witness
+        self._installation = installation
+        self._doubts = (*doubts, self._rollback, self._foreign_store)
+        self._rolled_back: set[int] = set()
+        """The groups that were behind the evidence while this node was their confirmed leader."""
+        self._trusted_until_s = 0.0
+
+    def readiness(self) -> str | None:
+        for doubt in self._doubts:
+            if reason := doubt():
+                return reason
+        return None if self._witness.is_settled else _WAITING
+
+    def refusal(self, group: int) -> Unavailable | None:
+        """Return the error for a request that would issue a token or id of `group`, or None."""
+        if monotonic() < self._trusted_until_s:
+            return None
+        reason = self.readiness()
+        behind = self._behind()
+        if reason is None and group in behind:
+            reason = "catching up with its log"
+        if reason is not None:
+            message = f"{self._host.node_id} grants nothing: {reason}"
+            return Unavailable(message, retry_after_ms=250)
+        if not behind:
+            self._trusted_until_s = monotonic() + TRUST_S
+        return None
+
+    def announce(self) -> bool:
+        """Send the witnesses the new tokens of the groups that this node leads, if it has any."""
+        tokens = self._tokens()
+        led = filter(self._host.is_leader, tokens)
+        return self._witness.announce({group: tokens[group] for group in led})
+
+    def _tokens(self) -> dict[int, int]:
+        """Return the latest token of each local replica."""
+        groups = (group for group in self._host.joined_groups() if group != META_GROUP)
+        return {group: self._host.machine(group).last_token for group in groups}
+
+    async def _run(self) -> None:
+        self._tasks.spawn(self._examine_evidence())
+        has_applied = self._host.has_applied
+        while True:
+            await has_applied.wait()
+            has_applied.clear()
+            await asyncio.sleep(ANNOUNCE_INTERVAL_S if self.announce() else SCAN_INTERVAL_S)
+
+    async def _examine_evidence(self) -> None:
+        logged = ""
+        while True:
+            self._witness.has_evidence.clear()
+            for group in filter(self._host.is_leader, self._behind() - self._rolled_back):
+                await self._confirm(group)
+            # A follower may only lack the id and the tokens because it is still catching up.
+            is_new_cluster = self._installation.id and self._host.is_leader(LOCK_GROUP)
+            reason = self._rollback() or (self._foreign_store() if is_new_cluster else "")
+            if reason and reason != logged:
+                log.error("%s grants nothing: %s", self._host.node_id, reason)
+            logged = reason
+            if self._behind() or self._foreign_store():
+                await asyncio.sleep(CONFIRM_INTERVAL_S)
+            else:
+                await self._witness.has_evidence.wait()
+
+    async def _confirm(self, group: int) -> None:
+        """Find out whether a group that this node leads lacks committed tokens."""
+        witnessed = self._witness.evidence[group]
+        with suppress(DssError):
+            # A deposed leader, or one that is still applying its log, is behind for good reasons.
+            await self._host.read(group)
+            if self._host.machine(group).last_token < witnessed:
+                self._rolled_back.add(group)
+                self._installation.save_soon()  # `dss recover` reads the record.
+
+    def _behind(self) -> set[int]:
+        """Return the groups whose local replica lacks a token that a witness has seen."""
+        evidence = self._witness.evidence
+        tokens = dict.fromkeys(self._host.recovered_groups(), 0) | self._tokens()
+        return {group for group, token in tokens.items() if token < evidence.get(group, 0)}
+
+    def _rollback(self) -> str:
+        groups = self._rolled_back and self._rolled_back & self._behind()
+        if not groups:
+            return ""
+        group = min(groups)
+        name = "the locks" if group == LOCK_GROUP else f"partition {group - FIRST_PARTITION_GROUP}"
+        return (
+            f"the data was rolled back to an older copy, and fencing tokens would repeat ({name}: "
+            f"token {self._host.machine(group).last_token}, but {self._witness.evidence[group]} "
+            "was issued). Put the latest data directories back. To keep this copy and raise the "
+            "tokens, stop all nodes, and run dss recover"
+        )
+
+    def _foreign_store(self) -> str:
+        """Doubt lock nodes that have no history, although the backing store has one."""
+        owners = set(self._witness.store_owners.values()) - {"", self._installation.id}
+        if not owners or self._tokens().get(LOCK_GROUP) != 0:
+            return ""
+        return (
+            f"fencing tokens would start from 1, but the backing store belongs to installation "
+            f"{min(owners)}. If this is that cluster, put the lock nodes' data directories back. "
+            f"Otherwise use an empty store, or take this one over: dss store adopt {min(owners)}"
+        )
