@@ -16,7 +16,8 @@ def add_recover(commands: Commands) -> None:
     """Add `dss recover`."""
     recover = add_parser(
         commands, "recover", "rebuild a cluster that has lost most of its lock or queue nodes",
-        "Stop all lock and queue nodes first. Writes that only the lost nodes had are lost.",
+        "Stop all lock and queue nodes first. Writes that only the lost nodes had are lost. After "
+        "restoring volume snapshots, run it with --force to raise the fencing tokens.",
     )  # fmt: skip
     target = recover.add_mutually_exclusive_group(required=True)
     target.add_argument("--data-dir", type=Path,
