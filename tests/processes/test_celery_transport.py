@@ -1,23 +1,27 @@
 """The kombu transport and the result backend, against a real cluster and without a worker."""
 
 import os
+import threading
 import time
 import traceback
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
+from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.worker.consumer import Consumer
 from celery_lab import Lab
 from kombu import Exchange, Queue
-from kombu.exceptions import ChannelError
+from kombu.exceptions import ChannelError, OperationalError
 from waiting import wait_until
 
 from dss.celery import bindings, inbox
+from dss.celery.outages import Waiter, bound, waiter
 from dss.client import NotFound, TooLarge
+from dss.client.transport.retries import Retries
 
 
 @pytest.fixture
@@ -61,6 +65,70 @@ def test_message__keeps_its_body_headers_and_properties(connection):
 def test_oversized_task__is_refused(lab):
     with pytest.raises(TooLarge):
         lab.task("length", "x" * 2**25).delay()
+
+
+BY_TOPIC = Queue("celery", Exchange("events", "topic"), "a.b")
+
+
+@pytest.fixture
+def refusals(lab, connection, monkeypatch):
+    """Fill the queue, and record each refused attempt. The third one makes room in the queue."""
+    lab.queue().create(max_length=1)
+    BY_TOPIC(connection).declare()
+    lab.task("add", 1, 2).delay()
+    codes, delay_after = [], Retries.delay_after
+    purge = threading.Thread(target=lab.queue().purge)
+
+    def record(retries, error):
+        if error.code == "queue_full":
+            codes.append(error.code)
+            error.retry_after_ms = 20
+            if len(codes) == 3:
+                purge.start()
+        return delay_after(retries, error)
+
+    monkeypatch.setattr(Retries, "delay_after", record)
+    yield codes
+    if purge.ident:
+        purge.join()
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("settings", "options", "caller"),
+    [
+        ({}, {"retry": False}, None),
+        ({}, {"retry": False, "unique_id": "a"}, None),
+        ({}, {"retry": False, "queue": BY_TOPIC}, None),
+        ({}, {"retry": False}, Waiter(bool)),
+        ({}, {"retry_policy": {"max_retries": 0}}, None),
+        ({"task_publish_retry": False}, {}, None),
+    ],
+    ids=["option", "unique", "topic", "in-a-task", "policy", "setting"],
+)
+def test_full_queue_without_retries__fails_after_one_attempt(
+    lab, refusals, settings, options, caller
+):
+    with Celery(broker=lab.app.conf.broker_url, set_as_current=False) as app:
+        app.conf.update(settings, broker_transport_options=lab.app.conf.broker_transport_options)
+        with bound(waiter, caller), pytest.raises(OperationalError, match="max_length") as caught:
+            app.send_task("add", **options)
+        assert (caught.value.__cause__.code, refusals) == ("queue_full", ["queue_full"])
+        app.send_task("add", retry=True)  # The next send waits again.
+    assert len(refusals) >= 3
+
+
+def test_full_queue__a_workers_own_sends_wait_despite_the_setting(lab, refusals):
+    with Celery(broker=lab.app.conf.broker_url, set_as_current=False) as app:
+        options = lab.app.conf.broker_transport_options
+        app.conf.update(task_publish_retry=False, broker_transport_options=options)
+        app.set_current()
+        try:
+            with bound(waiter, Waiter(bool)):
+                app.send_task("add")
+        finally:
+            lab.app.set_current()
+    assert len(refusals) >= 3
 
 
 def test_eta__waits_in_the_cluster(lab):

@@ -47,6 +47,8 @@ REPLACED: Final = (
     Internal("celery.concurrency.asynpool:AsynPool", _TIMEOUTS, "time limits"),
     # outcomes.py and cancellations.py
     Internal(_REQUEST, "_on_ack _on_reject", "acknowledgements during a shutdown"),
+    # full_queues.py
+    Internal("kombu:Producer", "publish", "sends to a full queue"),
     # keys.py
     Internal("celery.app.task:Task", "replace", "key inheritance"),
     # backports.py

@@ -16,7 +16,7 @@ from kombu.transport import base
 
 from dss.base.errors import DssError, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.celery import backports, ignored_options, revocations, starts, worker
+from dss.celery import backports, full_queues, ignored_options, revocations, starts, worker
 from dss.celery.bindings import Bindings
 from dss.celery.channel import EXCHANGE_TYPES, SETTLE_S, Channel
 from dss.celery.inbox import Inbox
@@ -36,6 +36,9 @@ DELIVER_S: Final = 0.01
 """How long messages are delivered without returning to the worker's event loop. The solo pool runs
 each task during its delivery, and only that loop acknowledges tasks and notices a shutdown.
 """
+
+# kombu creates the transport only during the first publish, which would be too late for that one.
+full_queues.install()
 
 
 class Connection:

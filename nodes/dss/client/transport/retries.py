@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, Final
 
 from dss.base.backoff import Backoff
@@ -20,6 +21,9 @@ from dss.client.transport.operations import Operation
 RETRY_S: Final = 5.0
 """How long a request is retried by default. It is long enough for several leader elections."""
 BACKOFF: Final = Backoff(0.01, 0.5)
+
+retries_full_queue: Final = ContextVar("dss_retries_full_queue", default=True)
+"""False while the caller wants a `queue_full` error at once, for example to shed load."""
 
 ShouldRetry = Callable[[DssError, float, float], bool]
 """A callback `should_retry(error, started_s, retry_at_s)` that returns True to retry a request.
@@ -103,6 +107,8 @@ class Retries:
             return status, self._operation.adjust_retried(body)
         return response
 
-    def _is_within_default_limit(self, _: DssError, __: float, retry_at_s: float) -> bool:
+    def _is_within_default_limit(self, error: DssError, _: float, retry_at_s: float) -> bool:
+        if error.code == "queue_full" and not retries_full_queue.get():
+            return False
         wait_s: float = self._args.get("wait_ms", 0) / 1_000
         return retry_at_s <= max(self._first_failure_s + RETRY_S, self._started_s + wait_s)
