@@ -83,7 +83,7 @@ _HEAD: Final = """\
 
 This page lists what `dss.client`, `dss.client.sync`, `dss.guards`, `dss.celery`, `dss.dramatiq`,
 `dss.django`, `dss.django_tasks`, `dss.limits`, `dss.otel` and `dss.testing` export.
-Durations are seconds or a `timedelta`.
+Durations are seconds or a `timedelta`. [`Snooze`](#snooze) describes a `Delay`.
 The guides have examples; start with the [Python client](../guides/client.md).
 """
 _ERRORS: Final = """

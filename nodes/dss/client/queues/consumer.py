@@ -22,7 +22,7 @@ from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.requests import QueueRequests
 from dss.client.queues.settings import PREFETCH_HARM, warn_defeated
-from dss.client.queues.snooze import Snooze
+from dss.client.queues.snooze import Delay, Snooze
 from dss.client.queues.subscription import Subscription
 
 PREFETCH: Final = 32
@@ -95,9 +95,7 @@ class Consumer:
     async def __anext__(self) -> Message:
         return await self._state.next()
 
-    async def snooze(
-        self, delay: Duration | str | None, *, pause: Literal["key", "queue"] | None = None
-    ) -> None:
+    async def snooze(self, delay: Delay, *, pause: Literal["key", "queue"] | None = None) -> None:
         """Do for the current message as raising `Snooze` does for a task. The loop continues."""
         await self._state.snooze(Snooze(delay, pause=pause))
 

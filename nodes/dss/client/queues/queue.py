@@ -38,6 +38,7 @@ from dss.client.queues.new_messages import (
 )
 from dss.client.queues.requests import QueueRequests, given, id_or_receipt
 from dss.client.queues.settings import wire_settings
+from dss.client.queues.snooze import Delay
 from dss.client.transport.channel import Channel
 from dss.client.transport.older_nodes import OlderNode
 
@@ -206,9 +207,9 @@ class Queue:
         return await self._requests.release(*messages, unstarted=unstarted, check=check)
 
     async def snooze(
-        self, *messages: Message | str, delay: Duration, reason: str = "", check: bool = True
+        self, *messages: Message | str, delay: Delay, reason: str = "", check: bool = True
     ) -> list[Result]:
-        """Redeliver messages after `delay` seconds, without using up an attempt.
+        """Redeliver messages after `delay`, as in `Snooze`, without using up an attempt.
 
         Below feature level 5, the messages are nacked instead, which does use a delivery attempt.
         """

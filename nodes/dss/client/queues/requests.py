@@ -22,6 +22,7 @@ from dss.client.queues.messages import (
     messages_of,
 )
 from dss.client.queues.settings import wire_settings, without_managed
+from dss.client.queues.snooze import Delay, snooze_seconds
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler
 from dss.client.transport.channel import Channel
@@ -147,8 +148,9 @@ class QueueRequests:
         return await self.settle("nack", messages, check)
 
     async def snooze(
-        self, *messages: Message | str, delay: Duration, reason: str = "", check: bool = True
+        self, *messages: Message | str, delay: Delay, reason: str = "", check: bool = True
     ) -> list[Result]:
+        delay = snooze_seconds(delay)
         options = {"delay_ms": check_seconds("delay", delay), "reason": reason or SNOOZED_REASON}
         with suppress(OlderNode):
             results = await self.settle("release", messages, False, snoozed=True, **options)

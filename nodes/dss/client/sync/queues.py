@@ -18,6 +18,7 @@ from dss.client.queues.batches import Result
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage, listed
 from dss.client.queues.queue import LEASE_S
+from dss.client.queues.snooze import Delay
 from dss.client.sync.loop_thread import Wrapper
 from dss.client.sync.worker import Consumer
 
@@ -127,9 +128,9 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run(self._inner.release(*messages, unstarted=unstarted, check=check))
 
     def snooze(
-        self, *messages: Message | str, delay: Duration, reason: str = "", check: bool = True
+        self, *messages: Message | str, delay: Delay, reason: str = "", check: bool = True
     ) -> list[Result]:
-        """Redeliver messages after `delay` seconds, without using up an attempt."""
+        """Redeliver messages after `delay`, as in `Snooze`, without using up an attempt."""
         reason = str(reason or "")
         return self._loop.run(
             self._inner.snooze(*messages, delay=delay, reason=reason, check=check)

@@ -13,6 +13,7 @@ from dss.client.client import Client
 from dss.client.keywords import Scalar, TaskKeywords, TaskSendKeywords
 from dss.client.queues import consumer
 from dss.client.queues.messages import Message
+from dss.client.queues.snooze import Delay
 from dss.client.sync.loop_thread import LoopThread
 from dss.client.worker.base import WorkerBase, log_to_terminal
 from dss.client.worker.processes import Parent
@@ -60,9 +61,7 @@ class Consumer:
         except StopAsyncIteration:
             raise StopIteration from None
 
-    def snooze(
-        self, delay: Duration | str | None, *, pause: Literal["key", "queue"] | None = None
-    ) -> None:
+    def snooze(self, delay: Delay, *, pause: Literal["key", "queue"] | None = None) -> None:
         """Do for the current message as raising `Snooze` does for a task. The loop continues."""
         self._loop.run(self._inner.snooze(delay, pause=pause))
 

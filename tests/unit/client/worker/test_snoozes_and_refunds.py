@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import pickle
 import time
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from email.utils import formatdate
 
 import pytest
@@ -41,10 +42,65 @@ def test_http_date__counts_from_now(monkeypatch):
     assert Snooze(formatdate(1_000_090, usegmt=True)).delay == 90
 
 
-@pytest.mark.parametrize(("delay", "pause"), [(-1, None), (1e12, None), (1, True)])
-def test_bad_arguments__are_refused(delay, pause):
+NOW_S = 1_800_000_000
+FORMS = {
+    "seconds": lambda unix_s: unix_s,
+    "milliseconds": lambda unix_s: unix_s * 1_000,
+    "nanoseconds": lambda unix_s: unix_s * 10**9,
+    "header": str,
+    "header-with-fraction": lambda unix_s: f" {unix_s}.000 ",
+    "header-in-milliseconds": lambda unix_s: f"{unix_s}000",
+    "http-date": lambda unix_s: formatdate(unix_s, usegmt=True),
+    "datetime": lambda unix_s: datetime.fromtimestamp(unix_s, UTC),
+    "local-datetime": datetime.fromtimestamp,
+    "difference": lambda unix_s: unix_s - NOW_S,
+    "timedelta": lambda unix_s: timedelta(seconds=unix_s - NOW_S),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(("ahead_s", "delay_s"), [(90, 90), (-1, 1), (-86_400 * 400, 1)])
+def test_moment_in_any_form__counts_from_now_and_may_have_passed(
+    monkeypatch, form, ahead_s, delay_s
+):
+    monkeypatch.setattr(time, "time", lambda: NOW_S)
+    snooze = Snooze(FORMS[form](NOW_S + ahead_s))
+    assert pickle.loads(pickle.dumps(snooze)).delay == delay_s
+
+
+def test_earliest_datetime__has_passed():
+    assert Snooze(datetime.min).delay == 1
+
+
+@pytest.mark.parametrize(
+    "delay", [math.nan, math.inf, -math.inf, 4e7, 9e9, 9e11, 10**400, datetime.max, True, [1]],
+    ids=lambda value: f"{value!s:.30}",
+)  # fmt: skip
+def test_bad_delay__is_refused(delay):
+    with pytest.raises(Invalid, match="seconds"):
+        Snooze(delay)
+
+
+def test_bad_pause__is_refused():
     with pytest.raises(Invalid):
-        Snooze(delay, pause=pause)
+        Snooze(1, pause=True)
+
+
+@pytest.mark.parametrize("api", ["queue", "consumer"])
+@pytest.mark.parametrize(("ahead_s", "state"), [(3_600, "delayed"), (-5, "ready")])
+def test_snooze_method__accepts_a_unix_time(api, ahead_s, state):
+    async def scenario(_, queue):
+        await queue.create()
+        await queue.send("call")
+        if api == "queue":
+            await queue.snooze(*await queue.receive(), delay=time.time() + ahead_s)
+        else:
+            async with queue.consume() as messages:
+                await anext(messages)
+                await messages.snooze(time.time() + ahead_s)
+        await counts(queue, **{state: 1}, nacked=0)
+
+    with_worker(scenario)
 
 
 @pytest.mark.parametrize(
