@@ -16,6 +16,7 @@ import msgspec
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.common.json_bodies import validate
+from dss.cli.queues.documents import refusing_documents
 
 _BOM: Final = "\ufeff"
 _ENCODING_OF_BOM: Final = {
@@ -113,8 +114,13 @@ def stdin_lines(body_format: str) -> Iterator[tuple[int, str]]:
     If the input is JSON Lines, blank lines are skipped and a lone CR ends a line. If it is plain
     text, a blank line is a message and a lone CR is part of its line. With the format `auto`, the
     input counts as JSON Lines if its first non-blank line is JSON.
+
+    Raises:
+        Invalid: the input is pretty-printed JSON, and the format is not `text`.
     """
     lines = _decoded_lines()
+    if body_format != "text":
+        lines = refusing_documents(lines)
     start: list[str] = []
     for line in lines:
         start.append(line if start else line.removeprefix(_BOM))

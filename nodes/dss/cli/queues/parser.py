@@ -222,7 +222,8 @@ def _add_send_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--format", choices=("auto", "json", "text"), default="auto",
         help="auto: send a body as JSON if it is valid, or else as text; json: reject invalid "
-        "JSON; text: never parse a body (default: auto)",
+        "JSON; text: never parse a body. Only text accepts pretty-printed JSON on standard input, "
+        "and sends its lines (default: auto)",
     )  # fmt: skip
     parser.add_argument(
         "--key",

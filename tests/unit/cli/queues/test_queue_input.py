@@ -11,6 +11,7 @@ import sys
 import pytest
 from queue_servers import Setting, run_with_queue_servers
 
+from dss.base.errors import Invalid
 from dss.cli.common.json_bodies import dumps
 from dss.cli.main import main
 from dss.cli.queues.input import BodyParser, stdin_lines
@@ -50,6 +51,69 @@ def test_json_lines__every_saved_form_gives_the_same_records(
 ) -> None:
     pipe(monkeypatch, data, locale)
     assert [text for _, text in stdin_lines("auto")] == RECORDS
+
+
+DATA = [{"to": "Zoë", "tags": [1, 2]}, {"to": "Bob", "tags": []}]
+PRETTY = json.dumps(DATA, indent=2, ensure_ascii=False)
+DOCUMENTS = {
+    "indented": PRETTY.encode(),
+    "bom-and-blank-lines": f"\n \n{PRETTY}".replace("\n", "\r\n\r\n").encode("utf-8-sig"),
+    "utf-16": PRETTY.encode("utf-16"),
+    "utf-16-without-bom": PRETTY.encode("utf-16-le"),
+    "latin-1": PRETTY.encode("latin-1"),
+    "cr": PRETTY.replace("\n", "\r").encode(),
+    "long": json.dumps(DATA * 2_000, indent="\t").encode(),
+    "record-per-line": b'[{"a": NaN},\n {"a": 2},\n]',
+    "leading-commas": b'[ {"a": 1}\n, {"a": 2}\n]',
+    "two-lines": b"[1,\n2]",
+    "comment-inside": b"[ // orders\n  // the first\n  {a: 1}\n]",
+    "title": f"Orders of May\n```json\n{PRETTY}\n```".encode(),
+    "after-an-empty-page": f"[]\n{PRETTY}\n{PRETTY}".encode(),
+    "object": json.dumps({"items": DATA}, indent=2).encode(),
+}
+
+
+@pytest.mark.parametrize("name", DOCUMENTS)
+@pytest.mark.parametrize("body_format", ["auto", "json"])
+def test_json_over_several_lines__is_refused_before_the_first_message(
+    monkeypatch: pytest.MonkeyPatch, name: str, body_format: str
+) -> None:
+    pipe(monkeypatch, DOCUMENTS[name])
+    with pytest.raises(Invalid, match=r"spans several lines.*jq -c.*--format text"):
+        next(stdin_lines(body_format))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[INFO] up\n[INFO] down", "[2027-01-04] up\n[1] down", "[db]\nhost = a", "[1]\n[2]", "[",
+        '{"a": 1\n{"a": 2}', "main()\n{\n  return;\n}", "[" * 100_000 + "x\ny",
+        "line\n" * 50 + PRETTY,
+    ],
+    ids=lambda text: f"{text!r:.20}",
+)  # fmt: skip
+def test_lines_with_brackets__are_not_taken_for_a_document(
+    monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    pipe(monkeypatch, text.encode())
+    assert [line for _, line in stdin_lines("auto")] == text.split("\n")
+
+
+def test_pretty_printed_array__is_sent_only_with_format_text(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def scenario(setting: Setting) -> None:
+        pipe(monkeypatch, f"\n{PRETTY}".encode())
+        assert await dss(setting, "send", "jobs", "-") == 2
+        error = capsys.readouterr().err
+        assert error.startswith("line 2 starts a JSON array")
+        assert "jq -c '.[]'" in error
+        assert (await setting.get("jobs"))[0] == 404
+        pipe(monkeypatch, PRETTY.encode())
+        assert await dss(setting, "send", "jobs", "-", "--format", "text") == 0
+        assert (await setting.get("jobs/stats"))[1]["ready"] == len(PRETTY.splitlines())
+
+    run_with_queue_servers(scenario)
 
 
 def test_text__keeps_blank_lines_carriage_returns_and_the_locales_encoding(
