@@ -11,6 +11,7 @@ import os
 import re
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, TextIO
 
 from dss import __version__
@@ -28,10 +29,12 @@ from dss.base.errors import (
     TooLarge,
     Unavailable,
 )
+from dss.base.escapes import escape_controls, escape_lines
 from dss.cli.backup.parser import add_backup, add_restore
 from dss.cli.cache.parser import add_cache
 from dss.cli.cluster.parser import add_administration, add_getting_started
 from dss.cli.common.options import Parser, add_parser
+from dss.cli.common.streams import escape_final_traceback, escaping_streams
 from dss.cli.demo.parser import add_demo
 from dss.cli.locks.parser import add_lock
 from dss.cli.migration.parser import add_migration
@@ -45,6 +48,10 @@ if TYPE_CHECKING:
 _WINDOWS = sys.platform == "win32"
 _INTERRUPTED = 130
 _TRY_AGAIN_CODES = ("lock_timeout", "deadlock")
+_RUNS_APPLICATION = ("dss.cli.queues.worker:worker",)
+"""The commands whose standard streams belong to the user's code. Their logs are escaped instead."""
+_QUOTES_CLIENTS = ("dss.cli.locks.", "dss.cli.queues.", "dss.cli.cache.")
+"""The commands whose errors are one line. A newline in them can only come from a client's text."""
 _NO_NODES_ON_WINDOWS = (
     "DSS nodes do not run on Windows. Run the cluster in Docker Desktop "
     "(docs/operations/compose.md), or run this command in WSL. The SDK and the client commands "
@@ -66,7 +73,8 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
     _configure_encoding()
     args, unknown = parser.parse_known_args(argv)
     if unknown:
-        vars(args).get("parser", parser).error(_unknown_arguments_message(args, unknown))
+        message = escape_controls(_unknown_arguments_message(args, unknown))
+        vars(args).get("parser", parser).error(message)
     if _needs_posix(args) and not hasattr(os, "fork"):
         return _report_error(args, _NO_NODES_ON_WINDOWS, EXIT_FAILED, "unsupported_platform")
     if bad := _decode_arguments(args):
@@ -75,7 +83,8 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
     module_name, _, function_name = args.run.partition(":")
     try:
         run = getattr(importlib.import_module(module_name), function_name)
-        code = int(run(args))
+        with nullcontext() if args.run in _RUNS_APPLICATION else escaping_streams():
+            code = int(run(args))
         sys.stdout.flush()
     except DssError as error:
         return _report_error(args, error.message, _exit_code(error), error.code)
@@ -88,15 +97,18 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
         _redirect_to_devnull(sys.stdout)
         return EXIT_FAILED
     except Exception as error:
-        from dss.cli.common.http import CliError
+        from dss.cli.common.http import CliError, Problem
 
         if isinstance(error, OSError) and not _is_writable(sys.stdout):  # such as a full disk
             _redirect_to_devnull(sys.stdout)
             message = f"cannot write to standard output: {error.strerror}"
             return _report_error(args, message, EXIT_FAILED, "output_failed")
         if not isinstance(error, CliError):
+            escape_final_traceback()
             raise
-        return _report_error(args, str(error), error.exit_code, error.code)
+        return _report_error(
+            args, str(error), error.exit_code, error.code, is_one_line=isinstance(error, Problem)
+        )
     return code
 
 
@@ -199,12 +211,16 @@ def _exit_code(error: DssError) -> int:
     return EXIT_TRY_AGAIN if retryable else EXIT_FAILED
 
 
-def _report_error(args: argparse.Namespace, message: str, exit_code: int, code: str) -> int:
+def _report_error(
+    args: argparse.Namespace, message: str, exit_code: int, code: str, *, is_one_line: bool = False
+) -> int:
     """Print an error to standard error, as JSON with --json, and return `exit_code`."""
     if getattr(args, "json", False):
         message = json.dumps({"code": code or "failed", "message": message}, ensure_ascii=False)
+    elif is_one_line or args.run.startswith(_QUOTES_CLIENTS):
+        message = escape_controls(message)
     try:
-        print(message, file=sys.stderr)
+        print(escape_lines(message), file=sys.stderr)
     except OSError:  # standard error is broken too; the exit code still reports the failure
         _redirect_to_devnull(sys.stderr)
     return exit_code

@@ -11,6 +11,7 @@ The SDK imports only `dss.base`, aiohttp, msgspec and cronsim. Its packages, fro
 The other modules in this folder are helpers that all packages may use.
 """
 
+from dss.base import escapes
 from dss.base.errors import (
     Conflict,
     CorruptData,
@@ -55,3 +56,5 @@ __all__ = [
     "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TooLarge",
     "Unauthenticated", "Unavailable", "Worker", "WrongRole", "cached", "clock_s", "connect",
 ]  # fmt: skip
+
+escapes.escape_client_logs()

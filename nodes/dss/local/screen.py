@@ -10,6 +10,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import TextIO
 
+from dss.base.escapes import escape_lines
+
 _CLEAR = "\r\x1b[K"
 _COLOUR = re.compile(r"\x1b\[\d+m")
 
@@ -36,6 +38,9 @@ class Screen:
 
     def line(self, text: str = "") -> None:
         """Print a permanent line, replacing the progress line if there is one."""
+        self._line(escape_lines(text))
+
+    def _line(self, text: str) -> None:
         self._write(
             (_CLEAR if self._progress_shown else "") + text.replace("…", self._ellipsis) + "\n"
         )
@@ -44,23 +49,23 @@ class Screen:
             self._log.write(_COLOUR.sub("", text) + "\n")
 
     def success(self, text: str) -> None:
-        self.line(f"{self._paint('32', self._success_mark)} {text}")
+        self._line(f"{self._paint('32', self._success_mark)} {escape_lines(text)}")
 
     def failure(self, text: str) -> None:
-        self.line(f"{self._paint('31', self._failure_mark)} {text}")
+        self._line(f"{self._paint('31', self._failure_mark)} {escape_lines(text)}")
 
     def progress(self, text: str) -> None:
         """Print a temporary line that the next output overwrites. Do nothing outside a terminal."""
         if self._terminal:
-            self._write(f"{_CLEAR}  {text[:100]}")
+            self._write(f"{_CLEAR}  {escape_lines(text)[:100]}")
             self._progress_shown = True
 
     def table(self, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]
         for index, row in enumerate((header, *rows)):
             cells = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))
-            text = "  " + "   ".join(cells).rstrip()
-            self.line(self._paint("1", text) if index == 0 else text)
+            text = "  " + escape_lines("   ".join(cells).rstrip())
+            self._line(self._paint("1", text) if index == 0 else text)
 
     def _write(self, text: str) -> None:
         try:

@@ -19,6 +19,7 @@ from typing import Any, Final, TextIO
 
 import msgspec
 
+from dss.base.escapes import escape_lines
 from dss.base.redaction import MASK
 from dss.base.redaction import redact as redact_text
 
@@ -127,7 +128,7 @@ class _TextFormatter(_BaseFormatter):
         message = _masked(record.getMessage())
         parts.append(message.replace("\n", "\\n"))
         parts.extend(f"{key}={_text(value)}" for key, value in self._fields(record).items())
-        return " ".join(part for part in parts if part)
+        return escape_lines(" ".join(part for part in parts if part))
 
 
 class _JsonFormatter(_BaseFormatter):
@@ -141,7 +142,7 @@ class _JsonFormatter(_BaseFormatter):
         }
         for key, value in self._fields(record).items():
             line[f"field_{key}" if key in line else key] = value
-        return msgspec.json.encode(line, enc_hook=repr).decode()
+        return escape_lines(msgspec.json.encode(line, enc_hook=repr).decode())
 
 
 def _text(value: Any) -> str:

@@ -30,6 +30,18 @@ def test_text_event__is_one_readable_line(out: io.StringIO) -> None:
     )
 
 
+@pytest.mark.parametrize("fmt", ["text", "json"])
+def test_control_characters__are_escaped_in_every_part(out: io.StringIO, fmt: str) -> None:
+    text = "a\x1b[2J\r\x9b\x7f\u202e\nb"
+    configure("info", fmt, stream=out)
+    log = logging.getLogger("dss.raft")
+    log.info("queue %s", text, exc_info=ValueError(text))
+    event(log, "sent", plain="\x9b2J", quoted=text, nested={text: [text]})
+    first, second = out.getvalue().removesuffix("\n").split("\n")
+    assert (first + second).isprintable()
+    assert fmt == "text" or json.loads(second)["quoted"] == text
+
+
 def test_json_event__is_one_object(out: io.StringIO) -> None:
     configure("info", "json", node_id="lock-1", stream=out)
     event(logging.getLogger("dss.raft"), "role_changed", term=3, level=logging.WARNING, odd={1})

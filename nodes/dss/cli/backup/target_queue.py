@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from dss.base.errors import EXIT_TRY_AGAIN
+from dss.base.escapes import escape_controls
 from dss.base.limits import CACHE_TTL_MS_MIN
 from dss.cli.common.http import CliError, HttpClient, Problem, query, segment
 from dss.core.queues.commands import RESTORE_LEVEL, KeySettings, QueueSettings
@@ -126,6 +127,7 @@ class TargetQueue:
                     raise
                 if is_first:
                     cause = "no response from the cluster" if is_lost else error
-                    print(f"retrying for up to {self._wait_s:g} s: {cause}", file=sys.stderr)
+                    notice = f"retrying for up to {self._wait_s:g} s: {cause}"
+                    print(escape_controls(notice), file=sys.stderr)
             is_first = False
             time.sleep(_RETRY_DELAY_S)

@@ -10,6 +10,7 @@ from typing import Any
 from dss.base.charsets import decode_text
 from dss.base.control_keys import deletion_warning
 from dss.base.errors import EXIT_USAGE
+from dss.base.escapes import escape_controls
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.names import has_dot_segment
 from dss.cli.common.cache_requests import cache_request
@@ -160,7 +161,8 @@ def _delete_prefix(client: HttpClient, prefix: str, *, keep_control_state: bool)
         control += page.get("control_keys_deleted", 0)
         after = page["next"]
     if control:
-        print(f"warning: {deletion_warning(control, '--keep-control-state')}", file=sys.stderr)
+        warning = deletion_warning(control, "--keep-control-state")
+        print(escape_controls(f"warning: {warning}"), file=sys.stderr)
     return deleted
 
 

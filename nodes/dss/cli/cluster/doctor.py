@@ -26,6 +26,7 @@ from dss.cli.cluster.node_probes import probe_cluster, reported_problems
 from dss.cli.cluster.remedies import Remediator
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, HttpClient, Problem
+from dss.cli.common.progress import overwrite_line
 from dss.cli.common.suggestions import command
 from dss.remediation import (
     DISRUPTIVE,
@@ -86,7 +87,7 @@ class _Reporter:
 
     def progress(self, text: str) -> None:
         if self._progress:
-            print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+            overwrite_line(text)
 
     def clear(self) -> None:
         self.progress("")

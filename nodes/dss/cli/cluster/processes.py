@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dss.base.errors import EXIT_CONFIG, ConfigProblem
+from dss.cli.common.streams import unescaped
 from dss.cli.common.suggestions import command, program
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ def up(args: argparse.Namespace) -> int:
         wait=args.wait,
         program=program(),
     )
-    return run_cluster(options, os.environ, sys.stdout)
+    return run_cluster(options, os.environ, unescaped(sys.stdout))
 
 
 def serve(args: argparse.Namespace) -> int:

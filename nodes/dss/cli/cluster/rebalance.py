@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import sys
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -13,6 +12,7 @@ from dss.base.errors import EXIT_TRY_AGAIN, EXIT_USAGE
 from dss.cli.cluster.ring import fetch_partitions
 from dss.cli.common.http import CliError, HttpClient, Problem, segment
 from dss.cli.common.output import Output, duration
+from dss.cli.common.progress import overwrite_line
 from dss.cli.common.suggestions import command
 
 _PATH: Final = "/v1/queue-nodes"
@@ -100,16 +100,16 @@ def _wait_for_plan(
             first = in_place
         spent_s = time.monotonic() - began
         if spent_s > args.wait:
-            _progress("")
+            overwrite_line("")
             raise CliError(
                 f"{in_place} of {len(partitions)} partitions are in place after {spent_s:.0f} s; "
                 f"the rest continue in the background. Check them with: {command(args, 'ring')}",
                 EXIT_TRY_AGAIN,
                 "moving",
             )
-        _progress(_progress_text(in_place, len(partitions), in_place - first, spent_s))
+        overwrite_line(_progress_text(in_place, len(partitions), in_place - first, spent_s))
         time.sleep(_POLL_INTERVAL_S)
-    _progress("")
+    overwrite_line("")
     output.show(plan, f"{done} ({duration(1_000 * (time.monotonic() - began))})")
     return 0
 
@@ -149,10 +149,3 @@ def _progress_text(in_place: int, count: int, moved: int, spent_s: float) -> str
     if moved:
         text += f", about {duration(1_000 * spent_s / moved * (count - in_place))} left"
     return text
-
-
-def _progress(text: str) -> None:
-    """Overwrite the progress line on standard error, if that is a terminal."""
-    if sys.stderr.isatty():
-        sys.stderr.write(f"\r\x1b[K{text}")
-        sys.stderr.flush()

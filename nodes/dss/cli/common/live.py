@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Sequence
 from typing import Any
 
+from dss.base.escapes import escape_controls
 from dss.cli.common.output import rich_table
+from dss.cli.common.streams import unescaped
 
 
 class LiveOutput:
@@ -17,7 +20,7 @@ class LiveOutput:
         from rich.console import Console
         from rich.live import Live
 
-        console = Console(no_color=bool(os.environ.get("NO_COLOR")))
+        console = Console(file=unescaped(sys.stdout), no_color=bool(os.environ.get("NO_COLOR")))
         self._live = Live(console=console, auto_refresh=False)
 
     def __enter__(self) -> LiveOutput:
@@ -36,4 +39,5 @@ class LiveOutput:
 
         table = rich_table(header, rows)
         now = Text(time.strftime("%H:%M:%S"), style="dim")
-        self._live.update(Group(*(Text(line) for line in lines), table, now), refresh=True)
+        texts = [Text(escape_controls(line)) for line in lines]
+        self._live.update(Group(*texts, table, now), refresh=True)

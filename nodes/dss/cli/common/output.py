@@ -11,7 +11,10 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final, TextIO
 
+from dss.base.escapes import escape_controls as escape_controls
+from dss.base.escapes import escape_lines
 from dss.cli.common.json_bodies import dumps
+from dss.cli.common.streams import unescaped
 
 GOOD: Final = "green"
 PENDING: Final = "yellow"
@@ -65,18 +68,20 @@ class Output:
                 self._write("  ".join(padded).rstrip())
 
     def raw(self, body: bytes) -> None:
-        """Write bytes unchanged. On a terminal, add a final newline if there is none."""
+        """Write bytes unchanged to a pipe or file. On a terminal, show them as escaped lines."""
+        if self._out.isatty():
+            text = body.decode(errors="backslashreplace").replace("\r\n", "\n")
+            self._write(escape_lines(text.removesuffix("\n")))
+            return
         self._out.flush()
         self._out.buffer.write(body)
-        if self._out.isatty() and not body.endswith(b"\n"):
-            self._out.buffer.write(b"\n")
         self._out.buffer.flush()
 
     def _rich(self, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         from rich.console import Console
 
         table = rich_table(header, rows)
-        Console(file=self._out, no_color=bool(os.environ.get("NO_COLOR"))).print(table)
+        Console(file=unescaped(self._out), no_color=bool(os.environ.get("NO_COLOR"))).print(table)
 
     def _write(self, line: str) -> None:
         self._out.write(line + "\n")
@@ -94,13 +99,6 @@ def style_of(cell: str) -> str:
 def _width(column: Sequence[str]) -> int:
     """Return a column's width. Very long cells are ignored, so they misalign only their own row."""
     return max((len(cell) for cell in column if len(cell) <= _WIDTH_MAX), default=0)
-
-
-def escape_controls(text: str) -> str:
-    """Escape control characters as JSON does, so that user data cannot manipulate the terminal."""
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
 
 
 def truncate(text: str, length: int) -> str:
@@ -147,7 +145,7 @@ def rich_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> Any:
 
     table = Table(box=None, pad_edge=False, header_style="bold")
     for name in header:
-        table.add_column(Text(name), overflow="fold")
+        table.add_column(Text(escape_controls(name)), overflow="fold")
     for row in rows:
-        table.add_row(*(Text(cell, style=style_of(cell)) for cell in row))
+        table.add_row(*(Text(escape_controls(cell), style=style_of(cell)) for cell in row))
     return table

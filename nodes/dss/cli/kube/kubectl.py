@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import base64
+import codecs
 import contextlib
+import io
 import json
 import os
 import re
 import ssl
 import subprocess
+import sys
 import threading
 import urllib.request
 from collections.abc import Iterator, Sequence
@@ -33,6 +36,29 @@ The token must not be an argument, because arguments appear in the API server's 
 """
 
 
+def _run_escaped(command: Sequence[str], stdin: str) -> int:
+    """Copy a command's output to the escaping `sys.stdout`, and return its exit code.
+
+    A pod's command writes to a pipe, so it does not escape a cache value for the terminal.
+    """
+    stderr = subprocess.STDOUT if sys.stderr.isatty() else None
+    pipe = subprocess.PIPE
+    decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=stderr) as process:  # noqa: S603
+        assert isinstance(process.stdout, io.BufferedReader)
+        # The command may fill its output pipe before it reads its input.
+        threading.Thread(target=_feed, args=(process.stdin, stdin), daemon=True).start()
+        while chunk := process.stdout.read1():
+            print(decoder.decode(chunk).replace("\r\n", "\n"), end="", flush=True)
+        print(decoder.decode(b"", final=True), end="")
+    return process.returncode
+
+
+def _feed(pipe: io.BufferedWriter, text: str) -> None:
+    with contextlib.suppress(OSError, ValueError), pipe:  # The command may have ended.
+        pipe.write(text.encode())
+
+
 class Kubectl:
     """Runs kubectl with a fixed set of global options: kubeconfig, context and namespace."""
 
@@ -53,8 +79,10 @@ class Kubectl:
         return done.stdout.decode(errors="replace")
 
     def show(self, *args: str, stdin: str = "") -> int:
-        """Run kubectl with its output going directly to the user, and return its exit code."""
+        """Run kubectl with its output going to the user, and return its exit code."""
         command = [*self._command, *args]
+        if sys.stdout.isatty():
+            return _run_escaped(command, stdin)
         # Text mode would send CR LF on Windows, and the CR would become part of a token.
         return subprocess.run(command, input=stdin.encode(), check=False).returncode  # noqa: S603
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, segment
-from dss.cli.common.output import duration
+from dss.cli.common.output import Output, duration
 
 NOTICE_DELAY_S: Final = 1.0
 
@@ -35,8 +35,8 @@ def wait_notice(args: argparse.Namespace) -> Iterator[None]:
             summary = http_client(args).request("lock", "GET", path).json()["summary"]
             if not finished.is_set():
                 wait = duration(1_000 * args.wait)
-                print(f'waiting up to {wait} for lock "{args.name}":', file=sys.stderr)
-                print("\n".join(f"  {line}" for line in summary), file=sys.stderr)
+                head = f'waiting up to {wait} for lock "{args.name}":'
+                Output(False, sys.stderr).show(None, head, *(f"  {line}" for line in summary))
 
     threading.Thread(target=print_notice, name="wait_notice", daemon=True).start()
     try:

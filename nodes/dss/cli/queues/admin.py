@@ -9,6 +9,7 @@ from collections import Counter
 from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
+from dss.base.escapes import escape_controls
 from dss.base.limits import LIST_ITEMS_MAX, SWEEP_WAIT_MS
 from dss.base.names import is_internal_queue
 from dss.cli.common.confirmation import can_ask, confirm, should_ask
@@ -136,7 +137,7 @@ def redrive(args: argparse.Namespace) -> int:
     if found["count"] < len(args.id):
         raise CliError(hint or _NOT_DEAD, EXIT_FAILED)
     if hint:
-        print(hint, file=sys.stderr)
+        print(escape_controls(hint), file=sys.stderr)
     return 0
 
 

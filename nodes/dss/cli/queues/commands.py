@@ -48,7 +48,8 @@ def create(args: argparse.Namespace) -> int:
     result = _create(QueueClient(args), args.queue, settings)
     managed = result.get("managed", {})
     if kept := [name for name in settings if name in managed.get("settings", ())]:
-        print(f"warning: {managed_settings(args.queue, managed['by'], kept)}", file=sys.stderr)
+        warning = managed_settings(args.queue, managed["by"], kept)
+        print(escape_controls(f"warning: {warning}"), file=sys.stderr)
     Output(args.json).show(result, f'queue "{args.queue}" is ready')
     return 0
 

@@ -13,6 +13,7 @@ from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.common.connect import sdk_client
 from dss.cli.common.output import Output
+from dss.cli.common.progress import overwrite_line
 from dss.cli.queues.input import BodyParser, check_decoded, check_message_ids, stdin_lines
 from dss.cli.queues.nodes import announce_created, in_commands, sent_line
 from dss.client import NewMessage, Result, sync
@@ -113,7 +114,7 @@ class _Progress:
             and now_s - self._shown_s >= _PROGRESS_INTERVAL_S
         ):
             self._shown_s, self._shown = now_s, True
-            print(f"\rlines sent: {self.read:,}", end="", file=sys.stderr, flush=True)
+            overwrite_line(f"lines sent: {self.read:,}")
 
     def finish(self) -> None:
         if self._shown:

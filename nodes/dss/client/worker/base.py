@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, Unpack
 import msgspec
 
 from dss.base.errors import Invalid
+from dss.base.escapes import EscapingFormatter
 from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
 from dss.client.errors import Closed
@@ -339,4 +340,6 @@ class WorkerBase(Generic[C]):
 
 def log_to_terminal() -> None:
     """Log to stderr at level INFO, unless the program has configured logging."""
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    handler = logging.StreamHandler()
+    handler.setFormatter(EscapingFormatter("%(asctime)s %(levelname)s %(message)s"))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
