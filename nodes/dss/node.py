@@ -349,6 +349,7 @@ class Node:
             problems=self._problems,
             installation=lambda: self.installation.id,
             is_silent=self._heartbeats.is_silent,
+            overloaded_ago_ms=self._admission.overload.overloaded_ago_ms,
         )
         node_status.register_metrics(self.registry, self._problems)
         member_metrics.register(self.registry, self._nodes, self._peer_lists, links)

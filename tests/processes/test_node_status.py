@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+from unittest import mock
+
 import msgspec
 import pytest
 from cluster_process import Cluster, request
@@ -11,6 +14,8 @@ from waiting import wait_until
 from dss.api.cluster.node_status import NodeStatus
 from dss.api.cluster.routes import RaftEventList
 from dss.base.limits import RESTART_REASON_CHARS_MAX
+from dss.cli.main import main
+from dss.client import sync
 
 pytestmark = pytest.mark.processes
 
@@ -54,6 +59,29 @@ def test_client_requests__show_in_the_counts_and_the_next_traffic_sample(cluster
         return samples if sum(sample.requests for sample in samples) >= 3 else []
 
     assert all(sample.at_ms % 5_000 == 0 for sample in wait_until("a sample", busy_samples, 30))
+
+
+def test_status__mentions_a_queue_until_it_has_a_worker_and_no_dead_letters(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def kinds() -> list[str]:
+        main(["status", "--json", "--endpoints", cluster.url("lock-1")])
+        notices = json.loads(capsys.readouterr().out)["notices"]
+        return [notice["kind"] for notice in notices if notice["name"] == "noticed"]
+
+    # Other tests have left queues on the shared cluster.
+    with (
+        mock.patch("dss.cli.cluster.notices._QUEUES_SHOWN_MAX", 1_000),
+        mock.patch("dss.cli.cluster.notices._QUEUES_READ_MAX", 1_000),
+        sync.connect(cluster.endpoints()) as client,
+    ):
+        queue = client.queue("noticed")
+        queue.create()
+        queue.send_many(["a", "b"])
+        wait_until("no worker is mentioned", lambda: kinds() == ["no_worker"], 30)
+        queue.reject(*queue.receive(wait=30))
+        wait_until("the dead letter is mentioned", lambda: kinds() == ["dead_letters"], 30)
+        queue.delete()
 
 
 def test_raft_events__are_filtered_by_group_and_time(cluster: Cluster) -> None:

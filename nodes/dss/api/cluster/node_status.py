@@ -187,6 +187,10 @@ class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The node's certificate, and who still uses plaintext. Absent if TLS is off."""
     store: StoreStatus | None = None
     """The cache's backing store. Absent on lock and queue nodes."""
+    overloaded_ago_ms: int | None = None
+    """The time since the node last refused requests because of sustained overload, in ms. It is 0
+    during an overload, and absent if there has been none.
+    """
 
 
 class ServiceStatus(msgspec.Struct):
@@ -261,6 +265,7 @@ class NodeReporter:
         tokens_reload_failed: returns True while the node cannot reload its token file.
         problems: returns the causes of the node's problems.
         is_silent: returns True for a peer whose heartbeats do not arrive.
+        overloaded_ago_ms: returns the time since the node last shed load, if it ever has.
     """
 
     def __init__(
@@ -279,7 +284,9 @@ class NodeReporter:
         problems: Callable[[], list[str]] = list,
         installation: Callable[[], str] = str,
         is_silent: Callable[[str], bool] = lambda node_id: False,
+        overloaded_ago_ms: Callable[[], int | None] = lambda: None,
     ) -> None:
+        self._overloaded_ago_ms = overloaded_ago_ms
         self._is_silent = is_silent
         self._installation = installation
         self._problems = problems
@@ -339,6 +346,7 @@ class NodeReporter:
             else NodeTraffic(TRAFFIC_STEP_MS, self._traffic.since(since_ms)),
             tls=self._tls(),
             store=service.store,
+            overloaded_ago_ms=self._overloaded_ago_ms(),
         )
 
     def _describe_problems(self) -> dict[str, str]:

@@ -16,7 +16,10 @@ _TIMEOUT_S: Final = 2.0
 _PROBES_MAX: Final = 32
 _CONNECT_MS: Final = 5_000
 """A node that has run for less than this may still be connecting to its peers."""
-_REPORTED: Final = ("tls", "problems", "uptime_ms", "links_down", "links_silent", "unreached_homes")
+_REPORTED: Final = (
+    "tls", "problems", "uptime_ms", "links_down", "links_silent", "unreached_homes",
+    "overloaded_ago_ms",
+)  # fmt: skip
 
 Probe = dict[str, Any]
 

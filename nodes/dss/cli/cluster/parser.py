@@ -166,7 +166,8 @@ def _add_status(commands: Commands) -> None:
     status = add_command(
         commands, "status", "dss.cli.cluster.status:status",
         "show the state of every node, the leader and any problems",
-        "Exits with 1 if there is a problem.",
+        "Exits with 1 if there is a problem. Overload, dead letters and queues without a worker "
+        "are only noted.",
     )  # fmt: skip
     status.add_argument(
         "--watch", type=interval, nargs="?", const=2.0, metavar="SECONDS",

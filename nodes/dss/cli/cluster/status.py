@@ -18,6 +18,7 @@ from dss.base.levels import BASE_LEVEL, MISSING_REPLICAS_LEVEL
 from dss.cli.cluster.availability import assess
 from dss.cli.cluster.cache_homes import check_cache_homes
 from dss.cli.cluster.node_probes import cut_off_from, is_linked, probe_cluster, reported_problems
+from dss.cli.cluster.notices import overload_notices, queue_notices
 from dss.cli.cluster.tls_summary import tls_lines, tls_problems
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, HttpClient
@@ -46,6 +47,7 @@ def _watch(args: argparse.Namespace) -> int:
                 summary = _collect_status(http_client(args))
             except CliError as error:  # keep watching, and show the outage as a problem
                 summary = {"problems": [str(error)], "leader": None, "term": None, "nodes": []}
+                summary["notices"] = []
             if args.json:
                 print(json.dumps(summary, ensure_ascii=False), flush=True)
             elif live is not None:
@@ -59,6 +61,17 @@ def _watch(args: argparse.Namespace) -> int:
 def _collect_status(client: HttpClient) -> dict[str, Any]:
     """Probe every node and return the status summary, which is also the --json document."""
     cluster, probes = probe_cluster(client)
+    # A hung queue node delays both parts, so they run concurrently.
+    with ThreadPoolExecutor(1) as pool:
+        about_queues = pool.submit(queue_notices, client, probes)
+        summary = _summarize(client, cluster, probes)
+        return summary | {"notices": overload_notices(probes) + about_queues.result()}
+
+
+def _summarize(
+    client: HttpClient, cluster: dict[str, Any], probes: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the cluster's problems, and the state of each node."""
     views = [
         _merge(node | {"up": is_linked(node, probes)}, probes.get(node["id"]))
         for node in cluster["nodes"]
@@ -160,8 +173,9 @@ _HEADER = ("node", "role", "url", "state", "level")
 
 
 def _lines(summary: dict[str, Any]) -> list[str]:
-    """Return the lines above the status table: problems first, then the lock nodes' leader."""
+    """Return the lines above the status table: problems, notices, and the lock nodes' leader."""
     lines = list(summary["problems"])
+    lines += [f"note: {notice['message']}" for notice in summary["notices"]]
     if summary["leader"] is not None:
         lines.append(f"leader {summary['leader']}, term {summary['term']}")
     elif (

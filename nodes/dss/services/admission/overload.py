@@ -7,6 +7,7 @@ of callers all cause one, and all their requests complete. Only under overload d
 from __future__ import annotations
 
 import logging
+import time
 from typing import Final
 
 log = logging.getLogger("dss.node")
@@ -30,6 +31,15 @@ class OverloadDetector:
     def __init__(self) -> None:
         self.is_shedding = False
         self._dropped = self._first = self._peak = self._peaks = self._calm = 0
+        self._ended_s: float | None = None
+
+    def overloaded_ago_ms(self) -> int | None:
+        """Return the time since the node last shed load: 0 while it does, None if it never has."""
+        if self.is_shedding:
+            return 0
+        if self._ended_s is None:
+            return None
+        return max(1, round(1_000 * (time.monotonic() - self._ended_s)))
 
     def note_withheld(self) -> None:
         """Keep shedding, because the backlog now grows in a client that has backed off.
@@ -67,5 +77,6 @@ class OverloadDetector:
         if self._calm >= CALM_INTERVALS:
             if self.is_shedding:
                 log.info("this node is no longer overloaded")
+                self._ended_s = time.monotonic()
             self.is_shedding = False
             self._dropped = self._first = self._peak = self._peaks = 0

@@ -372,6 +372,17 @@ async def test_writes_beside_a_stuck_key__start_in_order_within_the_window(node)
     assert (writes._in_flight, writes._running, writes._queued) == (0, {}, {})
 
 
+def test_shedding__is_reported_during_and_after_it():
+    detector = OverloadDetector()
+    assert detector.overloaded_ago_ms() is None
+    for backlog in range(0, 20_000, 1_000):
+        detector.observe(backlog, 100, dropped=1, intervals=1, may_shed=True)
+    assert detector.overloaded_ago_ms() == 0
+    for _ in range(20):
+        detector.observe(0, 100, dropped=0, intervals=1, may_shed=True)
+    assert detector.overloaded_ago_ms() > 0
+
+
 def test_shedding__is_logged_once_when_it_begins_and_ends(caplog):
     caplog.set_level("INFO")
     detector = OverloadDetector()
