@@ -14,6 +14,7 @@ from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.worker.consumer import Consumer
 from celery_lab import Lab
+from cluster_process import request
 from kombu import Exchange, Queue
 from kombu.exceptions import ChannelError, OperationalError
 from waiting import wait_until
@@ -75,7 +76,10 @@ def refusals(lab, connection, monkeypatch):
     """Fill the queue, and record each refused attempt. The third one makes room in the queue."""
     lab.queue().create(max_length=1)
     BY_TOPIC(connection).declare()
-    lab.task("add", 1, 2).delay()
+    # Each node checks the limit against its own replicas, which may lag.
+    for node in lab.cluster.names("queue"):
+        url = f"{lab.cluster.url(node)}/v1/queues/{lab.namespace}%2Fcelery/messages"
+        wait_until("a refusal", lambda url=url: request("POST", url, {"body": 1}).status == 429, 30)
     codes, delay_after = [], Retries.delay_after
     purge = threading.Thread(target=lab.queue().purge)
 
@@ -93,7 +97,7 @@ def refusals(lab, connection, monkeypatch):
         purge.join()
 
 
-@pytest.mark.smoke
+@pytest.mark.smoke(first_only=True)
 @pytest.mark.parametrize(
     ("settings", "options", "caller"),
     [
