@@ -112,8 +112,8 @@ class PartitionModel:
         self.restored_bodies: Counter[bytes] = Counter()
         self.level = BASE_LEVEL
         self._newest = 0
-        self._has_skipped_ids = False
-        """True once the current leader has moved the ids up to a clock."""
+        self._must_skip_ids = False
+        """True from an election until the leader has moved the ids up to a clock."""
         self._token = 0
         self._expired_by_receives = self._indexed = 0
         self.now_ms = 0
@@ -130,7 +130,7 @@ class PartitionModel:
         no leader.
         """
         self.has_wall_clock = False
-        self._has_skipped_ids = False
+        self._must_skip_ids = True
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
         if self.level < QUEUES_LEVEL <= level:
@@ -176,7 +176,7 @@ class PartitionModel:
 
     def _skip_ids(self, unix_ms: int) -> None:
         """Move the ids up to the clock, or by the downtime if they are ahead of the clock."""
-        self._has_skipped_ids |= unix_ms > 0
+        self._must_skip_ids &= not unix_ms
         if self._newest <= 1_000 * unix_ms:
             self._newest = 1_000 * unix_ms
         elif self._wall_offset_ms:
@@ -468,7 +468,7 @@ class PartitionModel:
         message.unique_id = unique_id
 
     def _add(self, queue: QueueModel, item: MessageWithOptions) -> int:
-        is_safe = self._has_skipped_ids or self.level < UNIQUE_IDS_LEVEL
+        is_safe = not self._must_skip_ids or self.level < UNIQUE_IDS_LEVEL
         assert is_safe, "a leader issues an id that a lost state of its partition may have issued"
         self._newest += 1
         sent, now_ms = item.message, self.now_ms

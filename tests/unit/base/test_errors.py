@@ -35,7 +35,9 @@ def every_error() -> Iterator[type[DssError]]:
     kinds: list[type[DssError]] = [DssError]
     while kinds:
         kind = kinds.pop()
-        if kind.__module__.startswith("dss."):  # skip subclasses defined by other tests
+        # Other tests define subclasses, or make the SDK combine one with an error of redis-py.
+        is_combined = any(base.__module__.startswith("redis.") for base in kind.__bases__)
+        if kind.__module__.startswith("dss.") and not is_combined:
             yield kind
         kinds += kind.__subclasses__()
 

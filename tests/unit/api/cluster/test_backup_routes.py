@@ -12,6 +12,7 @@ from waiting import run, until
 from dss.api.cluster.backup import routes
 from dss.api.server.app import build_app, serve
 from dss.base.ids import partition_group
+from dss.base.levels import UNIQUE_IDS_LEVEL
 from dss.config.nodes import NodeConfig
 from dss.consensus import export
 from dss.consensus.level_upgrader import LevelUpgrader
@@ -30,6 +31,7 @@ async def spilled_partition(world):
     hosts = [member.host for member in world.members.values()]
     machines = [QueueMachine(0) for _ in hosts]
     for host, machine in zip(hosts, machines, strict=True):
+        host.engine.feature_level = UNIQUE_IDS_LEVEL - 1  # The messages are numbered from 1.
         host.engine.payloads.budget_bytes = 0
         host.engine.payloads.file_bytes = 5_000
         host.engine.payloads.reader.chunk_bytes = 2_000
