@@ -40,7 +40,19 @@ def _partition_must_work(state: State, replicas: list[str]) -> bool:
     is_cut_off = any(not any(state.connected(n, lock) for lock in sources) for n in replicas)
     if is_cut_off and state.old.intersection(locks + replicas):
         return False
+    if any(_may_be_unconfirmed(state, node) for node in state.running.intersection(replicas)):
+        return False
     return oracle.group_must_work(state, replicas)
+
+
+def _may_be_unconfirmed(state: State, node: str) -> bool:
+    """Return True if a queue node that has just started could not confirm its saved metadata."""
+    quorums = oracle.majorities(state, state.nodes("lock"))
+    if any(state.connected(node, lock) for quorum in quorums for lock in quorum):
+        return False
+    others = set(state.nodes("queue")) - {node}
+    reached = {other for other in others & state.running if state.connected(node, other)}
+    return len(others) > 2 and len(others - reached) > 1
 
 
 def _required_homes(state: State) -> list[str]:

@@ -1,4 +1,4 @@
-"""A cluster of 0.2.0 with a Redis pair keeps its data through an upgrade and a rollback."""
+"""An older cluster with a Redis pair keeps its data through an upgrade and a rollback."""
 
 import subprocess
 import sys
@@ -13,7 +13,6 @@ from redis_process import RedisProcess
 
 from dss.base.levels import FEATURE_LEVEL
 
-RELEASED_LEVEL = 5
 CACHES = ("cache-1", "cache-2")
 
 
@@ -79,8 +78,12 @@ def start_load(stack, package, *arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("released", ["d3ef886"], indirect=True)
-def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(released, tmp_path):
+@pytest.mark.parametrize(
+    ("released", "level"), [("d3ef886", 5), ("9869a09", 6)], indirect=["released"]
+)
+def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(
+    released, level, tmp_path
+):
     def wait_for_progress():
         for load in loads:
             print(file=load.stdin, flush=True)
@@ -94,7 +97,7 @@ def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(relea
         stack.callback(nodes.stop)
         nodes.start()
         nodes.until(lambda: replicating(nodes, servers), "the pair forms", 60)
-        nodes.until(lambda: feature_levels(nodes) == {RELEASED_LEVEL}, "the released level", 60)
+        nodes.until(lambda: feature_levels(nodes) == {level}, "the released level", 60)
         token_file = tmp_path / "token"
         token_file.write_text("0")
         loads = [
@@ -116,4 +119,4 @@ def test_rolling_upgrade_under_load__clients_of_both_releases_lose_nothing(relea
             assert load.returncode == 0, nodes.report()
     assert not [line for lines in nodes.logs.values() for line in lines if "Traceback" in line]
     for name in ("lock-1", "queue-1"):
-        assert any(f"FEATURE_LEVEL_MAX={RELEASED_LEVEL} " in line for line in nodes.logs[name])
+        assert any(f"FEATURE_LEVEL_MAX={level} " in line for line in nodes.logs[name])

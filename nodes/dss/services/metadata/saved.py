@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from dss.base.errors import ConfigProblem
+from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import BackgroundService
 from dss.core.metadata.commands import Sync
 from dss.services.installation import Installation
@@ -125,7 +126,13 @@ class SavedMetadata(BackgroundService):
         view = self._view
         if not view.unconfirmed:
             return
-        missing = set(view.queue_nodes) - self._compared
+        missing = [
+            node
+            for node in set(view.queue_nodes) - self._compared
+            # Below this feature level, a node has no copy to compare.
+            if (peer := self._transport.peer(node)) is None
+            or peer.feature_level >= INSTALLATION_LEVEL
+        ]
         replicas = min((len(row.replicas) for row in view.table), default=0)
         if view.is_current or 2 * len(missing) < replicas:
             view.unconfirmed = ""
