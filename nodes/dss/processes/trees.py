@@ -1,0 +1,148 @@
+"""Stops all processes of a command or task: with SIGTERM, and after a grace period with SIGKILL.
+
+A process group would be simpler to signal. But its processes would leave the terminal's foreground
+group, and so lose Ctrl-C, Ctrl-Z and /dev/tty. A process can also leave its group. A tree is
+therefore found by ancestry, and its orphans by the means in linux.py.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from typing import Final
+
+from dss.processes.linux import mark_of
+from dss.processes.table import Process, running_processes
+
+GRACE_S: Final = 5.0
+"""The time between SIGTERM and SIGKILL, in which a process can clean up."""
+KILLED_S: Final = 2.0
+"""How long a worker waits for killed processes to exit. There is a limit because one may be stuck
+in the kernel, or belong to another user.
+"""
+POLL_S: Final = 0.05
+"""How often a stop checks which processes are left."""
+
+_FREEZES_MAX: Final = 10
+"""How often a stop looks for new processes before SIGTERM. Those that it misses get SIGKILL."""
+
+
+def send_signal(pid: int, number: int) -> None:
+    """Signal a process, unless it has ended or belongs to another user."""
+    with suppress(ProcessLookupError, PermissionError):
+        os.kill(pid, number)
+
+
+class ProcessTree:
+    """Some root processes and their descendants. A member remains one if its parent exits.
+
+    The methods block, so an event loop must call them in a thread.
+
+    Args:
+        is_root: takes a process and its parent's pid.
+        spared: the pids of processes that are not members, in addition to the calling process.
+    """
+
+    def __init__(
+        self, is_root: Callable[[Process, int], bool], spared: Collection[int] = ()
+    ) -> None:
+        self._is_root = is_root
+        self._spared = {os.getpid(), *spared}
+        self._members: dict[Process, int] = {}
+        self.terminated: set[Process] = set()
+        """The members that have had SIGTERM, and the processes that they have started since. A
+        further SIGTERM could interrupt their cleanup.
+        """
+
+    @staticmethod
+    def below(*pids: int, spared: Collection[int] = ()) -> ProcessTree:
+        """Return the tree of some processes' descendants, without those processes."""
+        return ProcessTree(lambda _, parent: parent in pids, {*pids, *spared})
+
+    @staticmethod
+    def marked(*marks: int, spared: Collection[int] = ()) -> ProcessTree:
+        """Return the tree of the processes that carry one of the marks."""
+        return ProcessTree(lambda process, _: mark_of(process.pid) in marks, spared)
+
+    def find(self) -> dict[Process, int]:
+        """Return the running members, each with its parent's pid, and parents first."""
+        parents = running_processes()
+        children = defaultdict(list)
+        roots = []
+        for process, parent in parents.items():
+            if process.pid not in self._spared:
+                children[parent].append(process)
+                if process in self._members or self._is_root(process, parent):
+                    roots.append(process)
+        root_pids = {process.pid for process in roots}
+        pending = [process for process in roots if parents[process] not in root_pids]
+        members = {}
+        while pending:
+            process = pending.pop()
+            members[process] = parents[process]
+            pending += children.pop(process.pid, ())
+        cleaning = {process.pid for process in members.keys() & self.terminated}
+        for process, parent in members.items():
+            if parent in cleaning and process not in self._members:
+                cleaning.add(process.pid)
+                self.terminated.add(process)
+        self._members = members
+        return members
+
+    def stop(
+        self,
+        grace_s: float = GRACE_S,
+        *,
+        pause: Callable[[], object] = lambda: time.sleep(POLL_S),
+        is_urgent: Callable[[], bool] = lambda: False,
+        killed_s: float = KILLED_S,
+    ) -> None:
+        """Stop all members, and wait until they have ended.
+
+        A process that starts during the grace period gets no SIGTERM, because it may be part of
+        the cleanup.
+
+        Args:
+            pause: waits between two checks.
+            is_urgent: returns True to end the grace period early.
+            killed_s: how long to wait after the grace period.
+        """
+        if not self._terminate():
+            return
+        kill_at_s = time.monotonic() + grace_s
+        # One listing can miss a process that is being adopted.
+        while members := self.find() or self.find():
+            if time.monotonic() >= kill_at_s or is_urgent():
+                _send_all(members, signal.SIGKILL)
+                if time.monotonic() >= kill_at_s + killed_s:
+                    return
+            pause()
+
+    def _terminate(self) -> bool:
+        """Send SIGTERM to all members at one instant. Return False if there are none."""
+        # A running script could start its next step between the listing and the signal.
+        frozen: dict[Process, None] = {}
+        try:
+            for _ in range(_FREEZES_MAX):
+                new = [process for process in self.find() or self.find() if process not in frozen]
+                if not new:
+                    break
+                frozen |= dict.fromkeys(new)
+                _send_all(new, signal.SIGSTOP)
+            for process in frozen.keys() - self.terminated:
+                self.terminated.add(process)
+                send_signal(process.pid, signal.SIGTERM)
+        finally:
+            # Parents stop first and continue last, so that no shell sees its job as suspended.
+            for process in reversed(frozen):
+                send_signal(process.pid, signal.SIGCONT)
+        return bool(frozen)
+
+
+def _send_all(processes: Iterable[Process], number: int) -> None:
+    for process in processes:
+        send_signal(process.pid, number)

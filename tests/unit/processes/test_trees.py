@@ -1,0 +1,69 @@
+"""A stop leaves no process of a tree, whatever its shape."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+from marks import linux_only
+from process_shapes import POLITE, SHAPES, Shapes
+from waiting import wait_until
+
+from dss.processes.linux import marking, new_mark
+from dss.processes.trees import ProcessTree
+
+pytestmark = linux_only
+
+
+@pytest.fixture
+def start():
+    def start(command, **options):
+        with marking(mark := new_mark()):
+            process = stack.enter_context(subprocess.Popen(command, **options))
+        stack.callback(process.kill)
+        return process, ProcessTree.marked(mark)
+
+    with ExitStack() as stack:
+        start.cleanup = stack.callback
+        yield start
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_marked_tree__cleans_up_or_is_killed_and_another_tree_is_spared(start, shape, tmp_path):
+    shapes = Shapes(tmp_path / "shapes", shape)
+    start.cleanup(shapes.close)
+    bystander, _ = start(["sleep", "600"])
+    _, tree = start(shapes.command)
+    shapes.wait_for_start()
+    tree.stop(60 if shape in POLITE else 0.3)
+    shapes.assert_stopped()
+    assert bystander.poll() is None
+
+
+def test_without_proc__ps_finds_the_descendants_and_they_stay_members(start, tmp_path, monkeypatch):
+    shapes = Shapes(tmp_path / "shapes", *(POLITE.keys() - {"daemon"}))
+    start.cleanup(shapes.close)
+    shell, _ = start(shapes.command)
+    shapes.wait_for_start()
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "darwin")
+        tree = ProcessTree.below(shell.pid)
+        tree.find()
+        shell.kill()
+        shell.wait()
+        tree.stop(60)
+    shapes.assert_stopped()
+
+
+def test_process_keeps_forking_and_exiting__it_is_caught(start, tmp_path):
+    program = (
+        "import os, signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\nopen('on', 'w')\n"
+        "while os.path.exists('on') and not os.fork(): pass\nos._exit(0)"
+    )
+    process, tree = start([sys.executable, "-S", "-c", program], cwd=tmp_path, stdout=-1)
+    start.cleanup((tmp_path / "on").unlink)
+    wait_until("it runs", (tmp_path / "on").exists, 60)
+    tree.stop(0.1, killed_s=60)
+    assert process.communicate(timeout=30) == (b"", None), "a survivor would keep the pipe open"
