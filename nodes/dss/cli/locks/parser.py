@@ -34,7 +34,8 @@ def add_lock(commands: Commands) -> None:
 
     run = add(
         "run", "run", "hold a lock while a command runs",
-        "The command gets the fencing token in DSS_LOCK_TOKEN, and is stopped if the lock is lost. "
+        "The command gets the fencing token in DSS_LOCK_TOKEN, and is stopped with all its "
+        "processes if the lock is lost. Signals are forwarded to it. "
         "Exits with the command's exit code, or with 75 if the lock is busy or lost.",
     )  # fmt: skip
     run.usage = "%(prog)s [options] NAME -- COMMAND [ARG ...]"
