@@ -19,6 +19,7 @@ from dss.client.queues.consumer import reason_of
 from dss.client.queues.heartbeat import CANCELLED_REASON, Running
 from dss.client.sync.concurrency import _gevent
 from dss.dramatiq.consumer import Received
+from dss.processes.tasks import Subprocesses
 
 
 class Cancelled(Interrupt):
@@ -37,10 +38,12 @@ class _Attempt:
 
     def call(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Run the actor. If it is cancelled, fail its message in a way that prevents retries."""
+        subprocesses = Subprocesses()
         try:
             try:
                 self.is_in_actor = True
-                return function(*args, **kwargs)
+                with subprocesses.tracking():
+                    return function(*args, **kwargs)
             finally:
                 self.is_in_actor = False
                 if self.is_cancelled and self.greenlet is None:
@@ -49,6 +52,8 @@ class _Attempt:
         except BaseException as error:
             if not self.is_cancelled:
                 raise
+            if subprocesses.may_exist:
+                subprocesses.stop()
             self.message.is_cancelled = True
             self.message.fail()
             raise SkipMessage(CANCELLED_REASON) from error

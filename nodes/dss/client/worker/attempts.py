@@ -9,19 +9,26 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
-import signal
-import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Executor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
-from pathlib import Path
+from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
 
 from dss.client.clock import clock_s
 from dss.client.queues.messages import Message
+from dss.client.worker.threads import Threads
+from dss.processes.table import Process, read_proc_file
+from dss.processes.tasks import Subprocesses
+from dss.processes.trees import GRACE_S
+
+SHUTDOWN_GRACE_S: Final = 3.0
+"""The time between SIGTERM and SIGKILL for a task's subprocesses when the worker shuts down. It is
+less than KILL_S in reaper.py, so that the worker can still requeue the task.
+"""
 
 current_attempt: Final[ContextVar[Attempt | None]] = ContextVar("dss-task", default=None)
 
@@ -55,6 +62,8 @@ class Attempt:
         (its native thread id, whether it is a daemon thread).
         """
         self._abandoned = False
+        self.subprocesses = Subprocesses()
+        self._stop: asyncio.Task[None] | None = None
 
     def tracked(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap `function` so that this task attempt records which thread is running it."""
@@ -66,7 +75,8 @@ class Attempt:
                     raise CancelledError
                 self._threads[ident] = threading.get_native_id(), daemon
             try:
-                return function(*args)
+                with self.subprocesses.tracking():
+                    return function(*args)
             finally:
                 with self._mutex:
                     del self._threads[ident]
@@ -90,14 +100,43 @@ class Attempt:
         with self._mutex:
             return not all(daemon for _, daemon in self._threads.values())
 
-    def kill_subprocesses(self) -> None:
-        """Kill the subprocesses that this task attempt started from its still-running threads."""
+    @property
+    def may_have_subprocesses(self) -> bool:
+        """True unless a stop of the task's subprocesses is certain to find none."""
+        return self.subprocesses.may_exist or any(map(_children_of, self._native_threads()))
+
+    async def stop_subprocesses(self, grace_s: float = GRACE_S) -> None:
+        """Stop the task's subprocesses, and wait for their end even if the caller is cancelled."""
+        if self._stop is None or self._stop.done():
+            if not self.may_have_subprocesses:
+                return
+            threads = Threads()
+            stop = partial(self.stop_subprocesses_now, grace_s)
+            self._stop = asyncio.create_task(threads.run(stop))
+            self._stop.add_done_callback(lambda _: threads.close())
+        while not self._stop.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([self._stop])
+
+    def stop_subprocesses_now(self, grace_s: float) -> None:
+        """Do as `stop_subprocesses`, but block."""
+        self.subprocesses.stop(grace_s, self._has_started)
+
+    @property
+    def is_stopping_subprocesses(self) -> bool:
+        return self._stop is not None and not self._stop.done()
+
+    def _native_threads(self) -> set[int]:
         with self._mutex:
-            threads = [native_id for native_id, _ in self._threads.values()]
-        for thread in threads:
-            if thread != os.getpid():  # under gevent, all tasks share the main thread
-                for pid in children_of(f"self/task/{thread}"):
-                    kill_tree(pid, self.began_s)
+            threads = {native_id for native_id, _ in self._threads.values()}
+        return threads - {os.getpid()}  # under gevent, all tasks share the main thread
+
+    def _has_started(self, process: Process) -> bool:
+        """Return True for a child of the task's threads, such as that of `os.system`."""
+        if not any(process.pid in _children_of(thread) for thread in self._native_threads()):
+            return False
+        # An older process belongs to an earlier task that ran in the same thread.
+        return (int(process.started) + 1) / os.sysconf("SC_CLK_TCK") >= self.began_s
 
 
 def track_executor_calls(loop: asyncio.AbstractEventLoop) -> None:
@@ -126,36 +165,13 @@ def abandoned_threads_block_exit() -> bool:
 
 
 @atexit.register
-def kill_abandoned_subprocesses() -> None:
-    """Kill the subprocesses of tasks that the shutdown cancelled. Call it just before exiting.
-
-    Only Linux reports which thread has started a process; elsewhere this does nothing.
-    """
-    if sys.platform == "linux":
-        for attempt in list(_abandoned):
-            attempt.kill_subprocesses()
+def stop_abandoned_subprocesses() -> None:
+    """Stop what the threads of cancelled tasks have started since. Call it just before exiting."""
+    for attempt in list(_abandoned):
+        if attempt.pid == os.getpid() and attempt.has_threads and attempt.may_have_subprocesses:
+            attempt.stop_subprocesses_now(SHUTDOWN_GRACE_S)
 
 
-def children_of(threads: str) -> list[int]:
-    """Return the child pids of the threads that match `threads`, a glob such as `123/task/*`."""
-    pids: list[int] = []
-    with suppress(OSError):  # the process has exited
-        for path in Path("/proc").glob(f"{threads}/children"):
-            pids += map(int, path.read_text().split())
-    return pids
-
-
-def kill_tree(pid: int, since_s: float = 0.0) -> None:
-    """Kill a process and its descendants, but spare any that started before `since_s`.
-
-    An older process belongs to an earlier task that ran in the same thread. Without `/proc`, this
-    does nothing.
-    """
-    with suppress(OSError):  # the process has exited
-        # Field 22 is the start time, in ticks of the clock that `clock_s` reads.
-        ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
-        if (ticks + 1) / os.sysconf("SC_CLK_TCK") >= since_s:
-            os.kill(pid, signal.SIGSTOP)  # it must not start another process meanwhile
-            for child in children_of(f"{pid}/task/*"):
-                kill_tree(child, since_s)
-            os.kill(pid, signal.SIGKILL)
+def _children_of(thread: int) -> set[int]:
+    """Return the pids that a thread of this process has started. Only Linux reports them."""
+    return set(map(int, read_proc_file(f"self/task/{thread}/children").split()))

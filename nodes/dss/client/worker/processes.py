@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import multiprocessing
 import os
 import signal
@@ -32,7 +33,7 @@ from dss.base.errors import DssError
 from dss.client.errors import error_of
 from dss.client.forks import in_child
 from dss.client.queues.consumer import reason_of
-from dss.client.worker.attempts import kill_abandoned_subprocesses
+from dss.client.worker.attempts import stop_abandoned_subprocesses
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.reaper import KILL_S, Reaper
 from dss.client.worker.shared_leases import ChildTables, Receipt, TimeLimit
@@ -141,13 +142,15 @@ class _Child:
                         parent.fail(DssError(f"a worker process did not start: {reason:.1000}"))
                     raise
                 finally:
-                    kill_abandoned_subprocesses()
+                    stop_abandoned_subprocesses()
 
         self.tables = tables
         self.recycled = False
         """True if the child has announced its exit, so that it can be replaced without a delay."""
         self.killed = False
         """True if the parent has killed the child because of a time limit."""
+        self._killed_at_s = math.inf
+        """When the child was suspended for that. The time after it counts against no task."""
         self._overdue: set[TimeLimit] = set()
         self.alive = True
         """True if the child was alive at the parent's last check. Unlike `process.is_alive()`, this
@@ -169,11 +172,9 @@ class _Child:
         return self._reaper.child_pid or self.process.pid
 
     def kill(self) -> None:
-        """Kill the child. Its reaper then kills its subprocesses."""
+        """Have the reaper stop the child's subprocesses, and kill the child."""
         assert self.process.pid is not None
-        with suppress(ProcessLookupError):
-            os.kill(self.process.pid, signal.SIGCONT)  # a suspended reaper would never exit
-            os.kill(self.pid, signal.SIGKILL)
+        self._reaper.kill_child(self.process.pid)
 
     def read_messages(self) -> list[bytes]:
         messages = []
@@ -184,7 +185,7 @@ class _Child:
 
     def overdue(self) -> set[TimeLimit]:
         """Return the time limits that the child's running tasks have exceeded."""
-        now_s = time.monotonic()
+        now_s = min(time.monotonic(), self._killed_at_s)
         return {limit for limit in self.tables.time_limits.read() if limit.deadline_s <= now_s}
 
     def kill_if_overdue(self) -> None:
@@ -196,6 +197,7 @@ class _Child:
             cause = "was cancelled" if is_cancelled else "exceeded its timeout"
             _log.warning("killing worker process %s: a task %s", self.pid, cause)
             self.killed = True
+            self._killed_at_s = time.monotonic()
             self.kill()
 
     def describe_exit(self) -> str:
@@ -326,5 +328,6 @@ class Processes:
             if child.process.is_alive():
                 _log.warning("worker process %s does not end, and is killed", child.pid)
                 child.kill()
+        for child in self._children:
             child.process.join()
             self.unfinished += child.tables.receipts.read()

@@ -4,12 +4,11 @@ A process that gets SIGKILL cannot clean up, and a child whose task holds the GI
 its parent has died. The reaper runs no tasks, so it can act in both cases:
 
 * When the parent dies, the reaper gives the child KILL_S seconds to exit, and then kills it.
-* When the child dies, Linux makes the reaper the parent of the child's subprocesses (a subreaper,
-  see prctl(2)), and the reaper kills them. On other systems, they keep running.
+* When the child dies, the reaper stops the child's subprocesses. It is a subreaper
+  (dss/processes/linux.py), so it finds them on Linux. On other systems, they keep running.
 
-A process group for each child would need no further process. But the tasks would leave the
-terminal's foreground group, and so lose Ctrl-C, Ctrl-Z and /dev/tty. Subprocesses can also leave a
-group.
+To kill the child, the reaper suspends it and stops its subprocesses first. A dead child would break
+the pipes to which their cleanup writes.
 """
 
 from __future__ import annotations
@@ -20,27 +19,20 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
 from typing import Final
 
-from dss.client.worker.attempts import children_of, kill_tree
+from dss.processes.linux import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, load_prctl
+from dss.processes.trees import ProcessTree, send_signal
 
 KILL_S: Final = 4.0
 """How long a child gets to requeue its messages after the grace period or its parent's death,
 before it is killed. With the default grace period, this is within the 30 s that Kubernetes allows.
 """
-ORPHANS_S: Final = 0.5
-"""How long the reaper waits for killed subprocesses to exit. There is a limit because one may be
-stuck in the kernel, or belong to another user.
-"""
 POLL_INTERVAL_S: Final = 0.1
 """How often the reaper checks that the parent is alive."""
 
-_PR_SET_PDEATHSIG: Final = 1
-_PR_SET_CHILD_SUBREAPER: Final = 36
-_PID, _EXIT_CODE = range(2)
+_PID, _EXIT_CODE, _IS_CONDEMNED = range(3)
 
 
 class Reaper:
@@ -48,7 +40,7 @@ class Reaper:
 
     def __init__(self) -> None:
         self._parent = os.getpid()
-        self._prctl = _load_prctl()
+        self._prctl = load_prctl()
         self._shared = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("i")
 
     @property
@@ -61,17 +53,25 @@ class Reaper:
         """The child's exit code or negated signal number, or 0 if the reaper has seen neither."""
         return self._shared[_EXIT_CODE]
 
+    def kill_child(self, reaper: int) -> None:
+        """Suspend the child, and have its reaper kill it. Call this in the parent."""
+        self._shared[_IS_CONDEMNED] = 1
+        if self.child_pid:
+            send_signal(self.child_pid, signal.SIGSTOP)
+        send_signal(reaper, signal.SIGCONT)  # a suspended reaper would never exit
+        send_signal(reaper, signal.SIGALRM)
+
     def fork_child(self) -> None:
         """Fork, and return in the child. The calling process becomes the reaper."""
         reaper = os.getpid()
-        self._prctl(_PR_SET_CHILD_SUBREAPER, 1)
+        self._prctl(PR_SET_CHILD_SUBREAPER, 1)
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _awaited_signals())
         if child := os.fork():
             try:
                 self._supervise(child)
             finally:
                 os._exit(0)
-        self._prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        self._prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != reaper:  # the reaper was killed before that setting took effect
             os._exit(1)
         self._shared[_PID] = os.getpid()
@@ -85,10 +85,12 @@ class Reaper:
         kill_at_s = math.inf
         while (code := _reap().get(child)) is None:
             number, sender = _wait_for_signal()
-            if os.getppid() != self._parent:
+            if self._shared[_IS_CONDEMNED] or time.monotonic() >= kill_at_s:
+                os.kill(child, signal.SIGSTOP)
+                ProcessTree.below(os.getpid(), child).stop(pause=_wait_for_signal)
+                os.kill(child, signal.SIGKILL)
+            elif os.getppid() != self._parent:
                 kill_at_s = min(kill_at_s, time.monotonic() + KILL_S)
-                if time.monotonic() >= kill_at_s:
-                    os.kill(child, signal.SIGKILL)
             elif sender == child and number != signal.SIGCHLD:  # a task signals `os.getppid()`
                 with suppress(OSError):  # the parent has just died
                     os.kill(self._parent, number)
@@ -97,7 +99,8 @@ class Reaper:
         self._shared[_EXIT_CODE] = code
         # After an orderly exit, finished tasks may have left processes running on purpose.
         if code or os.getppid() != self._parent:
-            _kill_orphans()
+            ProcessTree.below(os.getpid()).stop(pause=_wait_for_signal)
+            _reap()
 
 
 def _awaited_signals() -> set[signal.Signals]:
@@ -123,27 +126,3 @@ def _reap() -> dict[int, int]:
         while (exited := waitpid(-1, os.WNOHANG))[0]:
             codes[exited[0]] = os.waitstatus_to_exitcode(exited[1])
     return codes
-
-
-def _kill_orphans() -> None:
-    """Kill all descendants of this process, and wait for them to exit."""
-    end_s = time.monotonic() + ORPHANS_S
-    while orphans := children_of("self/task/*"):
-        for pid in orphans:
-            kill_tree(pid)
-        if time.monotonic() >= end_s:
-            return
-        _wait_for_signal()
-        _reap()
-
-
-@cache
-def _load_prctl() -> Callable[[int, int], object]:
-    """Return a function that sets an option of prctl(2), or does nothing if that is unavailable."""
-    if sys.platform == "linux":
-        with suppress(ImportError, OSError, AttributeError):  # a minimal or static build of Python
-            import ctypes
-
-            prctl = ctypes.CDLL(None).prctl
-            return lambda option, value: prctl(option, ctypes.c_ulong(value), 0, 0, 0)
-    return lambda option, value: None

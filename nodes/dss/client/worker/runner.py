@@ -13,8 +13,8 @@ import asyncio
 import logging
 import signal
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
@@ -33,7 +33,12 @@ from dss.client.queues.settings import apply_settings, create_queue, without_man
 from dss.client.queues.snooze import snooze_in
 from dss.client.queues.subscription import Request, Subscription
 from dss.client.worker.activity import describe, task_id_of
-from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
+from dss.client.worker.attempts import (
+    SHUTDOWN_GRACE_S,
+    Attempt,
+    current_attempt,
+    track_executor_calls,
+)
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.errors import Reject, Retry
 from dss.client.worker.hooks import Hooks, TaskCall
@@ -282,6 +287,9 @@ class QueueRunner:
         self._grace_over = True
         self._cancel(settling=False)
         await self._wait_for_jobs()
+        # The client closes after this, which releases the locks that the tasks hold.
+        while any(attempt.is_stopping_subprocesses for attempt in self._running.values()):
+            await self._wait_for_jobs()
 
     async def _wait_for_jobs(self) -> None:
         if self._jobs:
@@ -383,7 +391,7 @@ class QueueRunner:
         try:
             if isinstance(self._leases, SharedLeases):
                 self._leases.publish_start(message)
-            with self._time_limit(task, message):
+            with self._time_limit(task, message), self._tracking(attempt):
                 value = await self._hooks.run_task(task, call, attempt, self._threads)
         except BaseException as error:  # PyO3's panics and gevent's Timeout are no Exception
             if asyncio._get_running_loop() is not attempt.loop:
@@ -393,9 +401,12 @@ class QueueRunner:
                 return
             if self._grace_over:
                 attempt.abandon()
+                await attempt.stop_subprocesses(SHUTDOWN_GRACE_S)
                 if attempt.has_threads:
                     self._fail_after_threads(attempt, task)
                     return
+            elif attempt.timeout is not None and attempt.timeout.expired():
+                await attempt.stop_subprocesses()
             self._end_attempt(message)
             if snooze := snooze_in(error):
                 self._count(attempt, "snoozed", str(snooze))
@@ -419,11 +430,23 @@ class QueueRunner:
                 assert isinstance(self._leases, SharedLeases)
                 await self._subscription.heartbeats.end()
                 await self._leases.await_kill(message, task.retry_policy.result_ttl)
+            await attempt.stop_subprocesses()
             await self._store_failure(message, CANCELLED_REASON)
             while attempt.has_threads:  # noqa: ASYNC110 (threads have no event to await)
                 await asyncio.sleep(THREAD_POLL_S)
+        await attempt.stop_subprocesses()  # Its threads may have started further ones.
         self._end_attempt(message)
         await self._settle("ack", message)
+
+    @contextmanager
+    def _tracking(self, attempt: Attempt) -> Iterator[None]:
+        """Track the processes that a task starts in the block."""
+        subprocesses = attempt.subprocesses
+        with (
+            subprocesses.tracking(),
+            subprocesses.marking() if self._has_own_process else nullcontext(),
+        ):
+            yield
 
     def _time_limit(self, task: AnyTask, message: Message) -> AbstractContextManager[None]:
         """Return a context in which the parent process enforces the timeout of a `def` task.
@@ -485,6 +508,7 @@ class QueueRunner:
             return
 
         async def fail() -> None:
+            await attempt.stop_subprocesses(SHUTDOWN_GRACE_S)  # The threads may have started more.
             self._end_attempt(attempt.message)
             await self._fail(attempt, task, asyncio.CancelledError())
 

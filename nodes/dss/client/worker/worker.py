@@ -24,7 +24,7 @@ from dss.base.redaction import conceal
 from dss.client.checks import Duration
 from dss.client.client import Client, Connection, connect
 from dss.client.keywords import ConnectKeywords, Scalar, TaskKeywords, TaskSendKeywords
-from dss.client.worker.attempts import abandoned_threads_block_exit, kill_abandoned_subprocesses
+from dss.client.worker.attempts import abandoned_threads_block_exit, stop_abandoned_subprocesses
 from dss.client.worker.base import RunOnClient, WorkerBase, log_to_terminal
 from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
@@ -338,5 +338,5 @@ def _exit_now() -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(AttributeError, OSError, ValueError):  # absent or closed
             stream.flush()
-    kill_abandoned_subprocesses()
+    stop_abandoned_subprocesses()
     os._exit(0)

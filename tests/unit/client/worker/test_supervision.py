@@ -37,6 +37,10 @@ class Child:
     def exit(self, *messages, code=0):
         self.messages, self.is_running, self.child_exit_code = list(messages), False, code
 
+    def kill_child(self, reaper):
+        self.host.kills.append((self.host.now_s, reaper))
+        self.exit(code=-9)
+
     def is_alive(self):
         return self.is_running
 
@@ -55,14 +59,14 @@ class Child:
 
 
 class Host:
-    """Replaces the clock, the processes and the signals for a parent of two children."""
+    """Replaces the clock and the processes for a parent of two children."""
 
     def __init__(self, monkeypatch):
-        self.now_s, self.children, self.signals, self.children_obey = 0, [], [], True
+        self.now_s, self.children, self.kills, self.children_obey = 0, [], [], True
         context = SimpleNamespace(Process=lambda target: self.children[-1])
         forking = SimpleNamespace(Pipe=self.new_child, get_context=lambda method: context)
         for name, fake in {
-            "time": self, "os": self, "multiprocessing": forking, "in_child": Mock(),
+            "time": self, "multiprocessing": forking, "in_child": Mock(),
             "Reaper": lambda: self.children[-1],
         }.items():  # fmt: skip
             monkeypatch.setattr(processes, name, fake)
@@ -81,11 +85,6 @@ class Host:
         self.now_s = round(self.now_s + seconds, 2)
         assert self.now_s < 60, "the parent does not stop"
         self.events.get(self.now_s, lambda: None)()
-
-    def kill(self, pid, number):
-        self.signals.append((self.now_s, pid, number))
-        if number == signal.SIGKILL:
-            self.children[pid - 200].exit(code=-9)
 
     def play(self, events):
         """Run the parent, and call each event at its time."""
@@ -142,7 +141,19 @@ def test_child_fails__the_parent_stops_all_and_raises_the_first_error(host, capl
 def test_time_limit_is_seen_twice__the_child_is_killed_and_its_messages_settled(host, stop_s):
     host.children_obey = False
     host.play({0.1: lambda: host.start_task(deadline_s=2), stop_s: host.parent.stop})
-    assert host.signals[:2] == [(2.05, 100, signal.SIGCONT), (2.05, 200, signal.SIGKILL)]
+    assert host.kills[0] == (2.05, 100)
+    host.on_killed.assert_called_once_with([host.limit], [HELD])
+
+
+def test_subprocesses_take_long_to_stop__a_limit_that_passes_meanwhile_fails_no_task(host):
+    other = Receipt(0, "b")
+
+    def start_tasks():
+        host.start_task(deadline_s=2)
+        host.parent._children[0].tables.time_limits.add(TimeLimit(other, "", 3, 1, 1, 1))
+        host.children[0].kill_child = Mock()
+
+    host.play({0.1: start_tasks, 4: lambda: host.children[0].exit(code=-9), 5: host.parent.stop})
     host.on_killed.assert_called_once_with([host.limit], [HELD])
 
 
@@ -152,7 +163,7 @@ def test_children_ignore_the_stop__they_are_cut_off_and_then_killed(host, is_for
     events = {0.1: host.start_task, 1: lambda: host.children[0].messages.extend([STOP, STOP])}
     host.play(events | ({3: host.parent.stop} if is_forced else {}))
     assert [(one.closed_s, one.join.called) for one in host.children] == [(closed_s, True)] * 2
-    assert {time_s for time_s, _, _ in host.signals} == {closed_s + KILL_S}
+    assert {time_s for time_s, _ in host.kills} == {closed_s + KILL_S}
     assert host.parent.unfinished == [HELD]
 
 
@@ -216,14 +227,14 @@ def test_child_raises__it_cleans_up_and_only_a_failed_start_stops_the_parent(
         "in_child",
         "signal",
         "stopped_by_signals",
-        "kill_abandoned_subprocesses",
+        "stop_abandoned_subprocesses",
     ):
         monkeypatch.setattr(processes, name, getattr(host, name))
     host.multiprocessing.Pipe.return_value = Mock(), pipe
     processes._Child(work, None)
     with pytest.raises(KeyError):
         host.multiprocessing.get_context().Process.call_args.kwargs["target"]()
-    assert (pipe.send_bytes.called, host.kill_abandoned_subprocesses.called) == (
+    assert (pipe.send_bytes.called, host.stop_abandoned_subprocesses.called) == (
         not has_started,
         True,
     )

@@ -1,40 +1,57 @@
-"""A stopping worker kills the subprocesses of cancelled tasks, and spares older ones."""
+"""Stopping an attempt ends its subprocesses, and spares those of other tasks."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
+import sys
 from concurrent.futures import ThreadPoolExecutor
-from subprocess import PIPE, Popen
-from weakref import WeakSet
+from contextlib import ExitStack
+from subprocess import Popen
 
 import pytest
-from instant_timers import instant
 from marks import linux_only
+from waiting import run
 
-from dss.client.worker import attempts
+from dss.client.worker.attempts import Attempt
+
+
+@pytest.mark.parametrize("platform", [sys.platform, "darwin"])
+def test_tasks_start_subprocesses_at_once__only_those_of_the_stopped_task_end(
+    platform, monkeypatch
+):
+    def start():
+        process = stack.enter_context(Popen(["sleep", "600"]))
+        stack.callback(process.kill)
+        return process
+
+    async def scenario():
+        stopped, other = Attempt("a", "jobs", None), Attempt("b", "jobs", None)
+        monkeypatch.setattr(sys, "platform", platform)
+        calls = [stopped.tracked(start), other.tracked(start), start] * 5
+        processes = await asyncio.gather(*map(asyncio.to_thread, calls))
+        await stopped.stop_subprocesses()
+        return [process.poll() for process in processes]
+
+    with ExitStack() as stack:
+        assert run(scenario()) == [-signal.SIGTERM, None, None] * 5
 
 
 @linux_only
 @pytest.mark.parametrize("is_older", [False, True])
-@instant
-async def test_abandoned_task__its_process_tree_is_frozen_and_then_killed(is_older, monkeypatch):
-    attempt, signals = attempts.Attempt("task", "jobs", None), []
-    attempt.began_s += 60 if is_older else -1
-    monkeypatch.setattr(attempts, "_abandoned", WeakSet())
-    monkeypatch.setattr(os, "kill", lambda pid, number: signals.append((pid, number)))
+def test_untracked_child_of_the_tasks_thread__is_stopped_unless_it_is_older(is_older):
+    async def create():
+        return Attempt("task", "jobs", None)
 
     def task():
-        with Popen(["sh", "-c", "sh -c 'echo $$; read x'; true"], stdin=PIPE, stdout=PIPE) as outer:
-            inner = int(outer.stdout.readline())
-            attempt.abandon()
-            attempts.kill_abandoned_subprocesses()
-        return outer.pid, inner
+        pid = os.posix_spawnp("sleep", ["sleep", "600"], os.environ)
+        attempt.stop_subprocesses_now(60)
+        os.kill(pid, signal.SIGKILL)
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
+    attempt = run(create())
+    attempt.began_s += 60 if is_older else -1
     with ThreadPoolExecutor(1) as pool:
-        pids = pool.submit(attempt.tracked(task)).result()
-    frozen, killed = (
-        [(pid, signal.SIGSTOP) for pid in pids],
-        [(pid, signal.SIGKILL) for pid in pids],
-    )
-    assert signals == ([] if is_older else frozen + killed[::-1])
+        code = pool.submit(attempt.tracked(task)).result()
+    assert code == (-signal.SIGKILL if is_older else -signal.SIGTERM)
