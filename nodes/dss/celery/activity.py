@@ -6,7 +6,6 @@ handling of a task's outcome exclude each other, and a child gets its next task 
 
 from __future__ import annotations
 
-import signal
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from celery.exceptions import Ignore, Reject, Retry, WorkerLostError
 from celery.worker import state
 
 from dss.base.heartbeats import Outcome
+from dss.celery import subprocesses
 from dss.celery.backlog import Backlog
 from dss.client.clock import clock_s
 from dss.client.queues.consumer import reason_of
@@ -66,7 +66,7 @@ def _kill_child(pool: Any, request: Any) -> bool:
         if request.message.delivery.has_ended:
             return False
         request.message.delivery.is_cancelled = True
-        pool.terminate_job(request.worker_pid, signal.SIGKILL)
+        subprocesses.kill_child(pool._pool, request)
         return True
 
 

@@ -45,7 +45,10 @@ REPLACED: Final = (
     # time_limits.py
     Internal("billiard.pool:TimeoutHandler", _TIMEOUTS, "time limits"),
     Internal("celery.concurrency.asynpool:AsynPool", _TIMEOUTS, "time limits"),
-    # outcomes.py and cancellations.py
+    # subprocesses.py
+    Internal("celery.concurrency.prefork:TaskPool", "terminate_job", "stopping subprocesses"),
+    Internal("billiard.process:BaseProcess", "terminate", "stopping subprocesses"),
+    # outcomes.py, cancellations.py and subprocesses.py
     Internal(_REQUEST, "_on_ack _on_reject", "acknowledgements during a shutdown"),
     # full_queues.py
     Internal("kombu:Producer", "publish", "sends to a full queue"),

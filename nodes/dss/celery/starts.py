@@ -69,6 +69,7 @@ class Guard:
 
     def __call__(self, target: Callable[..., Any], args: Any, kwargs: Any, **options: Any) -> Any:
         request: Any = getattr(options.get("accept_callback"), "__self__", None)
+        options["request"] = request  # Its id is ambiguous, because a retry has the same one.
         if not isinstance(getattr(request, "message", None), Message):
             return self._apply(target, args, kwargs, **options)
         delivery = request.message.delivery

@@ -11,6 +11,7 @@ from array import array
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib import import_module
+from itertools import chain
 from typing import Any, Final
 
 STALLED_S: Final = 0.5
@@ -67,13 +68,26 @@ class WaitClock:
             yield left_s
 
 
-def extend_in_prefork(pool: Any, timer: Any, clock_of: Callable[[int], WaitClock]) -> None:
-    """Extend the limits in a billiard pool. `clock_of` takes the index of a child process."""
+def extend_in_prefork(
+    pool: Any,
+    timer: Any,
+    clock_of: Callable[[int], WaitClock],
+    before_kill: Callable[[Any], Iterator[float]],
+) -> None:
+    """Extend the limits in a billiard pool.
+
+    Args:
+        clock_of: takes the index of a child process.
+        before_kill: takes a child that has reached its hard limit, and yields further delays.
+    """
 
     def on_due(enforce: Callable[[Any], None], limit: str, job: Any) -> None:
         child, _ = pool._process_by_pid(job._worker_pid)
         clock = WaitClock() if child is None else clock_of(child.index)
-        check(enforce, job, clock.extensions(job._time_accepted + (getattr(job, limit) or 0)))
+        delays = clock.extensions(job._time_accepted + (getattr(job, limit) or 0))
+        if child is not None and limit == "_timeout":
+            delays = chain(delays, before_kill(child))
+        check(enforce, job, delays)
 
     def check(enforce: Callable[[Any], None], job: Any, delays: Iterator[float]) -> None:
         if job.ready():

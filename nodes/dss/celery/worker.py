@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import logging
 import mmap
+import sys
 import tempfile
 from collections.abc import Callable
 from contextvars import copy_context
@@ -22,7 +23,7 @@ from celery.concurrency import prefork
 from celery.worker import state
 from celery.worker.consumer import Consumer
 
-from dss.celery import compat, time_limits
+from dss.celery import compat, greenlets, subprocesses, time_limits
 from dss.celery.backlog import Backlog
 from dss.celery.outages import (
     ACKNOWLEDGED_GRACE_S,
@@ -36,11 +37,14 @@ from dss.celery.outages import (
 from dss.celery.outbox import applied_settings
 from dss.celery.settings import BEAT_NAME, DRIVER, name_process
 from dss.celery.time_limits import WaitClock
+from dss.processes.janitor import Janitor, RunningTasks
+from dss.processes.linux import can_mark, marking
 
 CHILDREN_MAX: Final = 4_096
 """The most prefork children whose time limits are extended. It sizes the shared memory."""
 
-_SHARED_BYTES: Final = 8 * (1 + 2 * CHILDREN_MAX)
+_CLOCKS_END: Final = 1 + 2 * CHILDREN_MAX
+_SHARED_BYTES: Final = 8 * (_CLOCKS_END + 2 * CHILDREN_MAX)
 
 _log = logging.getLogger("dss.client")
 
@@ -91,7 +95,7 @@ def _hold_acknowledgements() -> None:
 
 
 class _Shared:
-    """The memory that a prefork worker shares with its children: a stop flag and their clocks.
+    """The memory that a prefork worker shares with its children: a stop flag, clocks and tasks.
 
     It is a mapped file, because the children have already been started, and not always by a fork.
     """
@@ -105,12 +109,15 @@ class _Shared:
             _log.warning("%s was deleted: restart the worker, or an outage can fail tasks", path)
             memory = mmap.mmap(-1, _SHARED_BYTES)
         self._cells = memoryview(memory).cast("d")
+        self.tasks = RunningTasks(self._cells[_CLOCKS_END:])
 
     @staticmethod
     def create() -> _Shared:
         file = tempfile.NamedTemporaryFile(prefix="dss-celery-")  # noqa: SIM115 - closed at exit
         atexit.register(file.close)
         file.truncate(_SHARED_BYTES)
+        if can_mark() and not getattr(sys, "frozen", False):  # A bundle cannot start Python.
+            atexit.register(Janitor(file.name, 8 * _CLOCKS_END).close)
         return _open_shared(file.name)
 
     def stop(self) -> None:
@@ -144,7 +151,11 @@ class _Worker:
         self._on_apply, pool.on_apply = pool.on_apply, Guard(consumer, self._apply)
         if isinstance(pool, prefork.TaskPool):
             self._shared = _Shared.create()
-            time_limits.extend_in_prefork(pool._pool, consumer.timer, self._shared.clock)
+            before_kill = partial(subprocesses.stop_at_time_limit, is_stopping=self._is_stopping)
+            time_limits.extend_in_prefork(
+                pool._pool, consumer.timer, self._shared.clock, before_kill
+            )
+            subprocesses.install(pool)
         if soft_wait := getattr(consumer.controller, "wait_for_soft_shutdown", None):
             consumer.controller.wait_for_soft_shutdown = partial(self._stop_softly, soft_wait)
         if pool.is_green:  # The greenlet for control commands counts as the main loop.
@@ -161,6 +172,7 @@ class _Worker:
         self._stopped = True
         if self._shared is not None:
             self._shared.stop()
+            subprocesses.join()
         self._backlog.join()
 
     def _stop_softly(self, wait: Callable[[], None]) -> None:
@@ -173,22 +185,26 @@ class _Worker:
         return self._stopped or any(code is not None and code is not False for code in exit_codes)
 
     def _apply(self, target: Callable[..., Any], args: Any, kwargs: Any, **options: Any) -> Any:
+        request = options.pop("request")
         if "correlation_id" not in options:  # The job is not a task.
             return self._on_apply(target, args, kwargs, **options)
-        request = state.requests.get(options["correlation_id"])
         grace_s = GRACE_S if request and request.task.acks_late else ACKNOWLEDGED_GRACE_S
         options["callback"] = partial(_report, options.get("callback"))
         if self._shared is not None:
             if on_error := options.get("error_callback"):
                 # With `retry_on_worker_lost`, the main loop sends the retry.
-                options["error_callback"] = partial(_run, Waiter(self._is_stopping), on_error)
-            args = (self._shared.path, grace_s, target, *args)
+                on_error = partial(_run, Waiter(self._is_stopping), on_error)
+                options["error_callback"] = partial(subprocesses.stop_if_lost, request, on_error)
+            args = (self._shared.path, grace_s, subprocesses.assign_mark(request), target, *args)
             return self._on_apply(_run_in_child, args, kwargs, **options)
         caller = Waiter(self._is_stopping, grace_s)
         run = partial(_run_task, caller, target, *args, **kwargs)
-        if self._is_gevent and (limit_s := options.get("timeout") or self._pool.timeout):
-            options["timeout"], on_timeout = 0, options["timeout_callback"]
-            run = partial(time_limits.run_in_gevent, limit_s, caller.clock, on_timeout, run)
+        if self._is_gevent:
+            limit_s = options.get("timeout") or self._pool.timeout
+            run = partial(greenlets.run_task, request, limit_s, run)
+            if limit_s:
+                options["timeout"], on_timeout = 0, options["timeout_callback"]
+                run = partial(time_limits.run_in_gevent, limit_s, caller.clock, on_timeout, run)
         return self._on_apply(run, (), {}, **options)
 
 
@@ -198,11 +214,18 @@ def _report(callback: Callable[[Any], object] | None, outcome: Any) -> None:
         callback(outcome)
 
 
-def _run_in_child(path: str, grace_s: float, /, *args: Any, **options: Any) -> Any:
+def _run_in_child(path: str, grace_s: float, mark: int, /, *args: Any, **options: Any) -> Any:
     shared = _open_shared(path)
-    clock = shared.clock(current_process().index)
+    child = current_process().index
+    clock = shared.clock(child)
     clock.reset()
-    return _run_task(Waiter(shared.is_stopping, grace_s, clock), *args, **options)
+    shared.tasks.publish(child, mark)
+    with marking(mark):
+        outcome = _run_task(Waiter(shared.is_stopping, grace_s, clock), *args, **options)
+        subprocesses.stop_after_soft_limit(mark, outcome)
+        # A task that a signal ends stays published, because its subprocesses may be left.
+        shared.tasks.publish(child, 0)
+    return outcome
 
 
 def _run_task(caller: Waiter, /, *args: Any, **options: Any) -> Any:
