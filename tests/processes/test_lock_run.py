@@ -252,6 +252,26 @@ def test_processes_cannot_be_listed__the_command_still_gets_sigterm(job, way, co
     assert (outer.wait(TIMEOUT_S), outer.stdout.read()) == (code, "cleaned\n")
 
 
+@pytest.mark.parametrize(("way", "code"), [("signal", 143), ("loss", 75)])
+def test_macos__the_descendants_are_stopped(job, way, code):
+    shapes = job.shapes("pipeline", "background", "script")
+    program = (
+        "import sys; from dss.cli.locks import command; from dss.cli.main import main\n"
+        "*python, code = command.helper_command(command.command_reaper.__name__)\n"
+        "code = 'import subprocess, sys; sys.platform = \"darwin\"; ' + code\n"
+        "command.helper_command = lambda _: [*python, code]\n"
+        "sys.exit(main(sys.argv[4:]))"
+    )
+    wrapper = job.start(*shapes.command, prefix=[sys.executable, "-c", program])
+    shapes.wait_for_start()
+    if way == "signal":
+        wrapper.terminate()
+    else:
+        job.break_lock()
+    assert wrapper.wait(TIMEOUT_S) == code
+    shapes.assert_stopped()
+
+
 def test_ctrl_c_ends_a_script__its_step_finishes_handling_it(job):
     (job.folder / "step.py").write_text(
         "import time\ntry:\n print('ready', flush=True); time.sleep(600)\n"
