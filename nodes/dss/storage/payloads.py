@@ -17,12 +17,13 @@ import struct
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
 from typing import Final
 
 import msgspec
 
 from dss.base import limits
-from dss.base.errors import CorruptData
+from dss.base.errors import CorruptData, StorageFailed
 from dss.core.payloads import Payloads, split_payloads
 from dss.storage.files import File, Files, remove_if_exists
 from dss.storage.records import extend_crc
@@ -54,7 +55,7 @@ class PayloadFile:
     """Describes the file for the sequence numbers above `after`, up to and including `through`.
 
     Attributes:
-        generation: a file supersedes all files of a lower generation whose ranges it overlaps.
+        generation: distinguishes a rewritten file from the older one with the same range.
         damaged: True once a read has failed.
         readers: the number of threads that are reading the file. It is not deleted before they end.
         checked_ms: when all pages were last known to be intact, on the engine's clock.
@@ -156,6 +157,8 @@ class PayloadStore:
         self.page_bytes = limits.PAYLOAD_PAGE_BYTES
         self._unopened: dict[int, list[PayloadFile]] = {}
         self.register(files.list())
+        for group, found in self._unopened.items():
+            self._unopened[group] = self._without_overlaps(found)
 
     def register(self, names: Iterable[str]) -> None:
         """Make files in the directory known to `open_group`. Other kinds of file are ignored."""
@@ -163,24 +166,63 @@ class PayloadStore:
             file = PayloadFile(*map(int, match.groups()))
             self._unopened.setdefault(file.group, []).append(file)
 
-    def open_group(self, group: int) -> list[PayloadFile]:
-        """Return the files that a group had at startup, in sequence order.
+    def _without_overlaps(self, files: list[PayloadFile]) -> list[PayloadFile]:
+        """Delete or trim a group's files until no ranges overlap, and return the remaining files.
 
-        A crash during a rewrite leaves both the new file and the old ones. Delete the old ones.
+        A crash during a rewrite leaves the replaced files, and a copy of the directory can hold any
+        file that was ever deleted. Generations restart, so they cannot tell which file is current.
+        That does not matter: every file is complete for its range, so only the coverage must stay.
         """
-        kept: list[PayloadFile] = []
-        for file in sorted(self._unopened.pop(group, ()), key=lambda each: -each.generation):
-            at = bisect_right(kept, file.after, key=lambda each: each.through)
-            if at < len(kept) and kept[at].after < file.through:
-                self.remove([file])
-                continue
-            kept.insert(at, file)
+        files = sorted(files, key=lambda file: (file.after, -file.through, -file.generation))
+        for file in _overlapping(files):
             try:
-                with contextlib.closing(self.files.open(file.name, create=False)) as opened:
-                    _read_table(opened, file)
+                self._open_table(file)
+            except ValueError:  # An interrupted copy must not displace an intact file.
+                self.remove([file])
+                files.remove(file)
+            except OSError:
+                continue  # `open_group` reports the file.
+        generation = 1 + max((file.generation for file in files), default=0)
+        kept: list[PayloadFile] = []
+        for file in files:
+            covered = kept[-1].through if kept else 0
+            if file.after >= covered:
+                kept.append(file)
+                continue
+            if file.through > covered:
+                rest = PayloadFile(file.group, covered, file.through, generation)
+                kept += self._copy_range(file, rest)
+            self.remove([file])
+        return kept
+
+    def _copy_range(self, source: PayloadFile, target: PayloadFile) -> list[PayloadFile]:
+        """Write `target` with the end of `source`, and return it unless `source` is damaged."""
+        try:
+            with contextlib.closing(self.files.open(source.name, create=False)) as opened:
+                _, _, payloads = decode_file(source.group, opened.pread(opened.size(), 0))
+            self.write(target, {n: data for n, data in payloads.items() if n > target.after})
+        except ValueError:
+            return []  # The node fetches the range from a replica, if it needs it.
+        except OSError as error:
+            raise StorageFailed(
+                f"{self.files.where}/{source.name} cannot be rewritten: {error}. Check the disk "
+                "(space, health), then restart the node"
+            ) from error
+        return [target]
+
+    def open_group(self, group: int) -> list[PayloadFile]:
+        """Return the files that a group had at startup, in sequence order."""
+        files = sorted(self._unopened.pop(group, ()), key=lambda file: file.through)
+        for file in files:
+            try:
+                self._open_table(file)
             except (OSError, ValueError):
                 file.damaged = True
-        return kept
+        return files
+
+    def _open_table(self, file: PayloadFile) -> None:
+        with contextlib.closing(self.files.open(file.name, create=False)) as opened:
+            _read_table(opened, file)
 
     def remove_group(self, group: int) -> None:
         """Delete any files of a group that is about to be created.
@@ -265,6 +307,17 @@ class PayloadStore:
     def _damage(self, file: PayloadFile, page: int, problem: str) -> CorruptData:
         where = f"{self.files.where}/{file.name} at byte {file.page_start(page)}"
         return CorruptData(f"{where}: {problem}")
+
+
+def _overlapping(files: Sequence[PayloadFile]) -> list[PayloadFile]:
+    """Return the files whose range overlaps another's. `files` must be ordered by `after`."""
+    found = []
+    covered = 0
+    for file, following in zip_longest(files, files[1:]):
+        if file.after < covered or (following and following.after < file.through):
+            found.append(file)
+        covered = max(covered, file.through)
+    return found
 
 
 def _reads(file: PayloadFile, numbers: Sequence[int]) -> list[list[int]]:

@@ -4,11 +4,18 @@ Data is known to have been synced in three cases: it is in any segment but the l
 the durable position stored in a separate file (durable_mark.py), or a later SYNCED record confirms
 it (synced_records.py). Damage to such data is corruption, and the node refuses to start. Any other
 damage at the end of the last segment is a torn write from a crash, and is truncated.
+
+A copy of the directory can also hold *leftovers*: segments that the node has freed since an earlier
+pass copied them, perhaps half-written. Recovery therefore starts again after a gap or a damaged
+segment, and accepts the result only if no group needs an entry from before that point.
+
 docs/internals/disk-format.md explains why these rules are safe.
 """
 
 from __future__ import annotations
 
+import logging
+from itertools import pairwise
 from typing import Any, Final, NoReturn
 
 import msgspec
@@ -17,11 +24,13 @@ from dss.base.errors import ConfigProblem, CorruptData
 from dss.core.raft.messages import Configuration, Entry
 from dss.storage import segments as fmt
 from dss.storage import synced_records
-from dss.storage.advice import IF_LOST
+from dss.storage.advice import IF_COPY, IF_LOST
 from dss.storage.durable_mark import DurableMark, Position
 from dss.storage.files import File, Files
 from dss.storage.group_logs import Checkpoint, GroupLog, GroupState
 from dss.storage.records import TERMINATOR, Reader, Record
+
+logger = logging.getLogger("dss.raft")
 
 _HEADER_BYTES_MAX: Final = 4096
 """How much is read to get a segment's header: one page, although a header is under 100 bytes."""
@@ -80,15 +89,33 @@ def recover(files: Files, mark: DurableMark) -> Recovered | None:
             where = "is damaged" if bound is None else f"names segment {bound.segment}"
             _refuse(files, "durable", 0, f"the side file {where}, but there are no segments")
         return None
-    if numbers[-1] - numbers[0] + 1 != len(numbers):
-        _refuse(files, fmt.segment_name(numbers[0]), 0, "a segment after this one is missing")
     if bound is not None and bound.segment > numbers[-1]:
         name = fmt.segment_name(bound.segment)
         _refuse(files, name, bound.offset, "was durable up to here, but the file is missing")
     replay = _Replay(files, numbers[0])
-    for number in numbers[:-1]:
-        _read_sealed(replay, number)
-    return _read_last(replay, numbers[-1], bound)
+    for number, following in pairwise(numbers):
+        try:
+            if following != number + 1:
+                _refuse(files, fmt.segment_name(number), 0, "a segment after this one is missing")
+            _read_sealed(replay, number)
+        except CorruptData as error:
+            # The segment that the durable mark names is current. Skipping it could start the node
+            # on the leftovers of a former log, whose numbers were higher.
+            if bound is None or number >= bound.segment:
+                raise
+            replay = _Replay(files, following, skipped=error)
+    recovered = _read_last(replay, numbers[-1], bound)
+    _remove_leftovers(files, [number for number in numbers if number not in recovered.sizes])
+    return recovered
+
+
+def _remove_leftovers(files: Files, numbers: list[int]) -> None:
+    """Delete the segments that recovery has skipped. The records that obsolete them are durable."""
+    for name in map(fmt.segment_name, numbers):
+        logger.warning("ignoring %s/%s, which the log no longer needs", files.where, name)
+        files.remove(name)
+    if numbers:
+        files.sync_dir()
 
 
 def _read(files: Files, number: int, size: int | None = None) -> tuple[bytes, int]:
@@ -202,13 +229,17 @@ def _decode_header(record: Record) -> fmt.Header | None:
 
 
 def _refuse(files: Files, name: str, offset: int, problem: str) -> NoReturn:
-    raise CorruptData(f"{files.where}/{name} at byte {offset}: {problem}. {IF_LOST}")
+    raise CorruptData(f"{files.where}/{name} at byte {offset}: {problem}. {IF_COPY} {IF_LOST}")
 
 
 class _Replay:
-    """Rebuilds each group's log from WAL records. An inconsistent record counts as corruption."""
+    """Rebuilds each group's log from WAL records. An inconsistent record counts as corruption.
 
-    def __init__(self, files: Files, first: int) -> None:
+    Args:
+        skipped: why the replay does not include the segment before `first`, if there is one.
+    """
+
+    def __init__(self, files: Files, first: int, skipped: CorruptData | None = None) -> None:
         self.files = files
         self.logs: dict[int, GroupLog] = {}
         self.entries: dict[int, list[Entry]] = {}
@@ -220,6 +251,7 @@ class _Replay:
         self.key = 0
         """The checksum key for the last segment's SYNCED records, which log fsync progress."""
         self._first = first
+        self._skipped = skipped
         self._missing_to: dict[int, int] = {}
         """Maps each Raft group to the last log index whose entry was in a deleted WAL segment.
 
@@ -335,6 +367,8 @@ class _Replay:
         """Raise CorruptData if a group lacks entries between its snapshot and its last entry."""
         for group, log in self.logs.items():
             if self._missing_to[group] > log.snapshot_index:
+                if self._skipped is not None:
+                    raise self._skipped
                 self._group = group
                 self.refuse(
                     number,

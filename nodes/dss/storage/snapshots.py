@@ -20,7 +20,7 @@ import msgspec
 from dss.base import limits
 from dss.base.errors import ConfigProblem, CorruptData, Invalid
 from dss.core.raft.messages import Configuration
-from dss.storage.advice import IF_LOST
+from dss.storage.advice import IF_COPY, IF_LOST
 from dss.storage.files import File, Files, remove_if_exists
 from dss.storage.records import extend_crc
 
@@ -373,7 +373,8 @@ class SnapshotStore:
 
     def _refuse(self, group: int, name: str, offset: int, problem: str) -> NoReturn:
         raise CorruptData(
-            f"{self.files.where}/{name} at byte {offset} (group {group}): {problem}. {IF_LOST}"
+            f"{self.files.where}/{name} at byte {offset} (group {group}): {problem}. "
+            f"{IF_COPY} {IF_LOST}"
         )
 
 
