@@ -30,6 +30,7 @@ from dss.recovery.survey import Progress, log_end, read_groups, replay, snapshot
 from dss.storage import identity
 from dss.storage.files import OsFiles
 from dss.storage.lineage import LINEAGE_NAME, SavedLineage, read_lineage, write_lineage
+from dss.storage.segments import segment_number
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import GroupState, Wal
 
@@ -59,7 +60,8 @@ def rewrite(plan: Plan, me: Report, path: Path, progress: Progress) -> None:
         directory.mkdir(mode=0o700)
     own = {group for group, source in plan.sources.items() if source is me}
     required = {META_GROUP, LOCK_GROUP} if me.role == "lock" else set()
-    with closing(Wal.open(OsFiles(staging / "wal"))[0]) as wal:
+    last = max((segment_number(file.name) or 0 for file in path.glob("wal/*")), default=0)
+    with closing(Wal.open(OsFiles(staging / "wal"), after_segment=last)[0]) as wal:
         for group in sorted({*groups, *own, *required}):
             progress(f"{me.node_id}: writing group {group}")
             state = _empty(group)

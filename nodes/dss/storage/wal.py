@@ -91,9 +91,13 @@ class Wal:
 
     @classmethod
     def open(
-        cls, files: Files, *, segment_bytes: int = limits.WAL_SEGMENT_BYTES
+        cls, files: Files, *, segment_bytes: int = limits.WAL_SEGMENT_BYTES, after_segment: int = 0
     ) -> tuple[Wal, dict[int, GroupState]]:
         """Recover the WAL in `files`, or create one. Return it with the state of each group.
+
+        Args:
+            after_segment: the last segment of the log that a new WAL replaces. The numbers continue
+                from there, so that a copy with leftovers of that log can tell them apart.
 
         Raises:
             CorruptData: durable data is damaged, so the node must not start.
@@ -102,14 +106,16 @@ class Wal:
         """
         warn_if_slow()
         try:
-            return cls._open(files, segment_bytes)
+            return cls._open(files, segment_bytes, after_segment)
         except OSError as error:
             raise StorageFailed(
                 f"the WAL in {files.where} cannot be opened: {error}. The node stops; {_CHECK_DISK}"
             ) from error
 
     @classmethod
-    def _open(cls, files: Files, segment_bytes: int) -> tuple[Wal, dict[int, GroupState]]:
+    def _open(
+        cls, files: Files, segment_bytes: int, after_segment: int
+    ) -> tuple[Wal, dict[int, GroupState]]:
         # A killed process may have left directory changes that are not on disk yet.
         files.sync_dir()
         fresh = not any(fmt.segment_number(name) is not None for name in files.list())
@@ -117,6 +123,7 @@ class Wal:
         found = recover(files, mark)
         wal = cls(files, segment_bytes, mark)
         if found is None:
+            wal._number = after_segment
             wal._roll(0)
             return wal, {}
         wal._logs, wal._sizes, wal._number = found.logs, found.sizes, found.number
