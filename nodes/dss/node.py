@@ -76,6 +76,7 @@ from dss.services.peer_lists import PeerLists
 from dss.services.rollback.check import RollbackCheck
 from dss.services.rollback.witness import Witness
 from dss.services.watched_file import WatchedFile
+from dss.storage import copies
 from dss.storage.cache_files import CacheSeed
 from dss.storage.disk_meter import DiskMeter
 from dss.storage.identity import (
@@ -262,11 +263,13 @@ class Node:
                     self.installation.retract_start()
                 name = f" {config.node_id}" if self._shared else ""
                 log.info("stopping%s%s", name, f": {self._failure}" if self._failure else "")
+            await asyncio.to_thread(copies.finish_directory, Path(data_dir.path))
         finally:
             data_dir.close()
         error = self._host and self._host.fatal_error
         if isinstance(error, EntriesLost | Superseded):
-            data_dir.mark(REVERTED_NAME if isinstance(error, EntriesLost) else SUPERSEDED_NAME)
+            marker = REVERTED_NAME if isinstance(error, EntriesLost) else SUPERSEDED_NAME
+            data_dir.mark(marker, copies.marker_text(Path(data_dir.path)))
             data_dir.check_usable()
         if isinstance(error, ConfigProblem):
             raise error  # The remedy must be the last line of the output.
@@ -482,6 +485,7 @@ class Node:
 
     def _make_host(self, data_dir: DataDir, links: Links) -> Host:
         config = self.config
+        copies.remove_leftovers(Path(data_dir.path))
         data_dir.check_usable()
         check_log(Path(data_dir.path))
         seed = Seed.open(Path(data_dir.path))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +14,10 @@ from dss.storage.files import OsFiles
 from dss.storage.manifest import MANIFEST_NAME, CachePart, decode_manifest, verified
 
 CACHE_SEED_NAME: Final = "restore-cache"
+_USED_NAME: Final = "wal/restore-cache.used"
+"""Shows that any cache files are leftovers in a copy of the directory, and must not be sent again.
+It is kept with the log, because a further restore needs a directory without a log.
+"""
 
 
 class SavedValue(msgspec.Struct, frozen=True, array_like=True):
@@ -48,7 +53,7 @@ class CacheSeed:
     def open(cls, data_dir: Path) -> CacheSeed | None:
         """Return the cache files that `dss restore` left in `data_dir`, or None."""
         path = data_dir / CACHE_SEED_NAME
-        if (path / MANIFEST_NAME).exists():
+        if (path / MANIFEST_NAME).exists() and not (data_dir / _USED_NAME).exists():
             return cls(path)
         shutil.rmtree(path, ignore_errors=True)
         return None
@@ -63,6 +68,8 @@ class CacheSeed:
 
     def remove(self) -> None:
         """Delete the files. The manifest goes first, so that a crash leaves no partial copy."""
+        with suppress(OSError):  # The disk may be full.
+            (self.path.parent / _USED_NAME).touch(0o600)
         if self.exists():
             self._manifest_file.unlink()
             OsFiles(str(self.path)).sync_dir()

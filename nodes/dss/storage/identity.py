@@ -103,10 +103,16 @@ class DataDir:
         OsFiles(self.path).sync_dir()
         return OsFiles(full)
 
-    def mark(self, name: str) -> None:
+    def mark(self, name: str, text: bytes = b"") -> None:
         """Record that the directory is reverted or superseded. Later peers could not tell."""
         files = OsFiles(self.path)
-        files.open(name, create=True).close()
+        # An empty marker counts too, so a full disk does not matter.
+        with (
+            contextlib.closing(files.open(name, create=True)) as file,
+            contextlib.suppress(OSError),
+        ):
+            file.pwrite(text, 0)
+            file.datasync()
         files.sync_dir()
 
     def check_usable(self) -> None:
