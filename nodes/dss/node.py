@@ -684,7 +684,7 @@ class Node:
         roles = StoreRolesClient(
             links, lambda: self._peer_lists.applied_to(config, links).raft_peers
         )
-        memory = open_store(config.memory_url, config.cluster_id, roles)
+        memory = open_store(config.memory_url, config.cluster_id, roles, Path(data_dir.path))
         if config.memory_url_file:
             url = config.memory_url
 

@@ -6,6 +6,7 @@ Start reading at `ports.py`.
 from __future__ import annotations
 
 from importlib import import_module
+from pathlib import Path
 from typing import Final
 
 from dss.backing_store.ports import BackingStore, RoleRecord
@@ -27,8 +28,12 @@ class StoreChanged(Exception):
 
 
 @scrubbed
-def open_store(url: str, cluster_id: str, roles: RoleRecord | None = None) -> BackingStore:
+def open_store(
+    url: str, cluster_id: str, roles: RoleRecord | None = None, data_dir: Path | None = None
+) -> BackingStore:
     """Create the backing store client for `url`, without connecting yet. A pair needs `roles`.
+
+    A SQLite store keeps a record in the node's `data_dir`, by which it notices an older file.
 
     Raises:
         ConfigProblem: the URL is invalid, or a library is too old. The message has no password.
@@ -41,7 +46,7 @@ def open_store(url: str, cluster_id: str, roles: RoleRecord | None = None) -> Ba
             f"found {error}. Example: MEMORY_URL=redis://redis:6379/0"
         ) from None
     if isinstance(place, SqliteLocation):
-        return SqliteStore(place.path, cluster_id, max_mib=place.max_mib)
+        return SqliteStore(place.path, cluster_id, max_mib=place.max_mib, data_dir=data_dir)
     _check_redis_libraries()
     from dss.backing_store.redis.pair.store import PairStore
     from dss.backing_store.redis.store import RedisStore

@@ -19,6 +19,8 @@ UNMARKED: Final = "unmarked"
 """Stands for the mark of a store that has been used without one, as below feature level 6."""
 UNCLAIMED: Final = "unclaimed"
 """The mark of a cache node that does not know its installation yet. Any id may replace it."""
+OLDER: Final = "older"
+"""Not a mark: the argument of `dss store adopt` that accepts an older copy of a SQLite file."""
 CHECK_INTERVAL_S: Final = 2.0
 
 
@@ -32,6 +34,7 @@ class Tenancy:
         adopted: the foreign mark that an administrator wants replaced. It outlasts the adoption,
             because a pair's other server has that mark until it has copied the primary.
         owner: the installation id in the mark that this node has last used or refused, or "".
+        accepts_older: True while an administrator wants to continue with an older SQLite file.
         is_in_use: True while this node uses the store.
         losses: how often this node has had to give up the store that it was using.
         check_at: the monotonic time from which the mark must be read again.
@@ -42,6 +45,7 @@ class Tenancy:
         self.hints: Collection[str] = (UNMARKED,)
         self.adopted = ""
         self.owner = ""
+        self.accepts_older = False
         self.is_in_use = False
         self.losses = 0
         self.check_at = 0.0
@@ -56,7 +60,7 @@ class Tenancy:
         known = self.own.id if self.own else ""
         if own != self.own and (own.id or not known):
             if known or (own.id and _is_id(self._accepted) and self._accepted != own.id):
-                self._give_up()
+                self.give_up()
             if self.own is None:
                 self.adopted = ""  # That was only a permission to run without the lock nodes.
             self.own, self._is_own_new, self.check_at = own, True, 0.0
@@ -97,7 +101,7 @@ class Tenancy:
         """Record the mark of the store that serves requests. Return why it is refused, or ""."""
         self.note_owner(mark)
         if not self._may_serve(mark):
-            self._give_up()
+            self.give_up()
             return self.describe(mark)
         if not self.is_in_use or (self.own is not None and self.own.id):
             self._accepted = mark
@@ -127,7 +131,8 @@ class Tenancy:
         """Return False also if the former installation has taken an adopted store back."""
         return self._is_own(mark) or (mark == self.adopted and not self.is_in_use)
 
-    def _give_up(self) -> None:
+    def give_up(self) -> None:
+        """Stop using the store, until the next check allows it."""
         if self.is_in_use:
             self.losses, self.adopted = self.losses + 1, ""
         self.is_in_use, self._accepted, self.check_at = False, "", 0.0

@@ -17,14 +17,15 @@ import sqlite3
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from dss.backing_store import batching
 from dss.backing_store.batching import Operation, OperationQueue
 from dss.backing_store.ports import StoreFull, Usage
+from dss.backing_store.sqlite import last_write, tables, wal_file
 from dss.backing_store.sqlite import library as sqlite_library
-from dss.backing_store.sqlite import tables
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
@@ -51,6 +52,7 @@ class SqliteStore(OperationQueue):
         timeout_ms: how long a batch of operations may take before its outcome counts as unknown.
         max_mib: the size above which the least recently written values are evicted. 0 means no
             limit.
+        data_dir: the cache node's directory, for the record of its last write.
 
     Raises:
         ConfigProblem: Python's SQLite is too old.
@@ -65,6 +67,7 @@ class SqliteStore(OperationQueue):
         timeout_ms: int = limits.MEMORY_TIMEOUT_MS,
         *,
         max_mib: int = 0,
+        data_dir: Path | None = None,
     ) -> None:
         sqlite_library.require()
         super().__init__(self._schedule)
@@ -80,6 +83,8 @@ class SqliteStore(OperationQueue):
         self._scheduled = False
         self._database: sqlite3.Connection | None = None
         self._inode = 0
+        self._last_write = last_write.LastWrite(Path(path), data_dir)
+        self._has_opened = False
         self._sweep_at = time.monotonic() + SWEEP_EVERY_S
 
     async def start(self) -> None:
@@ -187,6 +192,10 @@ class SqliteStore(OperationQueue):
                 self._sweep()
         if self._database is not None:
             self._database.close()
+        self._last_write.close()
+        with suppress(OSError):
+            if self._inode and not self._is_file_gone():
+                wal_file.leave_empty(Path(self.path))
 
     def _execute(self, batch: list[Operation]) -> tuple[list[Any], str, bool]:
         """Execute a batch in one transaction.
@@ -200,6 +209,7 @@ class SqliteStore(OperationQueue):
                 return [], f"backing store (sqlite, {self.path}): {_FILE_GONE}", False
             database = self._open()
             if time.monotonic() >= self.tenancy.check_at:
+                self._check_age(database)
                 tables.verify_mark(database, self.tenancy)
             self._inode = self._inode or os.stat(self.path).st_ino
             reading = all(op.kind in _READS for op in batch)
@@ -209,6 +219,7 @@ class SqliteStore(OperationQueue):
             if self._bytes_max and not reading:
                 written = (op.key for op in batch if op.kind == batching.WRITE)
                 tables.evict_oldest(database, written, self._bytes_max)
+            write = _last_write(database, batch, outcomes)
             committing = True
             database.execute("COMMIT")
         except (sqlite3.Error, OSError, ConfigProblem) as error:
@@ -216,7 +227,20 @@ class SqliteStore(OperationQueue):
                 self.writes_refused += 1
             begun = not self._roll_back() or committing
             return [], f"backing store (sqlite, {self.path}): {error}", begun
+        if write is not None:
+            self._last_write.record(write)
+        elif not reading and any(op.kind == batching.ACQUIRE for op in batch):
+            self._last_write.watch_checkpoints()
         return outcomes, "", False
+
+    def _check_age(self, database: sqlite3.Connection) -> None:
+        """Raise ConfigProblem if the file is an older copy of this installation's."""
+        if self.tenancy.allows(tables.read_mark(database)):
+            try:
+                self._last_write.check(database, accept=self.tenancy.accepts_older)
+            except ConfigProblem:
+                self.tenancy.give_up()
+                raise
 
     def _is_file_gone(self) -> bool:
         try:
@@ -249,6 +273,7 @@ class SqliteStore(OperationQueue):
                 full = tables.sweep(self._database, batching.unix_ms())
                 self._shrink(self._database)
                 self._release_space(self._database)
+                self._last_write.watch_checkpoints()
             except (sqlite3.Error, OSError):  # locked or full; the next batch reports it
                 self._roll_back()
         self._sweep_at = time.monotonic() + (0.0 if full else SWEEP_EVERY_S)
@@ -277,6 +302,10 @@ class SqliteStore(OperationQueue):
         # file is not opened here: closing it would drop the locks of this process's connections.
         if not Path(self.path).exists():
             os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))
+        if not self._has_opened:
+            wal_file.set_aside_if_stale(Path(self.path), evicts=bool(self._bytes_max))
+            self._last_write.check_before_opening(accept=self.tenancy.accepts_older)
+            self._has_opened = True
         busy_timeout_s = self._timeout_ms / 2000
         database = sqlite3.connect(self.path, timeout=busy_timeout_s, isolation_level=None)
         try:
@@ -302,10 +331,26 @@ def _apply(database: sqlite3.Connection, batch: list[Operation], space: int) -> 
             yield _NO_SPACE
         elif is_read and read_bytes > limits.MEMORY_BATCH_BYTES_MAX:
             yield batching.DEFERRED, False, None
+        elif operation.kind == batching.ACQUIRE:
+            before = last_write.sequences(database)
+            numbers = tables.apply(database, operation)
+            last_write.record_acquisition(database, before)
+            yield numbers
         else:
             outcome: Any = tables.apply(database, operation)
             read_bytes += len(outcome[2].value) if is_read and outcome[2] else 0
             yield outcome
+
+
+def _last_write(
+    database: sqlite3.Connection, batch: list[Operation], outcomes: list[Any]
+) -> last_write.Write | None:
+    """Return the last write or delete of a batch that has taken effect, if there is one."""
+    for operation, outcome in zip(reversed(batch), reversed(outcomes), strict=True):
+        is_change = operation.kind in (batching.WRITE, batching.DELETE)
+        if is_change and outcome is not _NO_SPACE and outcome[0] == batching.OK:
+            return last_write.describe_write(database, operation.slot, operation.version)
+    return None
 
 
 def _growth(operation: Operation) -> int:

@@ -12,6 +12,8 @@ Schema version 1 (`PRAGMA user_version`) has these tables:
   Older releases ignore this table, and can share the file with this release.
 * `meta(name, value)`: the cluster's id, the installation's mark (tenancy.py), and its highest
   fencing tokens (services/rollback/).
+
+last_write.py adds a table and two names in `meta`.
 """
 
 from __future__ import annotations
@@ -83,7 +85,7 @@ def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
 
 def verify_mark(database: sqlite3.Connection, tenancy: Tenancy) -> None:
     """Bring the file's mark up to date, or raise ConfigProblem if it is foreign."""
-    mark = _read_mark(database)
+    mark = read_mark(database)
     if (wanted := tenancy.wanted(mark)) != mark:
         with suppress(sqlite3.OperationalError):  # A full disk can still serve reads.
             database.execute("INSERT OR IGNORE INTO meta VALUES ('installation', '')")
@@ -91,12 +93,12 @@ def verify_mark(database: sqlite3.Connection, tenancy: Tenancy) -> None:
                 "UPDATE meta SET value=? WHERE name='installation' AND value=?",
                 (stored_form(wanted), stored_form(mark)),
             )
-        mark = _read_mark(database)
+        mark = read_mark(database)
     if refusal := tenancy.check(mark):
         raise ConfigProblem(refusal)
 
 
-def _read_mark(database: sqlite3.Connection) -> str:
+def read_mark(database: sqlite3.Connection) -> str:
     stored, is_used = database.execute(
         "SELECT (SELECT value FROM meta WHERE name='installation'), EXISTS (SELECT 1 FROM slots)"
     ).fetchone()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from dss.backing_store.tenancy import EMPTY, UNMARKED
+from dss.backing_store.tenancy import EMPTY, OLDER, UNMARKED
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import BackgroundService
@@ -74,7 +74,17 @@ class StoreOwner(BackgroundService):
 
     async def adopt(self, mark: str) -> None:
         """Take over a store that has this mark, or raise Conflict. This is idempotent."""
-        self._tenancy.adopted, reason = mark, "the store does not respond"
+        if mark == OLDER:
+            self._tenancy.accepts_older = True
+        else:
+            self._tenancy.adopted = mark
+        try:
+            await self._wait_for_store()
+        finally:
+            self._tenancy.accepts_older = False
+
+    async def _wait_for_store(self) -> None:
+        reason = "the store does not respond"
         with suppress(TimeoutError):
             async with asyncio.timeout(ADOPTION_TIMEOUT_S):
                 # Each request makes the store check its mark, so there is no event to wait for.
@@ -138,4 +148,7 @@ class StoreOwner(BackgroundService):
         self._report_empty_store()
         if self._losses != self._tenancy.losses:
             self._losses = self._tenancy.losses
-            self._cache.reset("the backing store or this node now belongs to another installation")
+            self._cache.reset(
+                "the backing store or this node now belongs to another installation, or the store "
+                "is an older copy"
+            )
