@@ -20,7 +20,7 @@ from typing import Protocol
 
 import msgspec
 
-from dss.backing_store.tenancy import Tenancy
+from dss.backing_store.tenancy import Marking, Tenancy
 from dss.base.errors import Unavailable
 from dss.base.store_status import PairStatus
 from dss.core.metadata.commands import StoreRoles
@@ -36,6 +36,10 @@ class StoreFull(StoreUnavailable):
     """The backing store is full and is not allowed to evict keys. Reads and deletes still work."""
 
     code = "memory_full"
+
+
+class NoPrimary(StoreUnavailable):
+    """A server of a Redis pair neither accepts writes nor follows a primary."""
 
 
 class StoreUnknown(Unavailable):
@@ -131,6 +135,15 @@ class Pair(Protocol):
             Conflict: the promotion is unsafe. The message says why.
             Unavailable: the server or the lock nodes do not respond.
         """
+
+
+class MarkHolder(Protocol):
+    """A server or file with a mark, which may be foreign. Both methods raise StoreUnavailable."""
+
+    async def read(self) -> Marking: ...
+
+    async def swap(self, old: Marking, new: Marking) -> bool:
+        """Store `new` and return True, if the current marking is `old`."""
 
 
 class BackingStore(Protocol):
@@ -261,6 +274,10 @@ class BackingStore(Protocol):
 
     def flush(self) -> None:
         """Start the queued operations now if possible, without waiting for more to batch."""
+
+    def mark_holders(self) -> Sequence[MarkHolder]:
+        """Return the file, the primary server, or both servers of a pair."""
+        ...
 
     def warnings(self) -> list[str]:
         """Describe each way in which the store could lose acknowledged writes, if any."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 from dss.core.metadata.commands import InstallationId
 
@@ -22,6 +22,19 @@ UNCLAIMED: Final = "unclaimed"
 OLDER: Final = "older"
 """Not a mark: the argument of `dss store adopt` that accepts an older copy of a SQLite file."""
 CHECK_INTERVAL_S: Final = 2.0
+
+
+class Marking(NamedTuple):
+    """A store's mark, and the token of the challenge to its owner (challenge.py), if any."""
+
+    mark: str
+    token: str = ""
+
+    def fields(self) -> tuple[str, str]:
+        """Return the texts that a store holds as the mark and as the challenge."""
+        if self.token:
+            return UNCLAIMED, f"{self.mark} {self.token}"
+        return stored_form(self.mark), ""
 
 
 class Tenancy:
@@ -71,6 +84,13 @@ class Tenancy:
 
     def note_owner(self, mark: str) -> None:
         self.owner = mark if _is_id(mark) else ""
+
+    def answers(self, marking: Marking) -> bool:
+        """Return True if this node must remove a challenge, to show that the owner is running."""
+        # Without the lock nodes, each cache node needs its own permission, and must not deny the
+        # next one's.
+        is_only_permitted = self.own is None and marking.mark == self.adopted
+        return bool(marking.token) and self._may_serve(marking.mark) and not is_only_permitted
 
     def _is_own(self, mark: str) -> bool:
         own = self.own
@@ -148,6 +168,14 @@ def parse_mark(stored: str, *, is_used: bool) -> str:
     if stored:
         return stored if stored.isalnum() and len(stored) <= 64 else "unknown"
     return UNMARKED if is_used else EMPTY
+
+
+def parse_marking(stored: str, challenge: str, *, is_used: bool) -> Marking:
+    """Return the marking for a store's two texts. Release 0.3.0 answers by replacing the first."""
+    if stored == UNCLAIMED and challenge:
+        stored, _, token = challenge.partition(" ")
+        return Marking(parse_mark(stored, is_used=is_used), token)
+    return Marking(parse_mark(stored, is_used=is_used))
 
 
 def _is_id(mark: str) -> bool:

@@ -37,7 +37,7 @@ class AdoptRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The installation whose backing store this cluster should take over."""
 
     installation: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
-    """The id that the error in `GET /v1/store` names."""
+    """The id that the error in `GET /v1/store` names, or `older` for an older SQLite file."""
 
 
 def routes(monitor: StoreMonitor, memory: BackingStore, owner: StoreOwner) -> list[Route]:

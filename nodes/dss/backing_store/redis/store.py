@@ -34,9 +34,10 @@ from redis.exceptions import (
 from dss.backing_store import batching, listing
 from dss.backing_store.batching import Operation, OperationQueue, unix_ms
 from dss.backing_store.listing import SCANNED_KEYS_MAX, ScannedLine
-from dss.backing_store.ports import KeyPage, Owner, Stored, StoreFull, StoreUnavailable
+from dss.backing_store.ports import KeyPage, MarkHolder, Owner, Stored, StoreFull, StoreUnavailable
 from dss.backing_store.redis.groups import Group, group_operations
 from dss.backing_store.redis.info import brief_info
+from dss.backing_store.redis.mark_holder import RedisMarkHolder
 from dss.backing_store.redis.marks import Marks
 from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, OnReplies, Pipeline
 from dss.backing_store.redis.scripts import (
@@ -147,6 +148,15 @@ class RedisStore(OperationQueue):
         with suppress(RedisError):  # closing TLS waits for the server, which may not respond
             await self._disconnect(nowait=False)
 
+    def mark_holders(self) -> list[MarkHolder]:
+        return [RedisMarkHolder(self._server, self._marks, self._timeout_s, self._follow)]
+
+    def _follow(self, error: ResponseError) -> bool:
+        """Send the next connection to the server that a MOVED error names, and return True."""
+        if moved := _moved_to(error):
+            self._server.redirect(moved[1], int(moved[2]))
+        return moved is not None
+
     def warnings(self) -> list[str]:
         return self._warnings
 
@@ -253,8 +263,8 @@ class RedisStore(OperationQueue):
                 if time.monotonic() >= self.tenancy.check_at:
                     await self._marks.verify(pipeline, self._shas[SWAP_MARK])
         except FAILURES as error:
-            if isinstance(error, ResponseError) and (moved := _moved_to(error)):
-                self._server.redirect(moved[1], int(moved[2]))
+            if isinstance(error, ResponseError):
+                self._follow(error)
             await self._reset(str(error) or TIMED_OUT)
             return
         if pipeline.is_open:

@@ -23,9 +23,10 @@ from typing import Any, Final
 
 from dss.backing_store import batching
 from dss.backing_store.batching import Operation, OperationQueue
-from dss.backing_store.ports import StoreFull, Usage
+from dss.backing_store.ports import MarkHolder, StoreFull, Usage
 from dss.backing_store.sqlite import last_write, tables, wal_file
 from dss.backing_store.sqlite import library as sqlite_library
+from dss.backing_store.sqlite.mark_holder import SqliteMarkHolder
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
@@ -105,6 +106,9 @@ class SqliteStore(OperationQueue):
         self.abandon_all("the backing store has been closed")
         if self._watchdog is not None:
             self._watchdog.cancel()
+
+    def mark_holders(self) -> list[MarkHolder]:
+        return [SqliteMarkHolder(Path(self.path), self._timeout_ms / 1000)]
 
     def warnings(self) -> list[str]:
         found = sqlite_library.warnings()  # synchronous=FULL is set here, not by the user
@@ -235,7 +239,7 @@ class SqliteStore(OperationQueue):
 
     def _check_age(self, database: sqlite3.Connection) -> None:
         """Raise ConfigProblem if the file is an older copy of this installation's."""
-        if self.tenancy.allows(tables.read_mark(database)):
+        if self.tenancy.allows(tables.read_marking(database).mark):
             try:
                 self._last_write.check(database, accept=self.tenancy.accepts_older)
             except ConfigProblem:

@@ -10,8 +10,8 @@ Schema version 1 (`PRAGMA user_version`) has these tables:
   hash ring (`epoch`), and the newest value version used in the slot (`sequence`).
 * `floors(slot, floor)`: after a data loss, values with a version up to `floor` count as missing.
   Older releases ignore this table, and can share the file with this release.
-* `meta(name, value)`: the cluster's id, the installation's mark (tenancy.py), and its highest
-  fencing tokens (services/rollback/).
+* `meta(name, value)`: the cluster's id, the installation's mark and any challenge (tenancy.py), and
+  its highest fencing tokens (services/rollback/).
 
 last_write.py adds a table and two names in `meta`.
 """
@@ -29,7 +29,7 @@ from dss.backing_store.batching import Operation
 from dss.backing_store.ledger import NO_RENEWAL, Stamp
 from dss.backing_store.listing import KeyQuery, ScannedLine
 from dss.backing_store.ports import KeyPage, Owner, Stored
-from dss.backing_store.tenancy import Tenancy, parse_mark, stored_form
+from dss.backing_store.tenancy import Marking, Tenancy, parse_marking, stored_form
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
@@ -85,7 +85,11 @@ def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
 
 def verify_mark(database: sqlite3.Connection, tenancy: Tenancy) -> None:
     """Bring the file's mark up to date, or raise ConfigProblem if it is foreign."""
-    mark = read_mark(database)
+    marking = read_marking(database)
+    mark = marking.mark
+    if tenancy.answers(marking):
+        with suppress(sqlite3.OperationalError):
+            swap_marking(database, marking, Marking(mark))
     if (wanted := tenancy.wanted(mark)) != mark:
         with suppress(sqlite3.OperationalError):  # A full disk can still serve reads.
             database.execute("INSERT OR IGNORE INTO meta VALUES ('installation', '')")
@@ -93,16 +97,29 @@ def verify_mark(database: sqlite3.Connection, tenancy: Tenancy) -> None:
                 "UPDATE meta SET value=? WHERE name='installation' AND value=?",
                 (stored_form(wanted), stored_form(mark)),
             )
-        mark = read_mark(database)
+        mark = read_marking(database).mark
     if refusal := tenancy.check(mark):
         raise ConfigProblem(refusal)
 
 
-def read_mark(database: sqlite3.Connection) -> str:
-    stored, is_used = database.execute(
-        "SELECT (SELECT value FROM meta WHERE name='installation'), EXISTS (SELECT 1 FROM slots)"
+def read_marking(database: sqlite3.Connection) -> Marking:
+    stored, challenge, is_used = database.execute(
+        "SELECT (SELECT value FROM meta WHERE name='installation'),"
+        " (SELECT value FROM meta WHERE name='challenge'), EXISTS (SELECT 1 FROM slots)"
     ).fetchone()
-    return parse_mark(stored or "", is_used=is_used)
+    return parse_marking(stored or "", challenge or "", is_used=is_used)
+
+
+def swap_marking(database: sqlite3.Connection, old: Marking, new: Marking) -> bool:
+    """Store `new` and return True, if the file's marking is `old`."""
+    with database:
+        database.execute("BEGIN IMMEDIATE")
+        if read_marking(database) != old:
+            return False
+        database.execute(
+            "INSERT OR REPLACE INTO meta VALUES ('installation', ?), ('challenge', ?)", new.fields()
+        )
+    return True
 
 
 def apply(

@@ -342,11 +342,13 @@ def _add_store(commands: Commands) -> None:
     adopt = add_command(
         store, "adopt", "dss.cli.cluster.store:adopt",
         "take over the backing store of another installation, with its values",
-        "That installation's cache stops working. The command needs an admin token if "
+        "The command refuses while that installation is running. It needs an admin token if "
         "authentication is enabled. The action is audited.",
     )  # fmt: skip
     adopt.add_argument(
-        "installation", metavar="ID", help="that installation, from dss store status"
+        "installation",
+        metavar="ID",
+        help="that installation, from dss store status; or 'older', for an older SQLite file",
     )
     add_yes(adopt)
 

@@ -40,9 +40,11 @@ def promote(args: argparse.Namespace) -> int:
 
 
 def adopt(args: argparse.Namespace) -> int:
-    """Take over another installation's store."""
-    if should_ask(args):
-        confirm(f"take the store from installation {args.installation}, whose cache then stops?")
+    """Take over a stopped installation's store, or accept an older SQLite file."""
+    if should_ask(args) and args.installation == "older":
+        confirm("continue with the older file, and lose the writes that it lacks?")
+    elif should_ask(args):
+        confirm(f"take the store from installation {args.installation} for good?")
     body = {"installation": args.installation}
     response = http_client(args).request(
         "cache", "POST", "/v1/store/adopt", body, wait_ms=_CHANGE_WAIT_MS

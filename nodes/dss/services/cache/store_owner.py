@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from dss.backing_store.challenge import check_stopped
 from dss.backing_store.tenancy import EMPTY, OLDER, UNMARKED
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.base.levels import INSTALLATION_LEVEL
@@ -73,15 +74,28 @@ class StoreOwner(BackgroundService):
         await self._cache.memory.slot_owner(0)
 
     async def adopt(self, mark: str) -> None:
-        """Take over a store that has this mark, or raise Conflict. This is idempotent."""
+        """Take over a store that has this mark, or raise Conflict. This is idempotent.
+
+        The mark's installation must have stopped. OLDER accepts an older SQLite file instead.
+        """
         if mark == OLDER:
             self._tenancy.accepts_older = True
-        else:
+        elif self._tenancy.allows(mark) or await self._is_abandoned(mark):
             self._tenancy.adopted = mark
         try:
             await self._wait_for_store()
         finally:
             self._tenancy.accepts_older = False
+
+    async def _is_abandoned(self, mark: str) -> bool:
+        """Return False if the store has another mark. Raise Conflict if its owner may run."""
+        nodes = self._nodes()
+        for node in nodes.cache_peers:
+            peer = self._transport.peer(node.id)
+            # A node of an earlier release would claim the store as soon as it is challenged.
+            if peer is not None and peer.feature_level < nodes.feature_level_max:
+                raise Conflict("not_adopted", f"first upgrade or stop {node.id}")
+        return await check_stopped(self._cache.memory.mark_holders(), mark)
 
     async def _wait_for_store(self) -> None:
         reason = "the store does not respond"

@@ -255,11 +255,11 @@ OPERATIONS: Final = {
         {200: Reply("The store as this node sees it.", _STORE)},
     ),
     "POST /v1/store/adopt": OperationDoc(
-        "The other installation can no longer use the store afterwards. The request does nothing "
-        "if this cluster already uses the store.",
+        "The request first waits some seconds to check that the other installation has stopped. It "
+        "does nothing if this cluster already uses the store.",
         {200: Reply("The store is this cluster's.", {"installation": "5f3a9c0e7b21d846"})},
         request={"installation": "5f3a9c0e7b21d846"},
-        errors={409: "The store is unreachable, or has another owner (`not_adopted`)."},
+        errors={409: "The store is unreachable, in use, or has another owner (`not_adopted`)."},
     ),
     "POST /v1/store/promote": OperationDoc(
         "Without `force`, this is a planned switchover to the standby, which loses no write. Any "

@@ -10,9 +10,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 from redis.exceptions import RedisError
 
-from dss.backing_store.ports import RoleRecord
+from dss.backing_store.ports import MarkHolder, RoleRecord
 from dss.backing_store.redis.pair.history import History
 from dss.backing_store.redis.pair.keeper import Keeper
+from dss.backing_store.redis.pair.mark_holder import PairMarkHolder
 from dss.backing_store.redis.pair.probe import BARRIER, MIN_REPLICAS, observe
 from dss.backing_store.redis.pipeline import Command, OnReplies, Pipeline
 from dss.backing_store.redis.server import RedisServer
@@ -64,6 +65,10 @@ class PairStore(RedisStore):
     def use_credentials(self, credentials: Credentials) -> None:
         for probe in self._keeper.probes.values():
             probe.server.credentials = credentials
+
+    def mark_holders(self) -> list[MarkHolder]:
+        servers = [probe.server for probe in self._keeper.probes.values()]
+        return [PairMarkHolder(server, self._marks, self._timeout_s) for server in servers]
 
     async def _open(self) -> Pipeline:
         keeper = self._keeper

@@ -1,0 +1,41 @@
+"""Gives a challenge (challenge.py) access to the mark of a SQLite file, whoever owns the file."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import TypeVar
+
+from dss.backing_store.ports import StoreUnavailable
+from dss.backing_store.sqlite import tables
+from dss.backing_store.tenancy import Marking
+
+_Result = TypeVar("_Result")
+
+
+class SqliteMarkHolder:
+    """Implements `ports.MarkHolder`, with a connection of its own for each call."""
+
+    def __init__(self, path: Path, timeout_s: float) -> None:
+        self._path = path
+        self._timeout_s = timeout_s
+
+    async def read(self) -> Marking:
+        return await asyncio.to_thread(self._execute, tables.read_marking)
+
+    async def swap(self, old: Marking, new: Marking) -> bool:
+        return await asyncio.to_thread(
+            self._execute, lambda database: tables.swap_marking(database, old, new)
+        )
+
+    def _execute(self, action: Callable[[sqlite3.Connection], _Result]) -> _Result:
+        uri = f"{self._path.absolute().as_uri()}?mode=rw"
+        try:
+            database = sqlite3.connect(uri, self._timeout_s, isolation_level=None, uri=True)
+            with closing(database):
+                return action(database)
+        except sqlite3.Error as error:
+            raise StoreUnavailable(f"backing store (sqlite, {self._path}): {error}") from error
