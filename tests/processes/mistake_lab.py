@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 
 from cluster_process import dss, request
 from node_processes import NodeProcesses
@@ -20,6 +21,14 @@ UNPRIVILEGED = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteu
 
 def copy_directory(source, target):
     shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.tmp"))
+
+
+def run_copy(command, source, target, *, is_live=False):
+    """Run a shell command that copies the directory `$1` to `$2`."""
+    target.mkdir(exist_ok=True)
+    arguments = ["bash", "-o", "pipefail", "-c", command, "copy", source, target]
+    done = subprocess.run(arguments, capture_output=True, text=True, check=False)
+    assert is_live or done.returncode == 0, done.stderr  # Files of a running node can vanish.
 
 
 class Lab:
@@ -46,7 +55,7 @@ class Lab:
         shutil.rmtree(self.data)
         copy_directory(self.folder / "latest", self.data)
         self.messages, self.keys = {"older", "latest"}, {"older", "latest"}
-        self.output = []
+        self.deleted_keys, self.output = {"foreign"}, []
 
     def wait(self, what, condition):
         try:
@@ -64,6 +73,30 @@ class Lab:
             self.keys.add(name)
         return name in self.messages & self.keys
 
+    def delete(self, key):
+        assert request("DELETE", f"{self.url('cache')}/v1/cache/{key}", timeout=30).status == 204
+        self.keys.remove(key)
+        self.deleted_keys.add(key)
+
+    def turn_over_log(self):
+        """Send and purge messages until the queue nodes have freed their current log segments."""
+        segments = list(self.data.glob("queue-*/wal/*.wal"))
+        with sync.connect(self.url("lock")) as client:
+            queue = client.queue("filler")
+            queue.create()
+
+            def are_freed():
+                for _ in range(4):
+                    queue.send(os.urandom(900_000))
+                queue.purge()
+                return not any(segment.exists() for segment in segments)
+
+            self.wait("the next segments", are_freed)
+
+    def move_to(self, copy):
+        shutil.rmtree(self.data)
+        copy.rename(self.data)
+
     def next_token(self):
         with sync.connect(self.url("lock")) as client, client.lock("orders") as held:
             return held.token
@@ -75,7 +108,7 @@ class Lab:
         with sync.connect(self.url("lock")) as client:
             for name in self.messages:
                 assert client.queue(name).receive(wait=20)[0].body == name
-            found = client.cache.get_many([*self.keys, "foreign"])
+            found = client.cache.get_many([*self.keys, *self.deleted_keys])
         assert found.keys() == self.keys
         assert self.next_token() > self.token
         assert "Traceback" not in self.said()
@@ -111,6 +144,7 @@ class ServeLab(Lab):
         super().__init__(folder)
         self.server, self.output = Serve(folder), []
         self.server.prefix = UNPRIVILEGED
+        self.memory_url = f"sqlite://{self.data}/store/memory.db"
 
     def url(self, role):
         return self.server.url
@@ -122,10 +156,15 @@ class ServeLab(Lab):
         return [self.server.log()]
 
     def start(self):
-        self.server.launch(PARTITIONS="2", MEMORY_URL=f"sqlite://{self.data}/store/memory.db")
+        self.server.launch(PARTITIONS="2", MEMORY_URL=self.memory_url)
 
     def stop(self, *names):
         self.server.kill()
+        self.output += self.logs()
+
+    def shut_down(self):
+        self.server.process.terminate()
+        assert self.server.process.wait(90) == 0
         self.output += self.logs()
 
 
@@ -142,7 +181,7 @@ class ClusterLab(Lab):
         self.redis = {name: RedisProcess(self.data / name) for name in ("redis-1", "redis-2")}
         url = f"redis+pair://{','.join(each.address for each in self.redis.values())}/0"
         self.nodes = UnprivilegedNodes(self.data, (3, 3, 2), {"PARTITIONS": "2", "MEMORY_URL": url})
-        self.output = []
+        self.memory_url, self.output = url, []
         for server in self.redis.values():
             server.prefix, server.process = UNPRIVILEGED, None
 
@@ -168,6 +207,12 @@ class ClusterLab(Lab):
         for name in self.nodes.all_names():
             if not self.nodes.pid(name):
                 self.nodes.start_node(name)
+
+    def shut_down(self):
+        self.nodes.send(self.nodes.all_names(), signal.SIGTERM)
+        assert {self.nodes.wait_for_exit(name, 90) for name in self.nodes.all_names()} == {0}
+        for server in self.redis.values():
+            server.stop(signal.SIGKILL)  # Redis may ignore SIGTERM while it rewrites its log.
 
     def stop(self, *names):
         names = names or [*self.nodes.all_names(), *self.redis]

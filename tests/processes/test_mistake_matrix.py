@@ -4,11 +4,14 @@ A test makes the mistake, starts DSS, and writes as far as DSS allows. It then u
 or follows the advice if the data is gone.
 """
 
+import re
 import shutil
 import subprocess
 
 import pytest
-from mistake_lab import ClusterLab, ServeLab, copy_directory
+from cluster_process import dss, request
+from mistake_lab import ClusterLab, ServeLab, copy_directory, run_copy
+from serve_process import Serve
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -20,9 +23,11 @@ OLDER = "lacks writes that this node has acknowledged"
 NO_LOG = "has no log"
 OTHER_LOG = "has an older or foreign log"
 EMPTY = "the backing store is empty"
+OLDER_STORE = "store adopt older"
 OWNER = "belongs to node"
 IDS = r"installation [0-9a-f]{16}, but .* [0-9a-f]{16}"
 WRITABLE = "cannot be written"
+READ_ONLY = "readonly|unable to open"
 PROMOTE = r"store promote \S+ --force"
 DOWN = "is unreachable"
 LOCKS, QUEUES = "lock-1+lock-2+lock-3", "queue-1+queue-2+queue-3"
@@ -35,7 +40,7 @@ ADVICE = {
     ("serve", "queue-1", "cache-1"):   (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
     ("serve", "cache-1", "lock-1"):    (FINE, FINE, FINE, f"{OWNER}|{NO_LOCKS}", FINE, WRITABLE),
     ("serve", "queue-1/wal", ""):      (NO_LOG, NO_LOG, OTHER_LOG, None, OTHER_LOG, None),
-    ("serve", "store", ""):            (EMPTY, EMPTY, FINE, None, IDS, "readonly|unable to open"),
+    ("serve", "store", ""):            (EMPTY, EMPTY, OLDER_STORE, None, IDS, READ_ONLY),
     ("cluster", "lock-1", "lock-2"):   (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
     ("cluster", "lock-2", "queue-2"):  (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
     ("cluster", "queue-1", "queue-2"): (LOST, LOST, OLDER, OWNER, IDS, WRITABLE),
@@ -54,6 +59,25 @@ CELLS = [
     for (kind, names, peer), row in ADVICE.items()
     for mistake, advice in zip(MISTAKES, row, strict=True)
     if advice is not None
+]  # fmt: skip
+
+COPIES = {
+    # The command, and whether a first pass runs while DSS does. Each copy must start.
+    "rsync-twice":        ('rsync -a "$1/" "$2"', True),
+    "rsync-twice-delete": ('rsync -a --delete "$1/" "$2"', True),
+    "cp-twice":           ('cp -a "$1/." "$2"', True),
+    "cp":                 ('cp -a "$1/." "$2"', False),
+    "tar":                ('tar -C "$1" -c . | tar -C "$2" -x', False),
+    # This loses times, modes, hard links and empty directories, and turns zeros into holes.
+    "files-only":         ('rsync -r --sparse --prune-empty-dirs "$1/" "$2"', False),
+}  # fmt: skip
+COPY_CELLS = [
+    pytest.param(
+        kind, *copy, id=f"{kind}-{name}",
+        marks=[pytest.mark.smoke] if (kind, name) == ("serve", "rsync-twice") else [],
+    )
+    for kind in ("serve", "cluster")
+    for name, copy in COPIES.items()
 ]  # fmt: skip
 
 
@@ -115,7 +139,7 @@ def test_mistake_is_undone__every_write_is_there(lab, kind, names, peer, mistake
     else:
         lab.wait("the start", lab.is_healthy)
     lab.write("meanwhile", timeout_s=3)
-    if names == ["store"] and advice in (FINE, EMPTY):
+    if names == ["store"] and advice == EMPTY:
         lab.keys.discard("meanwhile")  # Putting the store back deletes the key's only copy.
     if mistake == "foreign" and names[0].startswith("redis"):
         [key] = lab.redis[names[0]].call("KEYS", "*:line:*")
@@ -125,6 +149,96 @@ def test_mistake_is_undone__every_write_is_there(lab, kind, names, peer, mistake
         each()
     lab.start()
     lab.assert_has_everything()
+
+
+@pytest.mark.parametrize(("kind", "command", "has_first_pass"), COPY_CELLS)
+def test_data_is_moved__the_copy_has_exactly_the_latest_writes(lab, kind, command, has_first_pass):
+    new_disk = lab.folder / "new-disk"
+    shutil.rmtree(new_disk, ignore_errors=True)
+    lab.start()
+    lab.wait("the start", lambda: lab.is_healthy() and lab.write("session"))
+    if has_first_pass:
+        run_copy(command, lab.data, new_disk, is_live=True)
+        lab.turn_over_log()
+    lab.delete("session")
+    assert lab.write("between")
+    lab.shut_down()
+    run_copy(command, lab.data, new_disk)
+    lab.move_to(new_disk)
+    lab.start()
+    lab.assert_has_everything()
+
+
+@pytest.mark.parametrize("kind", ["serve"])
+def test_last_write_is_in_the_second_of_the_first_pass__rsync_copies_it(lab, kind):
+    new_disk, command = lab.folder / "same-second", COPIES["rsync-twice-delete"][0]
+    lab.start()
+    lab.wait("the start", lambda: lab.is_healthy() and lab.write("first"))
+    run_copy(command, lab.data, new_disk, is_live=True)
+    assert lab.write("between")
+    for file in lab.data.glob("queue-1/wal/*"):  # As if no time had passed since the first pass.
+        shutil.copystat(file, new_disk / file.relative_to(lab.data))
+    lab.shut_down()
+    run_copy(command, lab.data, new_disk)
+    lab.move_to(new_disk)
+    lab.start()
+    lab.assert_has_everything()
+
+
+@pytest.mark.parametrize(("kind", "name"), [("serve", "queue-1"), ("cluster", "lock-1")])
+def test_latest_directory_is_copied_over_a_refused_one__it_starts(lab, kind, name):
+    make("older", lab, name, "")
+    lab.start()
+    lab.wait_for_advice(OLDER)
+    lab.stop(name)
+    run_copy(COPIES["rsync-twice"][0], lab.folder / "latest" / name, lab.data / name)
+    lab.start()
+    lab.assert_has_everything()
+
+
+@pytest.mark.parametrize("kind", ["serve"])
+def test_cluster_is_recovered_between_two_passes__the_copy_starts(lab, kind):
+    new_disk, command = lab.folder / "recovered", COPIES["rsync-twice"][0]
+    lab.start()
+    lab.wait("the start", lab.is_healthy)
+    lab.turn_over_log()
+    lab.shut_down()
+    run_copy(command, lab.data, new_disk)
+    assert lab.dss("recover", f"--data-dir={lab.data}", "--force"), lab.output[-1]
+    run_copy(command, lab.data, new_disk)
+    lab.move_to(new_disk)
+    lab.start()
+    lab.assert_has_everything()
+
+
+@pytest.mark.parametrize("kind", ["serve"])
+def test_older_store_is_accepted_as_advised__its_values_are_served(lab, kind):
+    make("older", lab, "store", "")
+    lab.start()
+    command = lab.wait_for_advice(OLDER_STORE).split()
+    assert request("GET", f"{lab.url('cache')}/v1/cache/older", timeout=60).status != 200
+    assert lab.dss(*command), lab.output[-1]
+    lab.keys, lab.deleted_keys = {"older"}, {"latest"}
+    lab.assert_has_everything()
+
+
+@pytest.mark.parametrize("kind", ["serve", "cluster"])
+def test_store_of_a_running_installation__is_not_adopted_and_keeps_serving(lab, kind, tmp_path):
+    lab.start()
+    lab.wait("the start", lambda: lab.is_healthy() and lab.write("first"))
+    drill = Serve(tmp_path)
+    try:
+        drill.launch(PARTITIONS="2", MEMORY_URL=lab.memory_url)
+        advice = r"take over its data with: dss (store adopt \w+)"
+        status = f"{drill.url}/v1/store"
+        found = lab.wait("the advice", lambda: re.search(advice, str(request("GET", status))))
+        done = dss(*found[1].split(), env={"DSS_ENDPOINTS": drill.url})
+        assert (done.returncode, "is running" in done.stderr) == (1, True), done.stderr
+        lab.assert_has_everything()
+        assert not request("GET", status).body["reachable"]
+        assert "belongs to another installation" not in lab.said()
+    finally:
+        drill.kill()
 
 
 @pytest.mark.parametrize(
@@ -161,7 +275,7 @@ def test_foreign_store_is_adopted_as_advised__its_values_are_served(lab, kind, n
     lab.start()
     lab.wait_for_advice(IDS)
     assert lab.dss(*lab.wait_for_advice(r"store adopt \w+").split()), lab.output[-1]
-    lab.keys = {"foreign"}
+    lab.keys, lab.deleted_keys = {"foreign"}, set()
     lab.assert_has_everything()
 
 

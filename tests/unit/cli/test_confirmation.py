@@ -19,6 +19,7 @@ QUESTIONS = {
     "lock break orders": '"orders" from all its holders',
     "members remove lock-2": "remove lock-2",
     "store adopt 5f3a": "from installation 5f3a",
+    "store adopt older": "with the older file",
     "store promote redis-2 --force": "writes that redis-2 lacks",
 }
 
