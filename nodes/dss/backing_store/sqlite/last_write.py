@@ -88,8 +88,6 @@ class LastWrite:
             raise ConfigProblem(ADVICE)
         if is_mixed:
             wal_file.set_aside(self._database)
-        self._salt = wal_file.salt(self._database)
-        self._before_salt = self._last
 
     def check(self, database: sqlite3.Connection, *, accept: bool) -> None:
         """Raise ConfigProblem if any cache node has found the file to be older, unless `accept`."""
@@ -108,7 +106,10 @@ class LastWrite:
             # What this node has written to the older file must not count against the latest one.
             self._forget()
             raise ConfigProblem(ADVICE)
-        self._is_verified = True
+        if not self._is_verified:
+            self._is_verified = True
+            self._salt = wal_file.salt(self._database)
+            self._before_salt = self._last
 
     def record(self, write: Write) -> None:
         """Record a write whose commit is durable."""

@@ -172,3 +172,19 @@ def test_file_is_missing_for_a_while__both_the_empty_and_the_returned_file_start
 def test_node_only_reads__its_directory_stays_empty(lab):
     assert run(lab.read()) is None
     assert not list((lab.data / "cache-1").iterdir())
+
+
+def test_latest_file_is_put_back_under_a_refusing_node__a_later_crash_raises_no_alarm(lab):
+    async def main():
+        await make_history(lab, latest="running")
+        lab.put_back("older", "store")
+        async with lab.node(acquires=False) as node:
+            with refused():
+                await node.acquire()
+            lab.put_back("latest", "store")
+            await node.acquire()
+            lab.save("crash")
+        lab.put_back("crash")
+        assert await lab.read() == b"new"
+
+    run(main())
