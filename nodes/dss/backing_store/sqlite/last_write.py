@@ -1,6 +1,6 @@
 """Notices at startup that the SQLite file is older than the one that this cache node last wrote.
 
-After each commit, the node records its last write in its own data directory. The record is never
+After a commit, the node records its last write in its own data directory. The record is never
 ahead of the database, because the commit is durable first. It is synced only at a clean stop, so a
 power loss can make it outdated, which merely hides the newest writes from the check.
 
@@ -32,6 +32,8 @@ from dss.base.errors import ConfigProblem
 RECORD_NAME: Final = "last-write"
 ACQUISITIONS_KEPT: Final = 8
 """A slot can change owners this often before the node that last wrote it checks the file."""
+RECORD_INTERVAL_S: Final = 0.01
+"""A busy node records a write at most this often, so that the record costs no throughput."""
 ADVICE: Final = (
     "it lacks acknowledged writes, as an older copy does. Stop the cache nodes, and put the latest "
     "file back, with its -wal file. To continue with this one, in which changed and deleted values "
@@ -71,6 +73,9 @@ class LastWrite:
         self._before_salt = Write()
         """The last write when the `-wal` file was seen with `_salt`."""
         self._is_verified = False
+        self._unrecorded: tuple[int, int] | None = None
+        """The slot and version of a write that is newer than `_last`."""
+        self._record_at = 0.0
 
     def check_before_opening(self, *, accept: bool) -> None:
         """Raise ConfigProblem if only the database is older, beside the latest `-wal` file.
@@ -111,10 +116,23 @@ class LastWrite:
             self._salt = wal_file.salt(self._database)
             self._before_salt = self._last
 
-    def record(self, write: Write) -> None:
-        """Record a write whose commit is durable."""
-        self._last = write
-        self._save()
+    def on_write(self, database: sqlite3.Connection, slot: int, version: int) -> None:
+        """Record a write whose commit is durable, now or at the next `flush`."""
+        self._unrecorded = slot, version
+        if time.monotonic() >= self._record_at:
+            self.flush(database)
+
+    def flush(self, database: sqlite3.Connection) -> None:
+        """Record the last write, if it is not recorded yet."""
+        if self._unrecorded is None:
+            return
+        slot, version = self._unrecorded
+        self._unrecorded = None
+        self._record_at = time.monotonic() + RECORD_INTERVAL_S
+        with suppress(sqlite3.Error):  # The next batch reports the error.
+            row = database.execute("SELECT floor FROM floors WHERE slot=?", (slot,)).fetchone()
+            self._last = Write(slot, row[0] if row else 0, version)
+            self._save()
 
     def watch_checkpoints(self) -> None:
         """Notice a restart of the `-wal` file, whose earlier writes are then in the database."""
@@ -135,6 +153,7 @@ class LastWrite:
             self._fd = None
 
     def _forget(self) -> None:
+        self._unrecorded = None
         if self._last.version:
             self._last = self._checkpointed = self._before_salt = Write()
             self._save()
@@ -157,11 +176,6 @@ class LastWrite:
             return Write(), Write()
         numbers = _WRITES.unpack(data)
         return Write(*numbers[:3]), Write(*numbers[3:])
-
-
-def describe_write(database: sqlite3.Connection, slot: int, version: int) -> Write:
-    row = database.execute("SELECT floor FROM floors WHERE slot=?", (slot,)).fetchone()
-    return Write(slot, row[0] if row else 0, version)
 
 
 def sequences(database: sqlite3.Connection) -> dict[int, int]:

@@ -195,6 +195,7 @@ class SqliteStore(OperationQueue):
             if time.monotonic() >= self._sweep_at:
                 self._sweep()
         if self._database is not None:
+            self._last_write.flush(self._database)
             self._database.close()
         self._last_write.close()
         with suppress(OSError):
@@ -223,7 +224,6 @@ class SqliteStore(OperationQueue):
             if self._bytes_max and not reading:
                 written = (op.key for op in batch if op.kind == batching.WRITE)
                 tables.evict_oldest(database, written, self._bytes_max)
-            write = _last_write(database, batch, outcomes)
             committing = True
             database.execute("COMMIT")
         except (sqlite3.Error, OSError, ConfigProblem) as error:
@@ -231,10 +231,11 @@ class SqliteStore(OperationQueue):
                 self.writes_refused += 1
             begun = not self._roll_back() or committing
             return [], f"backing store (sqlite, {self.path}): {error}", begun
-        if write is not None:
-            self._last_write.record(write)
+        if not reading and (write := _last_change(batch, outcomes)):
+            self._last_write.on_write(database, write.slot, write.version)
         elif not reading and any(op.kind == batching.ACQUIRE for op in batch):
-            self._last_write.watch_checkpoints()
+            with suppress(OSError):
+                self._last_write.watch_checkpoints()
         return outcomes, "", False
 
     def _check_age(self, database: sqlite3.Connection) -> None:
@@ -277,6 +278,7 @@ class SqliteStore(OperationQueue):
                 full = tables.sweep(self._database, batching.unix_ms())
                 self._shrink(self._database)
                 self._release_space(self._database)
+                self._last_write.flush(self._database)
                 self._last_write.watch_checkpoints()
             except (sqlite3.Error, OSError):  # locked or full; the next batch reports it
                 self._roll_back()
@@ -346,14 +348,12 @@ def _apply(database: sqlite3.Connection, batch: list[Operation], space: int) -> 
             yield outcome
 
 
-def _last_write(
-    database: sqlite3.Connection, batch: list[Operation], outcomes: list[Any]
-) -> last_write.Write | None:
+def _last_change(batch: list[Operation], outcomes: list[Any]) -> Operation | None:
     """Return the last write or delete of a batch that has taken effect, if there is one."""
     for operation, outcome in zip(reversed(batch), reversed(outcomes), strict=True):
         is_change = operation.kind in (batching.WRITE, batching.DELETE)
         if is_change and outcome is not _NO_SPACE and outcome[0] == batching.OK:
-            return last_write.describe_write(database, operation.slot, operation.version)
+            return operation
     return None
 
 

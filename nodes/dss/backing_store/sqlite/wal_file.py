@@ -80,10 +80,7 @@ def set_aside(path: Path) -> None:
 
 def salt(path: Path) -> bytes:
     """Return bytes that change whenever SQLite restarts the `-wal` file, or none if it is empty."""
-    with (
-        suppress(FileNotFoundError, PermissionError, struct.error),
-        _beside(path, "-wal").open("rb", 0) as file,
-    ):
+    with suppress(FileNotFoundError, struct.error), _beside(path, "-wal").open("rb", 0) as file:
         return bytes(_WAL_HEADER.unpack(file.read(_WAL_HEADER.size))[1])
     return b""
 

@@ -4,9 +4,10 @@ import shutil
 
 import pytest
 from sqlite_lab import SqliteLab
-from waiting import run
+from waiting import run, until
 
 from dss.backing_store.ports import StoreUnavailable
+from dss.backing_store.sqlite import last_write
 from dss.backing_store.sqlite.last_write import RECORD_NAME
 
 
@@ -186,5 +187,25 @@ def test_latest_file_is_put_back_under_a_refusing_node__a_later_crash_raises_no_
             lab.save("crash")
         lab.put_back("crash")
         assert await lab.read() == b"new"
+
+    run(main())
+
+
+@pytest.mark.parametrize("state", ["stopped", "idle"])
+def test_last_write_of_a_busy_node__is_recorded_later(lab, state, monkeypatch):
+    monkeypatch.setattr(last_write, "RECORD_INTERVAL_S", 3600)
+    record = lab.data / "cache-1" / RECORD_NAME
+
+    async def main():
+        async with lab.node() as node:
+            await node.set("key", b"old")
+            lab.save("older")
+            first = record.read_bytes()
+            await node.set("key", b"new")
+            if state == "idle":
+                await until(lambda: record.read_bytes() != first)
+        lab.put_back("older", "store")
+        with refused():
+            await lab.read()
 
     run(main())
