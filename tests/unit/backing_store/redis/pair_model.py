@@ -126,8 +126,8 @@ class Server:
                 self.source = None if host == "NO" else (host, port)
             case ("ACL", "WHOAMI"):
                 return "default"
-            case ("HMGET", *_):
-                return [None]
+            case ("HMGET", _, *fields):
+                return [None] * len(fields)
             case ("EXISTS", _):
                 return bool(self.history)
             case ("LREM", _, 0, entry):
