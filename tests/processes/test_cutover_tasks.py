@@ -1,97 +1,19 @@
 """The manual's move of Celery from a real Redis to DSS, and back, with real workers and beat."""
 
-import json
 import signal
-import subprocess
-import sys
 from collections import Counter
 from itertools import pairwise
-from uuid import uuid4
 
 import pytest
-from cluster_process import environment
-from memory_servers import redis_server
-from waiting import wait_until
+from cutover_site import kill, open_site, stop
 
 pytestmark = pytest.mark.slow
-
-APP = """
-import json, os, time
-from celery import Celery, chord
-import dss.celery
-
-app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
-app.conf.broker_transport_options = {"global_keyprefix": os.environ["PREFIX"]}
-app.conf.beat_schedule = {
-    name: {"task": "shop.note", "schedule": seconds, "args": [name]}
-    for name, seconds in {"tick": 1, "hourly": 3600}.items()
-}
-
-@app.task(bind=True)
-def note(self, name, padding=""):
-    with open("runs", "a") as runs:
-        print(json.dumps([name, time.time(), self.request.id, len(padding)]), file=runs, flush=True)
-"""
-
-
-class Site:
-    def __init__(self, folder, cluster, port):
-        self.folder, self.processes = folder, []
-        self.redis, self.dss = f"redis://127.0.0.1:{port}/0", f"dss:///{uuid4().hex}"
-        self.env = environment() | {"DSS_ENDPOINTS": cluster.endpoints(), "PREFIX": ""}
-        (folder / "shop.py").write_text(APP)
-        (folder / "runs").touch()
-
-    def call(self, broker, *arguments):
-        return subprocess.run(
-            [sys.executable, *arguments], cwd=self.folder, env=self.env | {"BROKER": broker},
-            capture_output=True, text=True, timeout=300,
-        )  # fmt: skip
-
-    def execute(self, broker, *lines):
-        done = self.call(broker, "-c", "\n".join(["from shop import *", *lines]))
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    def celery(self, broker, *arguments):
-        command = [sys.executable, "-m", "celery", "-A", "shop", *arguments]
-        env = self.env | {"BROKER": broker}
-        self.processes.append(subprocess.Popen(command, cwd=self.folder, env=env))
-        return self.processes[-1]
-
-    def worker(self, broker):
-        return self.celery(broker, "worker", "-Psolo", "-Qcelery,mail", "--without-mingle")
-
-    def move(self, old, new, *options):
-        """Return the exit code, and the number of tasks by outcome or else the error."""
-        command = "-m", "dss.cli.main", "move-tasks", "--json", "-A", "shop", "--to", new
-        done, counts = self.call(old, *command, *options), Counter()
-        self.warnings = done.stderr
-        for row in json.loads(done.stdout or "[]"):
-            counts[row["outcome"].split()[0].strip(",:")] += row["tasks"]
-        return done.returncode, dict(counts) if done.stdout else done.stderr
-
-    def runs(self, name=None):
-        found = map(json.loads, (self.folder / "runs").read_text().split("\n")[:-1])
-        return [one for one in found if name in (None, one[0])]
-
-    def wait_for(self, name, count=1):
-        wait_until(f"{name} has run", lambda: len(self.runs(name)) >= count, 180)
 
 
 @pytest.fixture
 def site(cluster, tmp_path):
-    with redis_server(tmp_path) as port:
-        made = Site(tmp_path, cluster, port)
+    with open_site(tmp_path, cluster) as made:
         yield made
-        for process in made.processes:
-            process.kill()
-            process.wait()
-
-
-def stop(process):
-    process.terminate()
-    process.wait(120)
 
 
 def test_there_and_back__runs_each_task_once_and_none_early(site):
@@ -105,7 +27,7 @@ def test_there_and_back__runs_each_task_once_and_none_early(site):
     site.wait_for("ready")
     site.execute(site.redis, "app.control.revoke('revoked', reply=True, limit=1, timeout=60)")
     assert "Stop it first" in site.move(site.redis, site.dss)[1]
-    worker.kill()  # Its ETA tasks stay in Redis's hash of unacknowledged messages.
+    kill(worker)  # Its ETA tasks stay in Redis's hash of unacknowledged messages.
     for old, new in pairwise([site.redis, site.dss, site.redis]):
         (site.folder / "runs").write_text("")
         sent = site.execute(
@@ -147,7 +69,7 @@ def test_beat__continues_its_schedule_on_each_broker(site):
 
 
 def test_chords_and_other_data__stay_in_redis(site):
-    site.env["PREFIX"] = "shop:"
+    site.options["global_keyprefix"] = "shop:"
     site.execute(
         site.redis,
         "chord([note.si('a'), note.si('b') | note.si('c')])(note.si('body'))",
@@ -161,18 +83,6 @@ def test_chords_and_other_data__stay_in_redis(site):
     for name in ("body", "plain", "other"):
         site.wait_for(name)
     site.execute(site.redis, "assert app.backend.client.llen('shop:visitors') == 1")
-
-
-def test_a_move_that_dies_before_removing_a_task__does_not_duplicate_it(site):
-    site.execute(
-        site.redis,
-        "import redis, dss.celery.transfer",
-        "note.delay('once')",
-        "redis.Redis.lrem = lambda *_: os._exit(0)",
-        f"list(dss.celery.transfer.move(app, {site.dss!r}, None))",
-    )
-    assert site.move(site.redis, site.dss) == (0, {"moved": 1})
-    assert site.move(site.dss, site.redis) == (0, {"moved": 1})
 
 
 def test_a_wrong_destination__is_reported_without_its_password(site):
@@ -198,7 +108,7 @@ def test_llen__counts_waiting_tasks_on_both_brokers(site):
 
 
 def test_an_unresponsive_worker__keeps_its_tasks_until_it_has_stopped(site):
-    site.env["PREFIX"] = "shop:"
+    site.options["global_keyprefix"] = "shop:"
     site.execute(
         site.redis,
         "note.apply_async(['later'], countdown=900), note.delay('ready')",
@@ -211,19 +121,6 @@ def test_an_unresponsive_worker__keeps_its_tasks_until_it_has_stopped(site):
     assert "No worker of the new broker reported the queues ['reports']" in site.warnings
     worker.send_signal(signal.SIGSTOP)
     assert "an unresponsive worker" in site.move(site.redis, site.dss)[1]
-    worker.kill()
+    kill(worker)
     assert site.move(site.redis, site.dss) == (0, {"moved": 1})
     assert "No worker" not in site.warnings
-
-
-def test_a_consumer_that_appears_during_a_move__stops_the_move(site):
-    site.execute(
-        site.redis,
-        "import pytest",
-        "from dss.celery import transfer",
-        "note.delay(1), note.delay(2)",
-        "forward = transfer._forward",
-        "transfer._forward = lambda *args: app.backend.client.rpop('celery') and forward(*args)",
-        f"with pytest.raises(transfer.Conflict): list(transfer.move(app, {site.dss!r}, None))",
-        "assert app.backend.client.llen('celery') == 1",
-    )

@@ -74,7 +74,7 @@ USED: Final = (
     Internal(_GEVENT, "_pool_map", "cancellations"),
     Internal("kombu:Connection", "_default_channel", "lease checks and flow control"),
     Internal("kombu:Message", "_state", "lease checks"),
-    Internal("kombu.transport.virtual:Channel", "_lookup", "dss move-tasks"),
+    Internal("kombu.transport.virtual:Channel", "_inplace_augment_message", "dss move-tasks"),
     Internal("billiard.pool:Pool", "_process_by_pid _timeout_handler", "time limits"),
     Internal("billiard.pool:ApplyResult", "_worker_pid _time_accepted", "time limits"),
     Internal("billiard.pool:ApplyResult", "_soft_timeout _timeout", "time limits"),

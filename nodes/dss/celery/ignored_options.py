@@ -23,7 +23,10 @@ _SUPPORTED: Final = {
     "a queue's arguments": {"x-expires", "x-max-priority", "x-message-ttl"},
 }  # fmt: skip
 _SET_ON_QUEUE: Final = "Change the queue's settings with `dss queue create` instead"
+_ONLY_REDIS: Final = "Remove it. A move back to Redis needs it in `dss move-tasks --to-options`"
 _ADVICE: Final = {
+    "master_name": _ONLY_REDIS,
+    "sep": _ONLY_REDIS,
     "visibility_timeout": "Remove it: a worker keeps its tasks for as long as it runs",
     "queue_order_strategy": "A worker serves its queues in turn. Use priorities within one queue, "
     "or give the urgent queue its own workers",
