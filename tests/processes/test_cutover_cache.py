@@ -193,9 +193,10 @@ def test_dss_mirror_in_the_wrong_direction__changes_nothing(caches, step):
     assert cache.mirror.get("shared") == "old"
 
 
-def test_dss_mirror__continues_after_a_session_that_is_too_large(caches, capsys):
+def test_dss_mirror__copies_the_rest_and_fails_if_a_session_is_too_large(caches, capsys):
     caches["redis"].set_many({SessionStore("a" * 32).cache_key: "x" * 2**21, "small": 1})
-    synchronize(caches["to dss"])
+    with pytest.raises(CommandError, match="1 values are too large"):
+        synchronize(caches["to dss"])
     assert "1 copied from Redis to DSS, 0 deleted, 1 too large" in capsys.readouterr().out
 
 

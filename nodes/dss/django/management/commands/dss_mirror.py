@@ -2,32 +2,33 @@
 
 from __future__ import annotations
 
-import copy
-import math
-import re
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import suppress
+import sqlite3
+import time
+import warnings
+from contextlib import closing
 from typing import Any, Final
 
 import redis
-from django.core.cache import caches
+from django.core.cache import CacheKeyWarning, caches
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
-from dss.base.errors import DssError, TooLarge
-from dss.django.key_patterns import escape, shortened_head
+from dss.base.errors import DssError
+from dss.base.redaction import redact
+from dss.django.management.synchronizer import COPIED, DELETED, SKIPPED, TOO_LARGE, Synchronizer
 from dss.django.mirror import MirroredCache
 
-_KEY: Final = "dsskeyplaceholder"
-_VERSION: Final = 918_273_645
-_MISSING: Final = object()
-_OTHER_DATA: Final = object()
+PROGRESS_EVERY_S: Final = 5.0
+_HIDDEN_KEYS: Final = (
+    "KEY_FUNCTION gives some keys, such as long ones, a form that cannot be listed. Keep mirroring "
+    "until those have expired"
+)
 
 
 class Command(BaseCommand):  # type: ignore[misc] # Django has no types
     help = (
-        "Copies each MirroredCache's values, including sessions, from its primary to its mirror. "
-        "The application can keep running."
+        "Copies each MirroredCache's values, including sessions, from its primary to its mirror, "
+        "and fails if a mirror still differs. The application can keep running."
     )
 
     def add_arguments(self, parser: Any) -> None:
@@ -37,131 +38,73 @@ class Command(BaseCommand):  # type: ignore[misc] # Django has no types
         )  # fmt: skip
 
     def handle(self, *args: Any, delete: bool = False, **options: Any) -> None:
-        aliases = [alias for alias in caches if isinstance(caches[alias], MirroredCache)]
+        try:
+            backends = {alias: caches[alias] for alias in caches}
+        except ImproperlyConfigured as error:
+            raise CommandError(str(error)) from None
+        aliases = [alias for alias, cache in backends.items() if isinstance(cache, MirroredCache)]
         if not aliases:
             raise CommandError('no alias has the BACKEND "dss.django.mirror.MirroredCache"')
+        problems = []
         for alias in aliases:
+            progress = _Progress(self.stderr, alias)
             try:
-                synchronizer = _Synchronizer(caches[alias])
-                if not delete:
-                    synchronizer.refuse_deletions(alias)
-                counts = Counter(synchronizer.synchronize())
-            except (DssError, redis.RedisError) as error:
-                raise CommandError(f"{alias} is incomplete, so run this again: {error}") from None
-            self.stdout.write(
-                f"{alias}: {counts['copied']} copied {synchronizer.direction}, "
-                f"{counts['deleted']} deleted, {counts['too large']} too large, "
-                f"{counts['skipped']} skipped (Redis keys that are not cache values)"
-            )
+                with (
+                    closing(Synchronizer(backends[alias], [*backends.values()], progress)) as run,
+                    # This warning quotes the key, which may be a secret.
+                    warnings.catch_warnings(action="ignore", category=CacheKeyWarning),
+                ):
+                    problems += self._synchronize(alias, run, delete)
+            except CommandError as error:
+                problems.append(f"{alias}: {error}")
+            except (DssError, redis.RedisError, sqlite3.Error) as error:
+                problems.append(f"{alias} is incomplete, so run this again: {_printable(error)}")
+        if problems:
+            raise CommandError("\n".join(problems))
 
-
-class _Synchronizer:
-    def __init__(self, cache: MirroredCache) -> None:
-        self._cache = cache
-        # An outage must not look like a missing key, or the mirror's value would be deleted.
-        self._dss, self._redis = cache.dss._strict(), copy.copy(cache.redis)
-        self._redis._ignore_exceptions = False
-        try:
-            pool = self._redis.client if hasattr(self._redis, "client") else self._redis._cache
-            self._server = pool.get_client(write=True)
-        except (AttributeError, NotImplementedError):
-            raise CommandError("only Django's and django-redis's unsharded backends work") from None
-        self._is_to_dss = cache.mirror is cache.dss
-        self.direction = "from Redis to DSS" if self._is_to_dss else "from DSS to Redis"
-        self._primary = self._redis if self._is_to_dss else self._dss
-
-    def refuse_deletions(self, alias: str) -> None:
-        """Raise if the mirror has values that the primary lacks.
-
-        After a skipped step or with wrong settings, those are the only copies of the sessions.
-        """
-        keys = self._dss_keys() if self._is_to_dss else self._redis_keys()
-        counts = Counter(self._is_stale(key, version) for key, version in keys)
-        if counts[True]:
-            raise CommandError(
-                f"{alias} is unchanged, because copying {self.direction} would delete "
-                f"{counts[True]} of the mirror's {counts.total()} keys, which the primary lacks. "
+    def _synchronize(self, alias: str, run: Synchronizer, delete: bool) -> list[str]:
+        """Synchronize one alias, print its counts, and return what remains to be done."""
+        run.list_keys()
+        deletions, total = (0, 0) if delete else run.count_deletions()
+        if deletions:
+            # After a skipped step or with wrong settings, these are the only copies of sessions.
+            return [
+                f"{alias} is unchanged, because copying {run.direction} would delete "
+                f"{deletions} of the mirror's {total} keys, which the primary lacks. "
                 "Check the direction, LOCATION, KEY_PREFIX and SECRET_KEY. If those values are "
                 "outdated, run this again with --delete"
-            )
-
-    def _is_stale(self, key: str, version: int | None) -> bool:
-        if self._primary.has_key(key, version=version):
-            return False
-        with self._cache.key_mutex(key):  # A write may have been in progress.
-            value = self._redis_value(key, version)
-            found = value is not _MISSING, self._dss.has_key(key, version)
-        return value is not _OTHER_DATA and found == (not self._is_to_dss, self._is_to_dss)
-
-    def synchronize(self) -> Iterator[str]:
-        """Yield the outcome for each key."""
-        keys = [self._redis_keys(), self._dss_keys(delete_shortened=self._is_to_dss)]
-        primary_keys, mirror_keys = keys if self._is_to_dss else reversed(keys)
-        for key, version in mirror_keys:
-            is_listed = shortened_head(self._dss._key(key, version)) is None
-            if not (is_listed and self._primary.has_key(key, version=version)):
-                yield self._copy(key, version)
-        for key, version in primary_keys:
-            yield self._copy(key, version)
-
-    def _redis_keys(self) -> Iterator[tuple[str, int | None]]:
-        form = _KeyForm(self._redis)
-        for stored in self._server.scan_iter(f"{escape(form.prefix)}*", 1_000):
-            yield from form.parse(stored.decode(errors="replace"))
-
-    def _dss_keys(self, *, delete_shortened: bool = False) -> Iterator[tuple[str, int | None]]:
-        form, prefix = _KeyForm(self._dss), self._dss._prefix
-        for stored in self._dss._values.keys(prefix + form.prefix):
-            if shortened_head(stored) is None:
-                yield from form.parse(stored.removeprefix(prefix))
-            elif delete_shortened:  # Only Redis knows the full key. If it has one, it is copied.
-                self._dss._values.delete(stored)
-
-    def _redis_value(self, key: str, version: int | None) -> Any:
-        try:
-            return self._redis.get(key, _MISSING, version=version)
-        except Exception as error:  # A serializer can raise anything, as for a lock's token.
-            if isinstance(error, redis.RedisError) and "WRONGTYPE" not in str(error):
-                raise
-            return _OTHER_DATA
-
-    def _copy(self, key: str, version: int | None) -> str:
-        with self._cache.key_mutex(key):
-            if (value := self._redis_value(key, version)) is _OTHER_DATA:
-                return "skipped"
-            if self._is_to_dss:
-                ttl_ms = self._server.pttl(str(self._redis.make_key(key, version=version)))
-                mirror, ttl = self._dss, None if ttl_ms == -1 else math.ceil(ttl_ms / 1_000)
-            else:
-                value = self._dss.get(key, _MISSING, version)
-                mirror, ttl = self._redis, self._dss.ttl(key, version)
-            if value is _MISSING or ttl == 0:
-                mirror.delete(key, version=version)
-                return "deleted"
-            with suppress(TooLarge):  # Only a session raises. Other values are returned as failed.
-                if not mirror.set_many({key: value}, ttl, version=version):
-                    return "copied"
-            mirror.delete(key, version=version)
-            return "too large"
+            ]
+        run.synchronize()
+        counts = run.counts
+        left = {
+            why: count for why, count in counts.items() if why not in (COPIED, DELETED, SKIPPED)
+        }
+        self.stdout.write(
+            f"{alias}: {counts[COPIED]} copied {run.direction}, {counts[DELETED]} deleted, "
+            f"{counts[TOO_LARGE]} too large, {counts[SKIPPED]} skipped (keys that are not values "
+            f"of this cache), {sum(left.values()) - counts[TOO_LARGE]} left"
+        )
+        problems = [f"{alias}: {count} values are {why}" for why, count in left.items()]
+        return [*problems, f"{alias}: {_HIDDEN_KEYS}"] if run.has_hidden_keys else problems
 
 
-class _KeyForm:
-    """The inverse of a cache's KEY_FUNCTION."""
+class _Progress:
+    """Counts the steps of a run, and prints their number every few seconds."""
 
-    def __init__(self, cache: Any) -> None:
-        sample = str(cache.make_key(_KEY, version=_VERSION))
-        self.prefix = re.split(f"{_KEY}|{_VERSION}", sample)[0]
-        if _KEY not in sample or not self.prefix:
-            raise CommandError(
-                "the keys cannot be listed, because KEY_FUNCTION hashes them or adds no prefix. "
-                "Instead, keep mirroring until all older values and sessions have expired"
-            )
-        pattern = re.escape(sample).replace(str(_VERSION), "(?P<version>[^:]+)", 1)
-        self._pattern = re.compile(pattern.replace(_KEY, "(?P<key>.*)", 1), re.DOTALL)
+    def __init__(self, stderr: Any, alias: str) -> None:
+        self._stderr = stderr
+        self._alias = alias
+        self._steps = 0
+        self._printed_s = time.monotonic()
 
-    def parse(self, stored: str) -> Iterator[tuple[str, Any]]:
-        """Yield the key and the version, unless the stored key has another form."""
-        if found := self._pattern.fullmatch(stored):
-            version = found.groupdict().get("version")
-            is_number = version and re.fullmatch("[1-9][0-9]{0,17}", version)
-            yield found["key"], int(version) if version and is_number else version
+    def __call__(self) -> None:
+        self._steps += 1
+        if time.monotonic() - self._printed_s >= PROGRESS_EVERY_S:
+            self._printed_s = time.monotonic()
+            self._stderr.write(f"{self._alias}: {self._steps:,} keys read", style_func=str)
+
+
+def _printable(error: Exception) -> str:
+    """Return an error's text without secrets or control characters. It may quote a key."""
+    text = redact(str(error))
+    return text if text.isprintable() else ascii(text)
