@@ -3,6 +3,7 @@
 The rule: processes in two neighbouring steps agree on every login and logout.
 """
 
+import copy
 from concurrent.futures import ThreadPoolExecutor, wait
 from itertools import pairwise
 from uuid import uuid4
@@ -14,7 +15,7 @@ from flask_session import Session
 from free_ports import free_port
 from memory_servers import redis_server
 
-from dss.base.errors import Invalid
+from dss.base.errors import Conflict, Invalid
 from dss.flask import DssCache, MirroredSessions
 
 pytestmark = pytest.mark.slow
@@ -85,6 +86,42 @@ def test_a_copy_in_the_wrong_direction__logs_nobody_out(steps):
         steps[2].synchronize()
     assert steps[1].synchronize() == {"copied": 1}
     assert steps[3].call("GET", cookie).text == "known"
+
+
+@pytest.mark.parametrize("step", [1, 2])
+def test_other_data_with_the_same_prefix__is_neither_changed_nor_copied(steps, step):
+    server, cache, cookie = steps[0].store, steps[3].store, steps[step].login()
+    [key] = server.keys()
+    session_id = key.decode().removeprefix("session:")
+    others = {
+        f"session:admin:{session_id}": server.get(key),
+        f"session:admin_{session_id}": server.get(key),
+        "session:count": b"not a session",
+        b"session:\xff": b"1",
+    }
+    server.mset(others)
+    foreign = copy.copy(cache)
+    foreign._signing_keys = [b"another application"]
+    foreign.set("session:theirs", {"user": 7})
+    assert steps[step].synchronize(delete=True) == {"copied": 1, "skipped": 5}
+    assert server.mget(others) == list(others.values())
+    assert (foreign.get("session:theirs"), server.dbsize()) == ({"user": 7}, 5)
+    assert [site.call("GET", cookie).text for site in steps] == ["known"] * 4
+
+
+def test_a_wrong_secret_key__logs_nobody_out(steps):
+    cookie = steps[2].login()
+    steps[3].store._signing_keys = [b"wrong"]
+    with pytest.raises(Invalid, match="SECRET_KEY"):
+        steps[2].synchronize(delete=True)
+    assert steps[0].call("GET", cookie).text == "known"
+
+
+def test_a_session_that_the_mirror_does_not_keep__fails_the_copy(steps):
+    steps[0].login()
+    steps[1].store._mirror.set = lambda *_: True  # as if it were evicted at once
+    with pytest.raises(Conflict, match="1 sessions still differ"):
+        steps[1].synchronize()
 
 
 def test_a_logout_during_the_copy__stays_in_effect(steps):
