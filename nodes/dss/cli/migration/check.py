@@ -54,6 +54,7 @@ class Project:
         """The files and lines of each rule. Line 0 stands for a whole file or package."""
         self.files: set[Path] = set()
         self._used_packages: set[str] = set()
+        self._sets_dramatiq_broker = False
         self._exempt_packages = {"dss", "django_redis", "django_valkey", "redis", "valkey"}
         self._site_folders: list[str] = []
         """The package folders of the virtual environments inside the project."""
@@ -89,6 +90,23 @@ class Project:
                             if rule is rules.RAW_ACCESS:
                                 self._add(rule, path, line)
 
+    def resolve_defaults(self) -> None:
+        """Judge the libraries that default to Redis, once the settings of all files are known."""
+        if rules.DRAMATIQ_USE in self.findings and not self._sets_dramatiq_broker:
+            self.findings[rules.DRAMATIQ_DEFAULT] = self.findings[rules.DRAMATIQ_USE]
+        for default in rules.REDIS_DEFAULTS:
+            overrides = self.findings.get(default.override, set())
+            uses = self.findings.get(default.use, set())
+            if rules.library(default.name) in self.findings:  # A setting names its Redis backend.
+                self.findings.pop(default.override, None)
+                self.findings.pop(default.use, None)
+            elif overrides and uses:
+                del self.findings[default.use]
+                # The override may be in the settings for development only. Its own line counts as
+                # a use, because it names one of the library's modules.
+                if not {file for file, _ in overrides} & {file for file, _ in uses - overrides}:
+                    self.findings[default.doubt] = uses | self.findings.pop(default.override)
+
     def _add_dependency(self, package: metadata.Distribution) -> None:
         name = re.sub(r"[_.]", "-", str(package.name).lower())
         if name in rules.COVERED_PACKAGES or rules.library(name) in self.findings:
@@ -116,8 +134,17 @@ class Project:
         if not root.is_dir():
             yield root
             return
-        walk = os.walk(root, onerror=lambda error: self._add(_UNREADABLE, Path(error.filename)))
+        walk = os.walk(
+            root, onerror=lambda error: self._add(_UNREADABLE, Path(error.filename)),
+            followlinks=True,
+        )  # fmt: skip
+        # A link to a folder around the root, or to one that was read, would lead in a circle.
+        seen = set(root.resolve().parents)
         for folder, subfolders, names in walk:
+            if (real := Path(folder).resolve()) in seen:
+                subfolders.clear()
+                continue
+            seen.add(real)
             has_only_settings = ".envs" in Path(folder).parts  # as in .envs/.production/.django
             for child in [Path(folder, name) for name in subfolders]:
                 is_environment = os.path.exists(child / "pyvenv.cfg")
@@ -142,6 +169,7 @@ class Project:
             self._add(_UNREADABLE, path)
             return
         self._used_packages.update(re.findall(r"(?m)^[ \t]*(?:from|import) (\w+)", text))
+        self._sets_dramatiq_broker |= rules.SETS_DRAMATIQ_BROKER.search(text) is not None
         if "_APPS" not in text and not any(map(text.lower().__contains__, rules.KEYWORDS)):
             return
         matches = scan_config(text)
@@ -175,6 +203,7 @@ def check(args: argparse.Namespace) -> int:
     for target in args.project:
         project.scan(target)
     project.scan_dependencies()
+    project.resolve_defaults()
     findings, lines = [], []
     for verdict in Verdict:
         section = sorted(rule for rule in project.findings if rule.verdict is verdict)
@@ -187,12 +216,16 @@ def check(args: argparse.Namespace) -> int:
             lines += ["", verdict.value] if rule is section[0] else []
             lines += _describe(rule, places)
     is_ready = all(rule.verdict in (Verdict.WORKS, Verdict.REVIEW) for rule in project.findings)
+    summary = "Defaults that you override are listed too."
+    if is_ready:
+        has_doubts = any(rule.verdict is Verdict.REVIEW for rule in project.findings)
+        summary = f"Found nothing to change{', but review the items above' if has_doubts else ''}."
     Output(args.json).show(
         {"files": len(project.files), "findings": findings},
         f"Files checked: {len(project.files):,}",
         *lines,
         "",
-        "Found nothing to change." if is_ready else "Defaults that you override are listed too.",
+        summary,
         "The next steps are in docs/guides/migrating-from-redis.md.",
     )
     return 0 if is_ready else EXIT_FAILED

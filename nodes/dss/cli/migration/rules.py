@@ -70,6 +70,12 @@ DRAMATIQ: Final = Rule(
     CHANGE, "Dramatiq",
     "Use DssBroker, DssResultBackend and DssRateLimiterBackend from dss.dramatiq.",
 )  # fmt: skip
+DRAMATIQ_USE: Final = Rule(WORKS, "Dramatiq")
+DRAMATIQ_DEFAULT: Final = Rule(
+    REVIEW, "Dramatiq's default broker",
+    "No file sets a broker. Without pika, the default is Redis. Call set_broker with a DssBroker.",
+)  # fmt: skip
+SETS_DRAMATIQ_BROKER: Final = re.compile(r"set_broker|DRAMATIQ_BROKER|(Dss|Rabbitmq|Redis)Broker")
 PRIORITIES: Final = Rule(
     REVIEW, "Celery's priorities",
     "DSS runs 9 first, and Redis 0. Replace each p with 9 - p, including task_default_priority, "
@@ -92,6 +98,13 @@ CELERY_CLIENT: Final = Rule(
 OTHER_URL: Final = Rule(
     REVIEW, "Other Redis URLs", "Remove each once nothing uses it. It cannot point to DSS."
 )
+OTHER_HOST: Final = Rule(
+    REVIEW, "Other Redis hosts", "Find out what reads each setting. It cannot point to DSS."
+)
+OTHER_BACKEND: Final = Rule(
+    REVIEW, "Other libraries' Redis backends",
+    "If you use one, give it its own Redis URL, or choose another backend.",
+)  # fmt: skip
 RAW_ACCESS: Final = Rule(
     NEEDS_REDIS, "Redis commands through a cache",
     "They fail on a DSS cache, and code that catches the error silently stops working. Keep a "
@@ -107,24 +120,76 @@ def library(name: str) -> Rule:
     return Rule(NEEDS_REDIS, name, "If you use it, give it its own Redis URL, or replace it.")
 
 
+class RedisDefault(NamedTuple):
+    """A library that uses Redis unless a setting selects another backend."""
+
+    name: str
+    modules: tuple[str, ...]
+    setting: str
+    """A pattern for the end of that setting's dotted name."""
+    other_value: str
+    """A pattern for the values that select another backend."""
+
+    @property
+    def use(self) -> Rule:
+        """The rule for a use of the library."""
+        advice = "It uses Redis by default. Give it its own Redis URL, or choose another backend."
+        return Rule(NEEDS_REDIS, self.name, advice)
+
+    @property
+    def override(self) -> Rule:
+        """The rule for a setting that selects another backend."""
+        return Rule(WORKS, self.name, "Its backend is not Redis.")
+
+    @property
+    def doubt(self) -> Rule:
+        """The rule that replaces both if they are in different files."""
+        advice = "It uses Redis by default. Check that each deployment selects the other backend."
+        return Rule(REVIEW, self.name, advice)
+
+
+REDIS_DEFAULTS: Final = (
+    RedisDefault(
+        "django-constance", ("constance",), "constance_backend", r"\.(database|memory)\."
+    ),
+    RedisDefault(
+        "huey", ("huey.contrib.djhuey",), "huey(_class)?",
+        r"(blackhole|file|memory|postgres|sql|sqlite)huey",
+    ),
+    RedisDefault(
+        "django-q", ("django_q",), r"q_cluster\.(orm|(sqs|mongo|iron_mq)\.\w+)", r"\w"
+    ),
+)  # fmt: skip
 _REDIS_LIBRARIES: Final = {
-    "arq": "arq", "cacheops": "django-cacheops", "celery_once": "celery-once",
-    "celery_singleton": "celery-singleton", "channels_redis": "channels-redis",
-    "constance.backends.redisd": "django-constance", "defender": "django-defender",
-    "django_rq": "django-rq", "flask_rq": "flask-rq", "flask_rq2": "flask-rq2",
+    "aioredlock": "aioredlock", "arq": "arq", "cacheops": "django-cacheops",
+    "celery_once": "celery-once", "celery_singleton": "celery-singleton",
+    "channels_redis": "channels-redis", "constance.backends.redisd": "django-constance",
+    "defender": "django-defender", "django_rq": "django-rq",
+    "django_tasks.backends.rq": "rq", "django_tasks_rq": "rq",
+    "fastapi_limiter": "fastapi-limiter", "flask_rq": "flask-rq", "flask_rq2": "flask-rq2",
     "flask_sse": "flask-sse", "health_check.contrib.redis": "django-health-check",
-    "huey.RedisHuey": "huey", "pottery": "pottery", "redbeat": "celery-redbeat",
-    "redis_lock": "python-redis-lock", "redis_sessions.session": "django-redis-sessions",
-    "rq": "rq", "socketio.RedisManager": "python-socketio",
-    "sorl.thumbnail.kvstores.redis_kvstore": "sorl-thumbnail",
+    "huey.PriorityRedisExpireHuey": "huey", "huey.PriorityRedisHuey": "huey",
+    "huey.RedisExpireHuey": "huey", "huey.RedisHuey": "huey", "pottery": "pottery",
+    "redbeat": "celery-redbeat", "redis_lock": "python-redis-lock", "redis_om": "redis-om",
+    "redis_sessions.session": "django-redis-sessions", "redlock": "redlock", "rq": "rq",
+    "rq_scheduler": "rq-scheduler", "socketio.AsyncRedisManager": "python-socketio",
+    "socketio.RedisManager": "python-socketio",
+    "sorl.thumbnail.kvstores.redis_kvstore": "sorl-thumbnail", "taskiq_redis": "taskiq-redis",
+    "tasktiger": "tasktiger", "walrus": "walrus", "ws4redis": "django-websocket-redis",
 }  # fmt: skip
+_HAS_OWN_RULES: Final = re.compile(
+    r"(aioredis|cachelib|django_redis|django_valkey|dramatiq|dss|fakeredis|flask_caching"
+    r"|flask_redis|redis|valkey)\b|.*\.cache\.backends\."
+)
+"""The modules whose Redis classes are reported where they are configured or called."""
 _MODULES: Final = {
     **{module: library(name) for module, name in _REDIS_LIBRARIES.items()},
+    **{module: default.use for default in REDIS_DEFAULTS for module in default.modules},
     "celery": Rule(WORKS, "Celery"),
     "django.core.cache": Rule(WORKS, "Django's cache API"),
     "django_celery_beat": Rule(WORKS, "django-celery-beat", "Keep its scheduler, and run one."),
     "django_celery_results": Rule(WORKS, "django-celery-results"),
-    "dramatiq": Rule(WORKS, "Dramatiq"),
+    "dramatiq": DRAMATIQ_USE,
     "flask_caching": Rule(WORKS, "Flask-Caching"),
     "flask_limiter": Rule(WORKS, "Flask-Limiter"),
     "slowapi": Rule(WORKS, "SlowAPI"),
@@ -166,7 +231,9 @@ _SETTINGS: Final = (
     (r"ratelimit_storage_ur[il]|limiter\.storage_uri", _MAYBE_REDIS, LIMITER),
     (r"options\.(visibility_timeout|priority_steps|queue_order_strategy)", "", BROKER_OPTIONS),
     (r"task_default_priority|(apply_async|task|routes\..*)\.priority", "", PRIORITIES),
+    *((default.setting, default.other_value, default.override) for default in REDIS_DEFAULTS),
     (r"", _URL, OTHER_URL),
+    (r"(redis|valkey)(_\w+)?[._]host", r"\w", OTHER_HOST),
 )
 """Patterns for the end of a setting's dotted name and for its value. The first match applies."""
 _COMPILED_SETTINGS: Final = [
@@ -178,7 +245,7 @@ _NAME_CHARS_MAX: Final = 200
 
 KEYWORDS: Final = (
     "redis", "valkey", "sentinel:", "cache", "broker", "result_backend", "storage_ur", "priority",
-    "channel", "backend.client", *(module.partition(".")[0] for module in _MODULES),
+    "channel", "backend.client", "q_cluster", *(module.partition(".")[0] for module in _MODULES),
 )  # fmt: skip
 """A file without any of these words matches no rule, and need not be parsed."""
 
@@ -188,6 +255,15 @@ def for_module(name: str) -> Rule | None:
     parts = name[:_NAME_CHARS_MAX].split(".")
     prefixes = (".".join(parts[:end]) for end in range(len(parts), 0, -1))
     return next(filter(None, map(_MODULES.get, prefixes)), None)
+
+
+def for_backend(name: str) -> Rule | None:
+    """Return the rule for the dotted path of a class that is called, or named in a setting."""
+    known = for_module(name)
+    if known is not None and known.verdict is not WORKS:
+        return known
+    is_redis = "." in name and REDIS.search(name) and not _HAS_OWN_RULES.match(name)
+    return OTHER_BACKEND if is_redis and not name.endswith("Error") else None
 
 
 def for_call(name: str) -> Rule | None:

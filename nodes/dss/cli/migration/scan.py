@@ -87,9 +87,11 @@ class PythonScan:
                     else:
                         self._visit_setting(f"{_path(function)}.{keyword.arg}", keyword.value)
             case ast.Constant(str(text)) if setting and not re.search(r"\s", text):
-                self._add(rules.for_setting(setting, text), node)
+                self._add(rule := rules.for_setting(setting, text), node)
                 if "APPS" in setting or ("." in text and _CLASS_SETTING.search(setting)):
                     self._add_module(text, node)
+                    if rule is None and "://" not in text:
+                        self._add(rules.for_backend(text), node)
             case _:
                 for each in ast.iter_child_nodes(node):
                     self._visit(each, setting)
@@ -122,7 +124,11 @@ class PythonScan:
                 if _is_cache(owner) and name in rules.CACHE_INTERNALS:
                     self._add(rules.RAW_ACCESS, node)
             case ast.Call(function):
-                self._add(rules.for_call(self._qualified(function)), node)
+                name = self._qualified(function)
+                is_imported = _path(function).partition(".")[0] in self._aliases
+                is_class = is_imported and name.rpartition(".")[2][:1].isupper()
+                backend = rules.for_backend(name) if is_class else None
+                self._add(rules.for_call(name) or backend, node)
             case ast.Compare(left, _, [right]):
                 literals = (x for x in (left, right) if isinstance(x, ast.Constant | ast.Tuple))
                 if any(rules.REDIS.search(_words(one)) for one in literals):

@@ -40,6 +40,14 @@ PYTHON = {
     'INSTALLED_APPS += ["cacheops"]': rules.library("django-cacheops"),
     'beat_scheduler = "redbeat.RedBeatScheduler"': rules.library("celery-redbeat"),
     f'EVENTS = "{URL}"': rules.OTHER_URL,
+    'REDIS_HOST = os.environ["KV"]': rules.OTHER_HOST,
+    'STATS = {"redis": {"host": "kv"}}': rules.OTHER_HOST,
+    "import huey; huey.PriorityRedisExpireHuey()": rules.library("huey"),
+    "import socketio; socketio.AsyncRedisManager()": rules.library("python-socketio"),
+    'TASKS = {"default": {"BACKEND": "django_tasks.backends.rq.RQBackend"}}': rules.library("rq"),
+    "from apscheduler.jobstores.redis import RedisJobStore; RedisJobStore()": rules.OTHER_BACKEND,
+    'region.configure(backend="dogpile.cache.redis")': rules.OTHER_BACKEND,
+    "from huey import SqliteHuey; SqliteHuey(); self.RedisLike()": None,
     f'"{URL}"  # CACHE_TYPE = "redis"': None,
     'CELERY_BROKER_URL = env("BROKER", "amqp://")': None,
     'CELERY_BROKER_URL = "dss:///shop"; CELERY_RESULT_BACKEND = "django-db"': None,
@@ -59,6 +67,24 @@ BROKERS = {
     "web.service": f"[Service]\nEnvironment=CELERY_BROKER_URL={URL}",
     "config.json": f'{{\n"debug":false,"broker_url":"{URL}"}}',
 }
+DEFAULTS = {
+    "django-constance": (
+        'INSTALLED_APPS = ["constance"]',
+        'CONSTANCE_BACKEND = "constance.backends.database.DatabaseBackend"',
+        'CONSTANCE_BACKEND = "constance.backends.redisd.CachingRedisBackend"',
+    ),
+    "huey": (
+        'INSTALLED_APPS = ["huey.contrib.djhuey"]',
+        'HUEY = {"huey_class": "huey.SqliteHuey"}',
+        'HUEY = {"huey_class": "huey.PriorityRedisHuey"}',
+    ),
+    "django-q": (
+        'INSTALLED_APPS = ["django_q"]',
+        'Q_CLUSTER = {"orm": "default"}',
+        'Q_CLUSTER = {"workers": 2}',
+    ),
+}
+"""For each library: its use, a setting that avoids Redis, and one that does not."""
 SITE = "env/lib/python3.12/site-packages"
 
 
@@ -127,3 +153,45 @@ def test_the_exit_code__says_whether_work_remains(check, capsys, target, code, t
     check({"old.py": f'broker_url = "{URL}"', "new.py": 'broker_url = "dss://"'})
     assert main(["doctor", "--project", target]) == code
     assert text in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("library", DEFAULTS)
+@pytest.mark.parametrize(
+    ("settings", "development", "verdict"),
+    [
+        ("{use}", "", "needs_redis"),
+        ("{use}\n{redis}", "", "needs_redis"),
+        ("{use}\n{other}", "", "works"),
+        ("{use}", "{other}", "review"),
+    ],
+)
+def test_a_library_that_defaults_to_redis__is_cleared_only_by_its_setting(
+    check, capsys, library, settings, development, verdict
+):
+    lines = dict(zip(("use", "other", "redis"), DEFAULTS[library], strict=True))
+    check({"settings.py": settings.format(**lines), "local.py": development.format(**lines)})
+    code = main(["doctor", "--json", "--project", "."])
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    assert [(found["topic"], found["verdict"]) for found in findings] == [(library, verdict)]
+    assert code == (verdict == "needs_redis")
+
+
+def test_linked_folders__are_read_once_and_do_not_lead_outwards(check, tmp_path_factory):
+    shared = tmp_path_factory.mktemp("shared")
+    (shared / "base.py").write_text(f'broker_url = "{URL}"')
+    Path("config").symlink_to(shared)
+    Path("here").symlink_to(".")
+    Path("above").symlink_to("..")
+    assert check({}) == {(rules.BROKER.topic, "config/base.py", 1)}
+
+
+def test_items_to_review__are_mentioned_in_the_summary(check, capsys):
+    check({"settings.py": f'EVENTS = "{URL}"'})
+    assert main(["doctor", "--project", "."]) == 0
+    assert "but review the items above" in capsys.readouterr().out
+
+
+def test_dramatiq__is_to_be_reviewed_until_a_broker_is_set(check):
+    default = (rules.DRAMATIQ_DEFAULT.topic, "jobs.py", 1)
+    assert default in check({"jobs.py": "import dramatiq"})
+    assert default not in check({"setup.py": "dramatiq.set_broker(DssBroker())"})
