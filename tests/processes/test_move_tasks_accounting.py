@@ -86,14 +86,22 @@ def test_a_running_task_older_than_the_visibility_timeout__stays_with_its_stoppi
     assert waiting(site, site.dss) == ["waiting"]
 
 
+@pytest.mark.parametrize("is_stopping", [False, True], ids=["no remote control", "stopping"])
 @pytest.mark.parametrize("direction", DIRECTIONS)
-def test_a_worker_that_may_still_send_a_successor__fails_the_move(site, direction):
+def test_a_worker_that_may_still_send_a_successor__fails_the_move(site, direction, is_stopping):
     old, new = brokers(site, direction)
-    site.settings = "app.conf.worker_enable_remote_control = False"
+    site.settings = f"app.conf.worker_enable_remote_control = {is_stopping}"
     site.execute(old, "(wait.si('first') | note.si('second')).delay()")
     worker = site.worker(old, "-Pprefork", "-c1")
     site.wait_for("first")
-    assert site.move(old, new)[0] == 1
+    if is_stopping:
+        worker.terminate()
+
+    def is_unnoticed_by_remote_control():
+        assert site.move(old, new)[0] == 1
+        return "Stop it first" not in site.warnings
+
+    wait_until("the worker does not respond", is_unnoticed_by_remote_control, 180)
     assert "still consumes from the old broker" in site.warnings
     kill(worker)
     wait_until("the move succeeds", lambda: site.move(old, new) == (0, {}), 180)
