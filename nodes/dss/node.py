@@ -604,7 +604,8 @@ class Node:
         bootstrap = Bootstrap(self.config, host, links, machines, self._seeding)
         metadata = MetadataService(host, links, self.config)
         metadata.partitions_of = bootstrap.partitions_of
-        self.installation.is_new = lambda: not metadata.status().get("table_version")
+        if self.config.queue_nodes:  # Otherwise there is never a partition table.
+            self.installation.is_new = lambda: not metadata.status().get("table_version")
         metadata.on_installation = self.installation.adopt
         self._nodes = metadata.nodes
         locks = LockService(host, links)
@@ -612,7 +613,7 @@ class Node:
         self._service_problems = lambda: node_status.lock_problems(memory.usage())
         doubts = (bootstrap.doubt, self.installation.doubt)
         rollback = self._rollback = RollbackCheck(host, self._witness, self.installation, doubts)
-        host.set_admission(refusing_grants(rollback.refusal, memory.check))
+        host.set_admission(refusing_grants(rollback, memory.check))
         register_metrics(self.registry, locks)
         self._locks = locks
         self._members = RaftMembers(self.config, host, links)

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -246,6 +247,56 @@ def test_nothing_survives__ids_are_new_and_a_forced_recovery_raises_the_tokens(m
         site.work(has_new_tokens=has_new_tokens)
 
 
+def test_only_lock_tokens_would_repeat__every_node_refuses_and_no_waiter_is_served(make_site):
+    def post(path, **body):
+        return request("POST", f"{site.url('lock')}/v1/{path}", body)
+
+    site = make_site("cluster", "external Redis", (1, 1, 1))
+    site.work()
+    holder, waiter = (post("sessions", ttl_ms=600_000).body["session"] for _ in range(2))
+    token = post("locks/report/acquire", session=holder).body["token"]
+    wait = {"session": waiter, "wait_ms": 30_000}
+    with ThreadPoolExecutor() as pool:
+        pool.submit(post, "locks/report/acquire", **wait)
+        url = f"{site.url('lock')}/v1/locks/report"
+        site.wait("the waiter", lambda: request("GET", url).body["waiters"])
+        site.snapshot("older", is_running=True)
+        site.lock()
+        wait_until_redis_has_the_tokens(site)
+        site.stop(signal.SIGKILL)
+    site.return_to("older")
+    site.launch()
+    site.wait("both refusals", lambda: site.reasons().count(ROLLED_BACK) == 2)
+    jobs = f"{site.url('queue')}/v1/queues/jobs"
+    replies = [
+        post("locks/report/release", session=holder, token=token),
+        request("POST", f"{jobs}/messages", {"body": "job"}),
+        request("POST", f"{jobs}/receive", {}),
+    ]
+    assert {(reply.status, ROLLED_BACK in str(reply.body)) for reply in replies} == {(503, True)}
+    assert post(f"sessions/{holder}/keepalive").status == 200
+
+
+@pytest.mark.parametrize(("counts", "victim"), [((3, 0, 0), "lock-3"), ((1, 1, 0), "queue-1")])
+def test_foreign_directory_is_stopped__the_healthy_nodes_grant_locks(make_site, counts, victim):
+    site = make_site("cluster", "SQLite", counts)
+    volumes = [site.data / name for name in site.nodes.all_names()]
+    for copy in ("foreign", "own"):
+        site.wait("the ids", lambda: all(read_lineage(one).installation for one in volumes))
+        site.stop()
+        site.data.rename(site.folder / copy)
+        if copy == "own":
+            shutil.copytree(site.folder / copy, site.data)
+        site.start()
+    site.nodes.kill(victim)
+    site.return_to("foreign", victim)
+    site.launch()
+    site.wait_for_advice("belongs to installation")
+    site.nodes.kill(victim)
+    site.url = lambda role: site.nodes.url("lock-1")
+    site.lock()
+
+
 def test_only_the_lock_volume_returns__the_queue_node_is_the_witness(make_site):
     site = make_site("cluster", "SQLite", (1, 1, 0))
     site.work()
@@ -333,7 +384,8 @@ def test_lock_volume_is_empty__no_lock_is_granted_beside_the_old_queues(
     site.work()
 
 
-def test_all_volumes_are_empty__locks_wait_until_the_old_store_is_given_up(make_site):
+@pytest.mark.parametrize("remedy", ["adopt", "stop the cache"])
+def test_all_volumes_are_empty__locks_wait_until_the_old_store_is_given_up(make_site, remedy):
     site = make_site("cluster", "external Redis", (1, 0, 1))
     site.lock()
     wait_until_redis_has_the_tokens(site)
@@ -341,8 +393,11 @@ def test_all_volumes_are_empty__locks_wait_until_the_old_store_is_given_up(make_
     shutil.rmtree(site.data)
     site.launch()
     site.wait("the refusal", lambda: "tokens would start from 1" in str(site.try_lock().body))
-    command = site.wait_for_advice(r"store adopt \w+").split()
-    done = dss(*command, f"--endpoints={site.nodes.endpoints()}")
-    assert done.returncode == 0, done.stderr
+    if remedy == "adopt":
+        command = site.wait_for_advice(r"store adopt \w+").split()
+        done = dss(*command, f"--endpoints={site.nodes.endpoints()}")
+        assert done.returncode == 0, done.stderr
+    else:
+        site.nodes.kill("cache-1")
     site.lock_token = 0
     site.lock()

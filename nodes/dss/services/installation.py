@@ -15,6 +15,7 @@ node adopts its peers' list. A node with data that was left out of a recovery st
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -35,6 +36,8 @@ from dss.storage.lineage import read_lineage, record_start, write_lineage
 from dss.transport.ports import NO_LINEAGE, Lineage, Peer, Transport
 
 SAVE_RETRY_S: Final = 5.0
+ABSENT_S: Final = 5.0
+"""How long a peer's objection outlasts its link, so that a reconnect leaves no gap."""
 RETRACT: Final = "node.retract"
 _LEFT_OUT: Final = "the cluster was recovered without {}, which can rejoin only if it is empty"
 
@@ -76,8 +79,8 @@ class Installation(BackgroundService):
         self._is_dirty = asyncio.Event()
         self._is_retracted = False
         self._refusals: dict[str, str] = {}
-        self._strangers: set[str] = set()
-        """The configured nodes that belonged to another installation at their last handshake."""
+        self._strangers: dict[str, float] = {}
+        """The time of each node's last handshake, if it then belonged to another installation."""
         saved = self._saved = read_lineage(self._path)
         self.is_first_start = not saved.starts
         start = max(time.time_ns() // 1_000, max(saved.starts, default=0) + 1)
@@ -136,9 +139,13 @@ class Installation(BackgroundService):
     def doubt(self) -> str:
         """Return why this node's directory may belong to the wrong installation, or "".
 
-        Any other refusal shows that the peer is the one with the wrong directory.
+        Any other refusal shows that the peer is the one with the wrong directory. An established
+        node stops doubting once the administrator has stopped the other installation's nodes.
         """
-        strangers = self._strangers & self._refusals.keys()
+        if not self._strangers:
+            return ""
+        since_s = -math.inf if self.is_new() else time.monotonic() - ABSENT_S
+        strangers = [node for node, met_s in self._strangers.items() if met_s > since_s]
         return self._refusals[min(strangers)] if strangers and self.readiness() else ""
 
     def retract_start(self) -> None:
@@ -164,13 +171,13 @@ class Installation(BackgroundService):
     def refusal(self, peer: Peer) -> str:
         if "cache" in (peer.role, self._config.role):
             return self._follow(peer) if peer.role == "lock" else ""
-        self._strangers.discard(peer.node_id)
+        self._strangers.pop(peer.node_id, None)
         foreign = self._foreign(peer)
         if reason := foreign or self._other_recovery(peer) or self._reverted(peer):
             if self._config.role_of(peer.node_id):
                 self._refusals[peer.node_id] = reason
                 if foreign:
-                    self._strangers.add(peer.node_id)
+                    self._strangers[peer.node_id] = time.monotonic()
             return reason
         self._refusals.pop(peer.node_id, None)
         if peer.lineage.starts:

@@ -33,8 +33,8 @@ log = logging.getLogger("dss.cache")
 
 _WAL_HEADER: Final = struct.Struct(">8xI4x8s8x")
 """The page size and the salt."""
-_FRAME_HEADER: Final = struct.Struct(">8x8s8x")
-"""The salt, which shows whether the frame is current."""
+_FRAME_HEADER: Final = struct.Struct(">I4x8s8x")
+"""The page number, and the salt, which shows whether the frame is current."""
 _LEAF_HEADER: Final = struct.Struct(">B2xH3x")
 """The page type and the number of cells."""
 _TABLE_LEAF: Final = 13
@@ -119,8 +119,9 @@ def _is_stale(path: Path, *, evicts: bool) -> bool:
         try:
             with both_views(path) as both:
                 lead = position - _position(both)
-                if lead < 0:
+                if lead < 0 or (lead == 0 and _changes_only_meta(both, path)):
                     return False
+                log.info("checking that the -wal file belongs to %s, which reads all of it", path)
                 is_stale = lead > 0 or _has_later_write(both, path, evicts) or not _is_intact(both)
         except sqlite3.DatabaseError as error:
             is_stale = error.sqlite_errorcode == sqlite3.SQLITE_CORRUPT
@@ -141,13 +142,20 @@ def _is_intact(database: sqlite3.Connection) -> bool:
     return bool(database.execute("PRAGMA main.integrity_check(1)").fetchone()[0] == "ok")
 
 
+def _changes_only_meta(both: sqlite3.Connection, path: Path) -> bool:
+    """Return True if the `-wal` file can change no value, as when only the locks are busy."""
+    sizes = {both.execute(f"PRAGMA {view}.page_count").fetchone() for view in ("main", "alone")}
+    meta = both.execute("SELECT rootpage FROM main.sqlite_master WHERE name='meta'").fetchone()
+    return len(sizes) == 1 and all((number,) == meta for number, _ in _pages(path))
+
+
 def _has_later_write(both: sqlite3.Connection, path: Path, evicts: bool) -> bool:
     """Return True if the views differ in a key that the `-wal` file cannot have written.
 
     A write changes its hash slot's row in the same transaction. If the file lacks the page of that
     row, the write came later, although both views show the same sequences.
     """
-    slots = {slot for page in _pages(path) for slot in _slots_in(page)}
+    slots = {slot for _, page in _pages(path) for slot in _slots_in(page)}
     views = [("main", "alone")] if evicts else [("main", "alone"), ("alone", "main")]
     return any(
         slot_of(key) not in slots
@@ -156,17 +164,18 @@ def _has_later_write(both: sqlite3.Connection, path: Path, evicts: bool) -> bool
     )
 
 
-def _pages(path: Path) -> Iterator[bytes]:
-    """Yield the pages that the `-wal` file has received since SQLite last restarted it."""
+def _pages(path: Path) -> Iterator[tuple[int, bytes]]:
+    """Yield the number and content of each page in the `-wal` file since its last restart."""
     with _beside(path, "-wal").open("rb") as file:
         page_bytes, current = _WAL_HEADER.unpack(
             file.read(_WAL_HEADER.size).ljust(_WAL_HEADER.size)
         )
         frame_bytes = _FRAME_HEADER.size + page_bytes
         while len(frame := file.read(frame_bytes)) == frame_bytes:
-            if _FRAME_HEADER.unpack_from(frame) != (current,):
+            number, frame_salt = _FRAME_HEADER.unpack_from(frame)
+            if frame_salt != current:
                 return
-            yield frame[_FRAME_HEADER.size :]
+            yield number, frame[_FRAME_HEADER.size :]
 
 
 def _slots_in(page: bytes) -> Iterator[int]:

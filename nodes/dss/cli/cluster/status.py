@@ -173,9 +173,8 @@ _HEADER = ("node", "role", "url", "state", "level")
 
 
 def _lines(summary: dict[str, Any]) -> list[str]:
-    """Return the lines above the status table: problems, notices, and the lock nodes' leader."""
+    """Return the lines above the status table: problems, the lock nodes' leader, and notices."""
     lines = list(summary["problems"])
-    lines += [f"note: {notice['message']}" for notice in summary["notices"]]
     if summary["leader"] is not None:
         lines.append(f"leader {summary['leader']}, term {summary['term']}")
     elif (
@@ -191,7 +190,9 @@ def _lines(summary: dict[str, Any]) -> list[str]:
             f"{linked} of {len(summary['nodes'])} nodes are not reachable from here; "
             "'linked' means that a queried node is connected to them"
         )
-    return lines + tls_lines(_tls_reports(summary["nodes"]))
+    lines += tls_lines(_tls_reports(summary["nodes"]))
+    # Notices go last, because scripts read the leader from a healthy cluster's first line.
+    return lines + [f"note: {notice['message']}" for notice in summary["notices"]]
 
 
 def _tls_reports(views: Sequence[dict[str, Any]]) -> dict[str, Any]:

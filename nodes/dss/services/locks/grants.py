@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Final
 
-from dss.base.errors import DssError
-from dss.core.locks.commands import WRITE_OPS, Acquire, AcquireMany, Keyed, Upgrade
+from dss.core.locks import commands as c
 from dss.core.machine import Result
 from dss.engine.ports import Admission
+from dss.services.rollback.check import RollbackCheck
 
-_GRANTING: Final = frozenset((Acquire, AcquireMany, Upgrade))
-_GRANTING_OPS: Final = frozenset(op for op, kind in WRITE_OPS.items() if kind in _GRANTING)
+_GRANTING: Final = frozenset((c.Acquire, c.AcquireMany, c.Upgrade))
+_PASSING_ON: Final = frozenset((c.Release, c.Downgrade, c.Cancel, c.Break, c.SessionEnd))
+"""The commands that can give a lock to a waiter."""
+_KIND_OF_OP: Final = c.WRITE_OPS | {"break": c.Break}
 
 
-def refusing_grants(refusal: Callable[[int], DssError | None], then: Admission) -> Admission:
-    """Return an admission check that applies `refusal` to grants, and `then` to what remains.
+def refusing_grants(rollback: RollbackCheck, then: Admission) -> Admission:
+    """Return an admission check that refuses grants in doubt, and applies `then` to the rest.
 
-    Keepalives and releases always pass, so that no holder loses its lock while a node starts.
+    A node that only waits for a witness accepts releases, so that its start blocks no lock for a
+    whole TTL. Keepalives always pass.
     """
 
     def check(group: int, command: Any) -> Result | None:
-        kind = type(command)
-        is_grant = kind in _GRANTING or (kind is Keyed and command.op in _GRANTING_OPS)
-        if is_grant and (error := refusal(group)) is not None:
+        kind = _KIND_OF_OP.get(command.op) if type(command) is c.Keyed else type(command)
+        may_grant = kind in _GRANTING or (kind in _PASSING_ON and rollback.is_rolled_back())
+        if may_grant and (error := rollback.refusal(group)) is not None:
             return error.status, error.body()
         return then(group, command)
 

@@ -14,7 +14,7 @@ from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP, META_GROUP
 from dss.base.tasks import BackgroundService
 from dss.engine.ports import Consensus
 from dss.services.installation import Installation
-from dss.services.rollback.witness import Witness
+from dss.services.rollback.witness import Rollback, Witness
 
 log = logging.getLogger("dss.node")
 
@@ -56,8 +56,6 @@ class RollbackCheck(BackgroundService):
         self._witness = witness
         self._installation = installation
         self._doubts = (*doubts, self._rollback, self._foreign_store)
-        self._rolled_back: set[int] = set()
-        """The groups that were behind the evidence while this node was their confirmed leader."""
         self._trusted_until_s = 0.0
 
     def readiness(self) -> str | None:
@@ -68,7 +66,7 @@ class RollbackCheck(BackgroundService):
 
     def refusal(self, group: int) -> Unavailable | None:
         """Return the error for a request that would issue a token or id of `group`, or None."""
-        if monotonic() < self._trusted_until_s:
+        if monotonic() < self._trusted_until_s and not self._witness.rollbacks:
             return None
         reason = self.readiness()
         behind = self._behind()
@@ -80,6 +78,10 @@ class RollbackCheck(BackgroundService):
         if not behind:
             self._trusted_until_s = monotonic() + TRUST_S
         return None
+
+    def is_rolled_back(self) -> bool:
+        """Return True if a leader has proven a rollback, which ends only when that node stops."""
+        return bool(self._witness.rollbacks)
 
     def announce(self) -> bool:
         """Send the witnesses the new tokens of the groups that this node leads, if it has any."""
@@ -104,8 +106,9 @@ class RollbackCheck(BackgroundService):
         logged = ""
         while True:
             self._witness.has_evidence.clear()
-            for group in filter(self._host.is_leader, self._behind() - self._rolled_back):
-                await self._confirm(group)
+            for group in filter(self._host.is_leader, sorted(self._behind())):
+                if self._host.node_id not in self._witness.rollbacks:
+                    await self._confirm(group)
             # A follower may only lack the id and the tokens because it is still catching up.
             is_new_cluster = self._installation.id and self._host.is_leader(LOCK_GROUP)
             reason = self._rollback() or (self._foreign_store() if is_new_cluster else "")
@@ -123,9 +126,8 @@ class RollbackCheck(BackgroundService):
         with suppress(DssError):
             # A deposed leader, or one that is still applying its log, is behind for good reasons.
             await self._host.read(group)
-            if self._host.machine(group).last_token < witnessed:
-                self._rolled_back.add(group)
-                self._installation.save_soon()  # `dss recover` reads the record.
+            if (token := self._host.machine(group).last_token) < witnessed:
+                self._witness.report_rollback(Rollback(group, token, witnessed))
 
     def _behind(self) -> set[int]:
         """Return the groups whose local replica lacks a token that a witness has seen."""
@@ -134,16 +136,16 @@ class RollbackCheck(BackgroundService):
         return {group for group, token in tokens.items() if token < evidence.get(group, 0)}
 
     def _rollback(self) -> str:
-        groups = self._rolled_back and self._rolled_back & self._behind()
-        if not groups:
+        if not self.is_rolled_back():
             return ""
-        group = min(groups)
+        found = min(self._witness.rollbacks.values(), key=lambda rollback: rollback.group)
+        group = found.group
         name = "the locks" if group == LOCK_GROUP else f"partition {group - FIRST_PARTITION_GROUP}"
         return (
             f"the data was rolled back to an older copy, and fencing tokens would repeat ({name}: "
-            f"token {self._host.machine(group).last_token}, but {self._witness.evidence[group]} "
-            "was issued). Put the latest data directories back. To keep this copy and raise the "
-            "tokens, stop all nodes, and run dss recover"
+            f"token {found.token}, but {found.witnessed} was issued). Put the latest data "
+            "directories back. To keep this copy and raise the tokens, stop all nodes, and run "
+            "dss recover"
         )
 
     def _foreign_store(self) -> str:

@@ -13,7 +13,7 @@ from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.base.limits import PARTITIONS_MAX
 from dss.base.tasks import BackgroundService
 from dss.config.nodes import NodeConfig
-from dss.services.installation import Installation
+from dss.services.installation import ABSENT_S, Installation
 from dss.transport.ports import Peer, Transport
 
 CAST: Final = "node.tokens"
@@ -28,6 +28,14 @@ Tokens = dict[Group, int]
 """The highest fencing token of each Raft group."""
 
 
+class Rollback(msgspec.Struct, frozen=True, array_like=True):
+    """The proof that a Raft group has lost committed tokens."""
+
+    group: Group
+    token: int
+    witnessed: int
+
+
 class Report(msgspec.Struct, frozen=True, array_like=True):
     """A node's whole record, or the latest tokens of the groups that it leads."""
 
@@ -38,6 +46,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     """True if the sender has read the backing store, or no longer waits for a witness."""
     store_owner: str = ""
     """From a cache node, the id of the installation whose data the backing store holds."""
+    rollback: Rollback | None = None
+    """The rollback that the sender has proven in a group that it has led."""
 
 
 _decode_report = msgspec.msgpack.Decoder(Report).decode
@@ -63,8 +73,9 @@ class Witness(BackgroundService):
         is_settled: False while a starting node has yet to hear what the backing store has seen.
         evidence: the tokens that this node found in its directory, or in a whole record. They omit
             later announcements, which may be ahead of a healthy replica for a moment.
-        store_owners: the `store_owner` that each cache node has reported.
-        has_evidence: set when `evidence` or `store_owners` may have changed.
+        store_owners: the `store_owner` that each connected cache node has reported.
+        rollbacks: the `rollback` of this node and of each connected one, if it has proven any.
+        has_evidence: set when one of the three above may have changed.
         has_grown: set when the record has changed.
     """
 
@@ -80,6 +91,7 @@ class Witness(BackgroundService):
         self.is_settled = not (config.cache_peers or config.queue_nodes)
         self.evidence = dict(installation.tokens)
         self.store_owners: dict[str, str] = {}
+        self.rollbacks: dict[str, Rollback] = {}
         self.has_evidence = asyncio.Event()
         self.has_grown = asyncio.Event()
         # Peers send their records as soon as they connect, which may be before `start`.
@@ -110,6 +122,12 @@ class Witness(BackgroundService):
         if self._whole_report() != before:
             self._send_to_all(self._whole_report())
 
+    def report_rollback(self, rollback: Rollback) -> None:
+        """Keep all nodes from granting anything, for as long as this process runs."""
+        self.rollbacks[self._config.node_id] = rollback
+        self._installation.save_soon()  # `dss recover` reads the record.
+        self._send_to_all(self._whole_report())
+
     async def _run(self) -> None:
         if self._config.role != "cache":
             self._tasks.spawn(self._stop_waiting())
@@ -132,11 +150,17 @@ class Witness(BackgroundService):
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
         peer = self._transport.peer(node_id)
         if not up or peer is None:
-            return
-        if peer.lineage.is_witness:
+            if node_id in self.rollbacks or self.store_owners.get(node_id):
+                asyncio.get_running_loop().call_later(ABSENT_S, self._forget_if_absent, node_id)
+        elif peer.lineage.is_witness:
             self._transport.cast(node_id, CAST, msgspec.msgpack.encode(self._whole_report()))
         else:
             self._settle()  # This is a rolling upgrade, and the cache nodes may send no report.
+
+    def _forget_if_absent(self, node_id: str) -> None:
+        if self._transport.peer(node_id) is None:
+            self.store_owners.pop(node_id, None)
+            self.rollbacks.pop(node_id, None)
 
     def _on_report(self, peer: Peer, body: bytes) -> None:
         report = _decode_report(body)
@@ -147,7 +171,11 @@ class Witness(BackgroundService):
             return
         if is_related:
             self.evidence = merged(self.evidence, report.tokens)
-        if peer.role == "cache":
+        self.rollbacks.pop(peer.node_id, None)
+        if is_related and report.rollback is not None:
+            self.rollbacks[peer.node_id] = report.rollback
+        # A cache node that has just restarted has not seen its store yet.
+        if peer.role == "cache" and (report.store_owner or report.is_settled):
             self.store_owners[peer.node_id] = report.store_owner
         self.has_evidence.set()
         # Without a cache, the nodes of the other role are the likeliest to have survived.
@@ -164,7 +192,8 @@ class Witness(BackgroundService):
 
     def _whole_report(self) -> Report:
         own = self._installation
-        return Report(own.id, own.tokens, True, self.is_settled, self._store_owner)
+        rollback = self.rollbacks.get(self._config.node_id)
+        return Report(own.id, own.tokens, True, self.is_settled, self._store_owner, rollback)
 
     def _send_to_all(self, report: Report) -> None:
         body = msgspec.msgpack.encode(report)

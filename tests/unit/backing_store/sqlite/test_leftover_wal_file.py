@@ -3,10 +3,13 @@
 import os
 import shutil
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from sqlite_lab import SqliteLab
 from waiting import run
+
+from dss.backing_store.sqlite import wal_file
 
 PAGE_BYTES = 4096
 KEYS = [f"key-{number}" for number in range(40)]
@@ -64,6 +67,24 @@ def test_power_fails_during_a_checkpoint__the_wal_file_is_replayed(tmp_path, see
         async with lab.node() as node:
             assert {key: await node.get(key) for key in values} == values
         assert not lab.file.with_name("memory.db-wal.stale").exists()
+
+    run(main())
+
+
+def test_crash_while_only_fencing_tokens_change__the_start_scans_no_values(tmp_path, monkeypatch):
+    lab = SqliteLab(tmp_path)
+
+    async def main():
+        async with lab.node() as node:
+            await node.set("session", b"logged in")
+            lab.checkpoint()
+            await node.store.save_tokens("installation", b'{"1": 5}')
+            lab.save("crash")
+        lab.put_back("crash")
+        monkeypatch.setattr(wal_file, "_has_later_write", scan := Mock(return_value=False))
+        async with lab.node() as node:
+            assert await node.store.tokens("installation") == b'{"1": 5}'
+        assert not scan.called
 
     run(main())
 

@@ -41,11 +41,13 @@ async def test_lock_node_fails__its_clients_spread_and_postpone_their_discovery(
 
 @instant
 async def test_nodes_are_too_busy_for_handshakes__a_search_sends_one_to_each(monkeypatch):
-    handshakes = []
+    handshakes, open_websocket = [], connector.open_websocket
 
-    async def hang(http, url, *_):
+    async def hang(http, url, *others):
+        if url not in URLS:  # The thread of an earlier test's client is reconnecting.
+            return await open_websocket(http, url, *others)
         handshakes.append(url)
-        await asyncio.Event().wait()
+        return await asyncio.Event().wait()
 
     monkeypatch.setattr(connector, "open_websocket", hang)
     search = connector.Connector(await discovered(), "lock", "", {}, int, None)
