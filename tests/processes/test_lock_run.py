@@ -125,6 +125,23 @@ def test_sigterm__the_lock_is_released_after_the_last_process(job, shape):
     assert wrapper.wait(TIMEOUT_S) == 143
 
 
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_waiter_is_terminated__it_is_never_granted_the_lock(job, number):
+    with sync.connect(job.server.url) as client:
+        with client.lock(job.lock):
+            words = job.words("touch", "started")
+            words.insert(words.index("run") + 1, f"--wait={TIMEOUT_S}")
+            waiter = subprocess.Popen(
+                ["env", "--default-signal", *words], env=job.env, cwd=job.folder
+            )
+            job.stack.callback(waiter.kill)
+            wait_until("the wait", lambda: job.state()["waiting"], TIMEOUT_S)
+            waiter.send_signal(number)
+            assert waiter.wait(TIMEOUT_S) == -number
+        with client.lock(job.lock, wait=0):
+            assert not (job.folder / "started").exists()
+
+
 @pytest.mark.parametrize("name", ["HUP", "QUIT", "USR1", "USR2", "ALRM", "XCPU", "RTMIN"])
 def test_other_terminating_signal__the_lock_is_released_after_the_last_process(job, name):
     wrapper, shapes = job.start_shapes(*(SHAPES if name == "HUP" else POLITE))

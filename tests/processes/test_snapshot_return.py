@@ -386,13 +386,16 @@ def test_lock_volume_is_empty__no_lock_is_granted_beside_the_old_queues(
 
 @pytest.mark.parametrize("remedy", ["adopt", "stop the cache"])
 def test_all_volumes_are_empty__locks_wait_until_the_old_store_is_given_up(make_site, remedy):
-    site = make_site("cluster", "external Redis", (1, 0, 1))
+    site = make_site("cluster", "external Redis", (1, 1, 1))
     site.lock()
     wait_until_redis_has_the_tokens(site)
     site.stop()
     shutil.rmtree(site.data)
     site.launch()
     site.wait("the refusal", lambda: "tokens would start from 1" in str(site.try_lock().body))
+    jobs = f"{site.url('queue')}/v1/queues/jobs"
+    site.wait("the queue", lambda: request("PUT", jobs, {}).status in (200, 201))
+    assert "would start from 1" in str(request("POST", f"{jobs}/messages", {"body": "job"}).body)
     if remedy == "adopt":
         command = site.wait_for_advice(r"store adopt \w+").split()
         done = dss(*command, f"--endpoints={site.nodes.endpoints()}")

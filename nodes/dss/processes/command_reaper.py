@@ -27,7 +27,7 @@ from typing import Final
 from dss.base.clock import boottime_ms
 from dss.processes.group_signals import Witness
 from dss.processes.linux import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, load_prctl, marking
-from dss.processes.table import Process, read_proc_file
+from dss.processes.table import Process, is_in_mask
 from dss.processes.trees import GRACE_S, POLL_S, ProcessTree, send_signal
 
 EXPIRY_MARGIN_MS: Final = 250
@@ -150,7 +150,9 @@ class _Reaper:
         numbers = self._all_group_signals - {signal.SIGTERM}
         while numbers and self._exit_code is not None and time.monotonic() < end_s:
             members = list(filter(self._is_in_wrappers_group, self._tree.find()))
-            is_busy = any(_is_in(one, b"SigCgt", number) for one in members for number in numbers)
+            is_busy = any(
+                is_in_mask(one, b"SigCgt", number) for one in members for number in numbers
+            )
             if not is_busy or boottime_ms() >= self._safe_until_ms:
                 return
             self._handle_events(POLL_S)
@@ -214,7 +216,7 @@ class _Reaper:
         if is_delivered:
             self._tree.terminated.update(filter(self._is_in_wrappers_group, members))
         for process in self._recipients(members):
-            self._must_stop |= _is_in(process, b"SigIgn", signal.SIGTERM)
+            self._must_stop |= is_in_mask(process, b"SigIgn", signal.SIGTERM)
             if not is_delivered:
                 self._tree.terminated.add(process)
                 send_signal(process.pid, signal.SIGTERM)
@@ -228,7 +230,7 @@ class _Reaper:
         recipients, shells = [], set()
         for process, parent in members.items():
             is_shell = _is_shell(process)
-            has_handler = _is_in(process, b"SigCgt", signal.SIGTERM)
+            has_handler = is_in_mask(process, b"SigCgt", signal.SIGTERM)
             is_step = parent in shells and (is_shell or not has_handler)
             if process.pid == self._command or is_step:
                 recipients.append(process)
@@ -246,9 +248,3 @@ def _is_shell(process: Process) -> bool:
     with suppress(OSError):
         return os.path.basename(os.readlink(f"/proc/{process.pid}/exe")) in _SHELLS
     return False
-
-
-def _is_in(process: Process, field: bytes, number: int) -> bool:
-    """Return True if a signal mask of proc_pid_status(5) includes a signal."""
-    words = read_proc_file(f"{process.pid}/status").partition(b"\n" + field + b":")[2].split()
-    return bool(words and int(words[0], 16) >> (number - 1) & 1)

@@ -34,6 +34,21 @@ def read_proc_file(path: str) -> bytes:
     return b""
 
 
+def is_in_mask(process: Process, field: bytes, number: int) -> bool:
+    """Return True if a signal mask of proc_pid_status(5) includes a signal."""
+    words = read_proc_file(f"{process.pid}/status").partition(b"\n" + field + b":")[2].split()
+    return bool(words and int(words[0], 16) >> (number - 1) & 1)
+
+
+def pipes_of(process: Process, *descriptors: int) -> set[str]:
+    """Return the names of the pipes that a process has open as these file descriptors."""
+    targets = set()
+    for descriptor in descriptors:
+        with suppress(OSError):
+            targets.add(os.readlink(f"/proc/{process.pid}/fd/{descriptor}"))
+    return {target for target in targets if target.startswith("pipe:")}
+
+
 def _is_proc_usable() -> bool:
     """Return False if `/proc` is missing, or shows the pids of another namespace."""
     return read_proc_file("self/stat").startswith(b"%d " % os.getpid())

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Final
 
 from dss.processes.linux import mark_of
-from dss.processes.table import Process, running_processes
+from dss.processes.table import Process, is_in_mask, pipes_of, running_processes
 
 GRACE_S: Final = 5.0
 """The time between SIGTERM and SIGKILL, in which a process can clean up."""
@@ -53,6 +53,8 @@ class ProcessTree:
         self._is_root = is_root
         self._spared = {os.getpid(), *spared}
         self._members: dict[Process, int] = {}
+        self._readers: set[Process] = set()
+        """The members whose SIGTERM waits, because they read the output of a cleanup."""
         self.terminated: set[Process] = set()
         """The members that have had SIGTERM, and the processes that they have started since. A
         further SIGTERM could interrupt their cleanup.
@@ -116,6 +118,8 @@ class ProcessTree:
         kill_at_s = time.monotonic() + grace_s
         # One listing can miss a process that is being adopted.
         while members := self.find() or self.find():
+            if self._readers and self._readers - _readers_of_handlers(members):
+                self._terminate()
             if time.monotonic() >= kill_at_s or is_urgent():
                 _send_all(members, signal.SIGKILL)
                 if time.monotonic() >= kill_at_s + killed_s:
@@ -123,7 +127,7 @@ class ProcessTree:
             pause()
 
     def _terminate(self) -> bool:
-        """Send SIGTERM to all members at one instant. Return False if there are none."""
+        """Send SIGTERM at one instant to the members that need it. Return False without members."""
         # A running script could start its next step between the listing and the signal.
         frozen: dict[Process, None] = {}
         try:
@@ -133,7 +137,8 @@ class ProcessTree:
                     break
                 frozen |= dict.fromkeys(new)
                 _send_all(new, signal.SIGSTOP)
-            for process in frozen.keys() - self.terminated:
+            self._readers = _readers_of_handlers(frozen) - self.terminated
+            for process in frozen.keys() - self.terminated - self._readers:
                 self.terminated.add(process)
                 send_signal(process.pid, signal.SIGTERM)
         finally:
@@ -141,6 +146,21 @@ class ProcessTree:
             for process in reversed(frozen):
                 send_signal(process.pid, signal.SIGCONT)
         return bool(frozen)
+
+
+def _readers_of_handlers(members: Collection[Process]) -> set[Process]:
+    """Return the members that read the output of a SIGTERM handler, and have no handler themselves.
+
+    A script often logs through `tee`. Without that reader, its trap would die of SIGPIPE.
+    """
+    writers = {one for one in members if is_in_mask(one, b"SigCgt", signal.SIGTERM)}
+    inputs = {one: pipes_of(one, 0) for one in members if one not in writers}
+    readers: set[Process] = set()
+    while writers:
+        outputs = set().union(*(pipes_of(writer, 1, 2) for writer in writers))
+        writers = {one for one, pipes in inputs.items() if pipes & outputs} - readers
+        readers |= writers
+    return readers
 
 
 def _send_all(processes: Iterable[Process], number: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -40,6 +41,18 @@ def test_marked_tree__cleans_up_or_is_killed_and_another_tree_is_spared(start, s
     tree.stop(60 if shape in POLITE else 0.3)
     shapes.assert_stopped()
     assert bystander.poll() is None
+
+
+@pytest.mark.parametrize("reader", ["tee log", "tee log | cat", "{ cat >log; sleep 600; }"])
+def test_script_logs_through_a_pipe__its_trap_finishes_and_the_reader_ends(start, reader, tmp_path):
+    trap = "trap 'sleep 0.2; echo cleaning; rm work' EXIT"
+    script = f"exec > >({reader}) 2>&1; {trap}; touch work; sleep 600 & wait"
+    _, tree = start(["bash", "-c", script], cwd=tmp_path, stdout=subprocess.DEVNULL)
+    wait_until("the start", lambda: (tmp_path / "work").exists() and (tmp_path / "log").exists())
+    kill_at_s = time.monotonic() + 30
+    tree.stop(30)
+    assert time.monotonic() < kill_at_s, "a process has waited for SIGKILL"
+    assert not (tmp_path / "work").exists()
 
 
 def test_without_proc__ps_finds_the_descendants_and_they_stay_members(start, tmp_path, monkeypatch):

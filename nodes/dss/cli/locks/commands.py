@@ -83,9 +83,9 @@ def run(args: argparse.Namespace) -> int:
             "dss lock run demo -- sleep 5",
             exit_code=2,
         )
-    from dss.cli.locks.run import run_with_lock
+    from dss.cli.locks.run import run_with_lock, unwinding_on_signals
 
-    with sdk_client(args) as client:
+    with unwinding_on_signals(), sdk_client(args) as client:
         with wait_notice(args):
             handle = client.lock(args.name, ttl=args.ttl, wait=args.wait, shared=args.shared)
             held = handle.acquire()

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from dss.base.errors import EXIT_TRY_AGAIN, DssError
 from dss.cli.common.http import CliError
@@ -18,6 +19,32 @@ from dss.client import LockLost
 from dss.client.sync import Held, LockHandle
 
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
+
+
+@contextlib.contextmanager
+def unwinding_on_signals() -> Iterator[None]:
+    """Leave the block on SIGTERM or SIGHUP, as on Ctrl-C, and only then die of the signal.
+
+    A waiter that died at once would keep its session, and so be granted the lock.
+    """
+    received: list[int] = []
+
+    def interrupt(number: int, _: object) -> None:
+        signal.signal(number, signal.SIG_DFL)  # A second signal ends the process at once.
+        received.append(number)
+        raise KeyboardInterrupt
+
+    numbers = {signal.SIGTERM, getattr(signal, "SIGHUP", signal.SIGTERM)}
+    handled = [number for number in numbers if signal.getsignal(number) == signal.SIG_DFL]
+    for number in handled:
+        signal.signal(number, interrupt)
+    try:
+        yield
+    finally:
+        for number in handled:
+            signal.signal(number, signal.SIG_DFL)
+        if received:
+            signal.raise_signal(received[0])
 
 
 def run_with_lock(handle: LockHandle, held: Held, words: Sequence[str]) -> int:

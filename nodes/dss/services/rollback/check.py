@@ -149,12 +149,13 @@ class RollbackCheck(BackgroundService):
         )
 
     def _foreign_store(self) -> str:
-        """Doubt lock nodes that have no history, although the backing store has one."""
+        """Doubt a cluster that has never issued a token, if its backing store has a past."""
         owners = set(self._witness.store_owners.values()) - {"", self._installation.id}
-        if not owners or self._tokens().get(LOCK_GROUP) != 0:
+        if not owners or self._installation.tokens or any(self._tokens().values()):
             return ""
         return (
             f"fencing tokens would start from 1, but the backing store belongs to installation "
-            f"{min(owners)}. If this is that cluster, put the lock nodes' data directories back. "
-            f"Otherwise use an empty store, or take this one over: dss store adopt {min(owners)}"
+            f"{min(owners)}. If this is that cluster, put its data directories back. For a new "
+            "cluster with new tokens, use an empty store, or take this one over: dss store adopt "
+            f"{min(owners)}"
         )
