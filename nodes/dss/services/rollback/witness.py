@@ -87,6 +87,7 @@ class Witness(BackgroundService):
         self._installation = installation
         self._transport = transport
         self._store_owner = ""
+        self._reported_id = installation.id
         self._is_unsaved = asyncio.Event()
         self.is_settled = not (config.cache_peers or config.queue_nodes)
         self.evidence = dict(installation.tokens)
@@ -119,7 +120,8 @@ class Witness(BackgroundService):
         if tokens is not None:
             self._remember(tokens)
             self.is_settled = True
-        if self._whole_report() != before:
+        if self._whole_report() != before or self._reported_id != self._installation.id:
+            self._reported_id = self._installation.id
             self._send_to_all(self._whole_report())
 
     def report_rollback(self, rollback: Rollback) -> None:
@@ -171,6 +173,10 @@ class Witness(BackgroundService):
             return
         if is_related:
             self.evidence = merged(self.evidence, report.tokens)
+            # A cache node has ignored the tokens that were announced before it learned its id.
+            if peer.role == "cache" and report.tokens != self._installation.tokens:
+                update = Report(report.installation, self._installation.tokens)
+                self._transport.cast(peer.node_id, CAST, msgspec.msgpack.encode(update))
         self.rollbacks.pop(peer.node_id, None)
         if is_related and report.rollback is not None:
             self.rollbacks[peer.node_id] = report.rollback

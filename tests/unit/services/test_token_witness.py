@@ -1,0 +1,52 @@
+"""A fencing token reaches the backing store, whenever the cache node learns its installation."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from fake_transport import FakeTransport
+from waiting import run, until
+
+from dss.base.ids import LOCK_GROUP
+from dss.config.nodes import NodeConfig, NodeSpec
+from dss.services.installation import Installation
+from dss.services.rollback.witness import Witness
+from dss.transport.ports import Lineage, Peer
+
+ID = "5f3a9c0e7b21d846"
+
+
+def connect(folder):
+    """Return a lock node and a cache node that are connected, and have no installation id."""
+    nodes = {}
+    for role in ("lock", "cache"):
+        (folder / role).mkdir()
+        config = NodeConfig(
+            node_id=role, role=role, data_dir=str(folder / role), raft_peers=(),
+            cache_peers=(NodeSpec("cache", "127.0.0.1", 1, 2),),
+        )  # fmt: skip
+        me = Peer(role, "disk", "boot", role=role, lineage=Lineage(is_witness=True))
+        transport = FakeTransport(me, lambda name: nodes[name].transport)
+        transport.links = lambda role=role: nodes.keys() - {role}
+        installation = Installation(config, "disk", transport)
+        witness = Witness(config, installation, transport)
+        nodes[role] = SimpleNamespace(transport=transport, own=installation, witness=witness)
+    return nodes["lock"], nodes["cache"]
+
+
+@pytest.mark.parametrize("is_owner_known_first", [False, True])
+def test_token_is_announced_before_the_cache_knows_its_id__it_arrives_later(
+    tmp_path, is_owner_known_first
+):
+    async def scenario():
+        lock, cache = connect(tmp_path)
+        cache.witness.report_store(ID if is_owner_known_first else "", {})
+        lock.own.adopt(ID)
+        assert lock.witness.announce({LOCK_GROUP: 1})
+        await asyncio.sleep(0)
+        assert cache.own.tokens == {}
+        cache.own.adopt(ID)
+        cache.witness.report_store(ID, {})
+        await until(lambda: cache.own.tokens == {LOCK_GROUP: 1})
+
+    run(scenario())
