@@ -15,9 +15,9 @@ from typing import Final
 _SECOND_NS: Final = 1_000_000_000
 
 
-def advance_times(files: Iterable[Path]) -> None:
-    """Add a second to each file's modification time. Call this after the last write."""
+def advance_times(files: Iterable[Path], seconds: int = 1) -> None:
+    """Add `seconds` to each file's modification time. Call this after the last write."""
     for file in files:
         with suppress(OSError):  # The file is missing, or belongs to another user.
             times = file.stat()
-            os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns + _SECOND_NS))
+            os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns + seconds * _SECOND_NS))

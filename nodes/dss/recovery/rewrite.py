@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
+from dss.base.file_times import advance_times
 from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import TOKEN_FLOOR_MAX
@@ -75,6 +76,8 @@ def rewrite(plan: Plan, me: Report, path: Path, progress: Progress) -> None:
     OsFiles(staging / "snapshots").sync_dir()
     installation = plan.metadata.installation.id if plan.metadata.installation else ""
     write_lineage(staging, SavedLineage(installation, me.starts, {}, plan.recoveries))
+    # The files that these replace can be a second ahead of the clock, and have the same size.
+    advance_times([staging / LINEAGE_NAME, *staging.glob("wal/*")], seconds=2)
     _move(staging, path / identity.RECOVERY_NAME)
     finish(path)
 

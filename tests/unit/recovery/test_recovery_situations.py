@@ -21,6 +21,7 @@ from dss.recovery.definitions import merge_queues
 from dss.recovery.reports import QueueCopy
 from dss.recovery.survey import read_groups, replay, snapshot_of
 from dss.services.queues.replicas.reconcile import is_deleted, is_unknown
+from dss.storage.copies import finish_directory
 from dss.storage.identity import DataDir
 from dss.storage.lineage import SavedLineage, read_lineage, write_lineage
 from dss.storage.snapshots import SnapshotStore
@@ -186,6 +187,17 @@ def test_contradiction__is_refused_even_with_force(tmp_path, capsys, first, seco
     write_lineage(tmp_path / "queue-2", second)
     assert main(["recover", f"--data-dir={tmp_path}", "--force"]) == 78
     assert error in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_recovery_right_after_a_clean_stop__rsync_sees_that_the_durable_mark_changed(tmp_path):
+    make_cluster(random.Random(0), tmp_path)
+    mark = tmp_path / "lock-1/wal/durable"
+    mark.touch()
+    finish_directory(tmp_path / "lock-1")
+    copied_s = int(mark.stat().st_mtime)
+    assert main(["recover", f"--data-dir={tmp_path}", "--force"]) == 0
+    assert int(mark.stat().st_mtime) > copied_s
 
 
 def sighting(partition, name, incarnation, sent=0):

@@ -41,6 +41,8 @@ def test_token_is_announced_before_the_cache_knows_its_id__it_arrives_later(
     async def scenario():
         lock, cache = connect(tmp_path)
         cache.witness.report_store(ID if is_owner_known_first else "", {})
+        await until(lambda: lock.witness.is_settled)
+        await asyncio.sleep(0)
         lock.own.adopt(ID)
         assert lock.witness.announce({LOCK_GROUP: 1})
         await asyncio.sleep(0)
