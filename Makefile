@@ -25,7 +25,7 @@ help:
 	@echo "                   (other counts: make up ARGS='--lock 5 --data-dir .dss-5')"
 	@echo "make install       install the dss command and Locust into $(BIN)"
 	@echo "make test          the tests to run after every change; needs only Python"
-	@echo "                   (a subset, in one process: make test ARGS=tests/unit/core JOBS=0)"
+	@echo "                   (a subset, in one process: make test ARGS=tests/unit/server/core JOBS=0)"
 	@echo "make test-slow     the tests marked slow: more seeds, restarts, backups, split votes"
 	@echo "make test-lowest   a cluster, the SDK and the CLI with the oldest dependencies allowed"
 	@echo "make test-celery   the integration tests of Celery and kombu, on DSS; needs redis-server"
@@ -172,7 +172,7 @@ soak: $(VENV)/.installed-dev
 # ARGS='--ledger FILE' records the results of the queue seeds in FILE.
 sim-long: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --workload queues --seeds 2000 --seconds 20 --jobs 2 $(ARGS)
-	CACHE_SEEDS=2000 $(PYTEST) tests/unit/core/mesi/test_cache_all_faults.py
+	CACHE_SEEDS=2000 $(PYTEST) tests/unit/server/core/mesi/test_cache_all_faults.py
 	$(call SEQUENCES,2000)
 
 zoo: $(VENV)/.installed-dev

@@ -17,11 +17,11 @@ from dss.base.limits import (
     STREAM_IN_FLIGHT_MAX,
 )
 from dss.client.locks.sessions import KEEPALIVES_PER_TTL
-from dss.core.locks.commands import LOG_CODEC, Acquire, Release, SessionCreate
-from dss.core.machine import join_items
-from dss.core.raft.messages import COMMAND, Entry
-from dss.storage.files import OsFiles
-from dss.storage.wal import Wal
+from dss.server.core.locks.commands import LOG_CODEC, Acquire, Release, SessionCreate
+from dss.server.core.machine import join_items
+from dss.server.core.raft.messages import COMMAND, Entry
+from dss.server.storage.files import OsFiles
+from dss.server.storage.wal import Wal
 from tools.cluster.http import metric
 from tools.cluster.nodes import NodeProcesses
 

@@ -12,8 +12,10 @@ RUN pip install --require-hashes --only-binary :all: --target /opt/dss -r operat
  && rm -rf /opt/dss/bin
 COPY nodes/dss/__init__.py nodes/dss/py.typed /opt/dss/dss/
 COPY nodes/dss/base /opt/dss/dss/base
-COPY nodes/dss/pki /opt/dss/dss/pki
-COPY nodes/dss/config /opt/dss/dss/config
+COPY nodes/dss/server/__init__.py /opt/dss/dss/server/
+COPY nodes/dss/server/common /opt/dss/dss/server/common
+COPY nodes/dss/server/pki /opt/dss/dss/server/pki
+COPY nodes/dss/server/config /opt/dss/dss/server/config
 COPY nodes/dss/deploy /opt/dss/dss/deploy
 COPY nodes/dss/remediation /opt/dss/dss/remediation
 COPY operator/dss_operator /opt/dss/dss_operator

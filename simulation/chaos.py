@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from dss.core.raft import effects as fx
+from dss.server.core.raft import effects as fx
 from simulation.chaos_members import MemberChanges
 from simulation.simnode import SimNode
 from simulation.world import NetFaults

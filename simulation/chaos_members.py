@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from dss.core.raft import effects as fx
-from dss.core.raft.messages import Member
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.messages import Member
 from simulation.simnode import SimNode
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@
 from __future__ import annotations
 
 from dss.base.levels import BASE_LEVEL
-from dss.core.raft.membership import level_in
-from dss.core.raft.messages import LEVEL
-from dss.core.raft.raft import Raft
+from dss.server.core.raft.membership import level_in
+from dss.server.core.raft.messages import LEVEL
+from dss.server.core.raft.raft import Raft
 
 COMPLETENESS_WINDOW = 200
 """How many of the latest committed entries are checked in a new leader's log."""

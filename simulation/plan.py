@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dss.core.raft.settings import RaftSettings
+from dss.server.core.raft.settings import RaftSettings
 from simulation.locks.scenarios import USES
 from simulation.queueing.sizes import QueuePlan
 from simulation.world import NetFaults, World

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from dss.core.machine import Machine, PiecewiseMachine
-from dss.core.queues.machine import QueueMachine
-from dss.core.raft.messages import Configuration, Member
-from dss.engine.engine import Engine
+from dss.server.core.machine import Machine, PiecewiseMachine
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.engine.engine import Engine
 from simulation.chaos import Chaos
 from simulation.invariants import Invariants
 from simulation.locks.load import LockWorkload

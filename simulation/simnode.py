@@ -14,16 +14,16 @@ import msgspec
 
 from dss.base.errors import ConfigProblem, CorruptData, StorageFailed
 from dss.base.levels import FEATURE_LEVEL
-from dss.consensus.host import OVERLAP_TICK_MS
-from dss.consensus.sync_policy import SYNC_LONG_NS
-from dss.core.machine import Machine
-from dss.core.raft.messages import Configuration, GroupMessage, VoteResponse
-from dss.core.raft.raft import Raft
-from dss.engine.engine import Engine
-from dss.engine.group import Proposal
-from dss.engine.ports import Sink
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import Wal
+from dss.server.consensus.host import OVERLAP_TICK_MS
+from dss.server.consensus.sync_policy import SYNC_LONG_NS
+from dss.server.core.machine import Machine
+from dss.server.core.raft.messages import Configuration, GroupMessage, VoteResponse
+from dss.server.core.raft.raft import Raft
+from dss.server.engine.engine import Engine
+from dss.server.engine.group import Proposal
+from dss.server.engine.ports import Sink
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import Wal
 from simulation.disk import SimCrash, SimFiles
 from simulation.witness import Observed
 

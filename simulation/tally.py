@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from dss.base.levels import BASE_LEVEL
-from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
+from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 
 class Add(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from dss.core.machine import Machine, Result, Wake
+from dss.server.core.machine import Machine, Result, Wake
 from simulation.simnode import SimNode
 from simulation.tally import Add, Tally
 

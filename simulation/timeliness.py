@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Final
 
-from dss.core.raft import effects as fx
+from dss.server.core.raft import effects as fx
 from simulation.simnode import EPOCH_MS, SimNode
 from simulation.workload import Timer
 

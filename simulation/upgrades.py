@@ -12,8 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
-from dss.core.raft.messages import Member
-from dss.engine import levels
+from dss.server.core.raft.messages import Member
+from dss.server.engine import levels
 from simulation.simnode import SimNode
 
 if TYPE_CHECKING:

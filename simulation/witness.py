@@ -14,7 +14,14 @@ from typing import Any, Protocol
 
 import msgspec
 
-from dss.core.machine import CommandCodec, Machine, PiecewiseMachine, Result, SnapshotData, Wake
+from dss.server.core.machine import (
+    CommandCodec,
+    Machine,
+    PiecewiseMachine,
+    Result,
+    SnapshotData,
+    Wake,
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 

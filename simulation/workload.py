@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
-from dss.core.machine import Machine
+from dss.server.core.machine import Machine
 from simulation.simnode import SimNode
 from simulation.witness import EntryChecks
 

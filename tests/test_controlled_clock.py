@@ -8,8 +8,8 @@ import pytest
 from controlled_clock import controlled_clock, external_server
 from waiting import run
 
-from dss.backing_store import open_store
 from dss.client.clock import clock_s, now_s
+from dss.server.backing_store import open_store
 
 
 @pytest.fixture(autouse=True)

@@ -80,7 +80,11 @@ def test_wheel_without_the_console_or_with_a_stray_file__is_reported(tmp_path):
         for name in ("dss/__init__.py", "dss/stray.py", "a.dist-info/RECORD"):
             archive.writestr(name, "")
     found = "\n".join(check_dist.wheel_problems(wheel))
-    for expected in ("lacks dss/console/", "lacks dss/api/server/docs.html", "has dss/stray.py"):
+    for expected in (
+        "lacks dss/server/console/",
+        "lacks dss/server/api/http_server/docs.html",
+        "has dss/stray.py",
+    ):
         assert expected in found
     assert not re.search(r"dss/__init__\.py|RECORD|__pycache__", found)
 

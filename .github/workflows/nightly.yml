@@ -22,7 +22,7 @@ jobs:
           - {python: "3.14", make: test}
           - {python: "3.11", make: test-slow}
           - {python: "3.14", make: test-slow REDIS_SERVER=redis-server-7.2}
-          - {python: "3.11", make: test-slow REDIS_SERVER=valkey-server ARGS=tests/unit/backing_store}
+          - {python: "3.11", make: test-slow REDIS_SERVER=valkey-server ARGS=tests/unit/server/backing_store}
           - {python: "3.11", make: test-celery test-limits test-apps}
           - {python: "3.11", make: sim zoo}
           - {python: "3.11", make: sim-long}

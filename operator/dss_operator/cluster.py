@@ -26,13 +26,13 @@ import msgspec
 
 from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem
-from dss.config.variables import TEST_MODES
 from dss.deploy.kube import ClusterRef
 from dss.deploy.kube.pods import omitted_defaults
 from dss.deploy.kube.restore import predates_session_token, restore_containers
 from dss.deploy.kube.secrets import with_reclaim_policy
 from dss.deploy.kube.spec_warnings import spec_warnings
 from dss.remediation import Record
+from dss.server.config.variables import TEST_MODES
 from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
 from dss_operator.changes.mover import Mover

@@ -14,7 +14,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from dss.base import limits
-from dss.core.mesi.messages import PUT
+from dss.server.core.mesi.messages import PUT
 from simulation.cache import releases
 from simulation.cache.cluster import LOCK, Cluster, Process
 from simulation.linearize import Operation, is_linearizable

@@ -13,17 +13,17 @@ from functools import partial
 from itertools import combinations, count
 from typing import Any, Final
 
-from dss.backing_store import batching
-from dss.backing_store.sqlite import tables
 from dss.base import limits
 from dss.base.levels import FEATURE_LEVEL, PAIR_LEVEL
-from dss.core.metadata.commands import RecordCacheLease
-from dss.core.metadata.machine import MetaMachine
-from dss.services.cache.failover_feed import FailoverFeed
-from dss.services.metadata.calls import CACHE_LEASES, Response
-from dss.transport.multiplexer import Multiplexer
-from dss.transport.ports import CacheList, Peer
-from dss.transport.wire import CALLS, LENGTH, Cast
+from dss.server.backing_store import batching
+from dss.server.backing_store.sqlite import tables
+from dss.server.core.metadata.commands import RecordCacheLease
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.services.cache.failover_feed import FailoverFeed
+from dss.server.services.metadata.calls import CACHE_LEASES, Response
+from dss.server.transport.multiplexer import Multiplexer
+from dss.server.transport.ports import CacheList, Peer
+from dss.server.transport.wire import CALLS, LENGTH, Cast
 from simulation.cache import releases
 from simulation.moving.loop import SimLoop
 from simulation.sequences.events import STORE

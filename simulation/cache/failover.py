@@ -15,9 +15,9 @@ from typing import Final, get_args
 
 import msgspec
 
-from dss.backing_store.ledger import Stamp
-from dss.core.mesi import effects as fx
-from dss.core.mesi.messages import (
+from dss.server.backing_store.ledger import Stamp
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.messages import (
     AuditMessage,
     HandoverAck,
     Hello,
@@ -27,7 +27,7 @@ from dss.core.mesi.messages import (
     Renew,
     Serving,
 )
-from dss.core.mesi.owners import SlotOwner
+from dss.server.core.mesi.owners import SlotOwner
 from simulation.cache.memory import BackingStore, Rows
 
 DEAD: Final = -1

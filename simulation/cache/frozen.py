@@ -20,9 +20,9 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.backing_store.ledger import Ledger
-from dss.core.mesi.lines import NO_LEASE, Counters
-from dss.core.mesi.node import CacheNode
+from dss.server.backing_store.ledger import Ledger
+from dss.server.core.mesi.lines import NO_LEASE, Counters
+from dss.server.core.mesi.node import CacheNode
 
 
 class Process:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from dss.backing_store.ledger import Stamp
-from dss.core.mesi.effects import TakeOverSlots
-from dss.core.mesi.messages import CacheMessage
+from dss.server.backing_store.ledger import Stamp
+from dss.server.core.mesi.effects import TakeOverSlots
+from dss.server.core.mesi.messages import CacheMessage
 from simulation.cache.memory import Operation
 from simulation.cache.near import Drop, Dropped
 

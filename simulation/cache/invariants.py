@@ -11,9 +11,9 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from dss.core.mesi import effects as fx
-from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
-from dss.core.mesi.states import State as LineState
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
+from dss.server.core.mesi.states import State as LineState
 
 KEY: Final = "k"
 LOAD_MS: Final = 600_000

@@ -13,12 +13,12 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import astuple
 
-from dss.backing_store import batching
-from dss.backing_store.ledger import Stamp
-from dss.backing_store.ports import Stored
-from dss.backing_store.sqlite import tables
-from dss.core.mesi import effects as fx
-from dss.core.mesi.messages import Record
+from dss.server.backing_store import batching
+from dss.server.backing_store.ledger import Stamp
+from dss.server.backing_store.ports import Stored
+from dss.server.backing_store.sqlite import tables
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.messages import Record
 
 Operation = fx.ReadStore | fx.WriteStore | fx.DeleteStore | fx.FenceStore
 Rows = tuple[tuple[tuple[Any, ...], ...], ...]

@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from dss.core.mesi import effects as fx
-from dss.core.mesi.node import CacheNode
-from dss.core.mesi.states import State as LineState
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.node import CacheNode
+from dss.server.core.mesi.states import State as LineState
 from simulation.cache.failover import DEAD, IMMEDIATE, Rejoin, apply_heartbeat, probe
 from simulation.cache.frozen import Freezer, Process
 from simulation.cache.in_flight import (

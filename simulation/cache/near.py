@@ -4,7 +4,7 @@ A near cache is a cache inside the client's process. The client may read its cop
 lease from the node. In the model, the client gets the lease and the copy in a single step. The
 node's invalidation and the client's acknowledgement can each be delayed, even until after the lease
 expires. Races between a client's requests and invalidations are covered by
-tests/unit/core/mesi/cache_near.py instead.
+tests/unit/server/core/mesi/cache_near.py instead.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dss.core.mesi import effects as fx
-from dss.core.mesi.node import CacheNode
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.node import CacheNode
 from simulation.cache.invariants import KEY, KeyState
 
 CLIENT: Final = 1

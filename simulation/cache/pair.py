@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 from msgspec.structs import replace
 
-from dss.backing_store.redis.pair.decide import Link, Step, View, decide, promotion_refusal
-from dss.core.metadata.commands import StoreRoles
+from dss.server.backing_store.redis.pair.decide import Link, Step, View, decide, promotion_refusal
+from dss.server.core.metadata.commands import StoreRoles
 
 BUGS: Final = (
     "no_barrier",

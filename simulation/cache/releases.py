@@ -37,7 +37,7 @@ _MODULES: Final = (
 def load(*, old: bool) -> SimpleNamespace:
     """Return a release's modules, each under the last part of its name."""
     if not old:
-        return _import_modules()
+        return _import_modules("dss.server")
     command = ["git", "-C", str(Path(__file__).parents[2]), "archive", RELEASED, "nodes"]
     packed = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
     if packed.returncode:
@@ -47,7 +47,7 @@ def load(*, old: bool) -> SimpleNamespace:
         with tempfile.TemporaryDirectory() as folder:
             subprocess.run(["tar", "-xC", folder], input=packed.stdout, check=True)  # noqa: S603, S607
             with patch.object(sys, "path", [f"{folder}/nodes", *sys.path]):
-                release = _import_modules()
+                release = _import_modules("dss")
             assert release.service.__file__.startswith(folder), release.service
             return release
     finally:
@@ -55,8 +55,10 @@ def load(*, old: bool) -> SimpleNamespace:
         sys.modules.update(vars(current))
 
 
-def _import_modules() -> SimpleNamespace:
-    modules = {name.split(".")[-1]: importlib.import_module(f"dss.{name}") for name in _MODULES}
+def _import_modules(package: str) -> SimpleNamespace:
+    modules = {
+        name.split(".")[-1]: importlib.import_module(f"{package}.{name}") for name in _MODULES
+    }
     return SimpleNamespace(**modules, make_ring=cache(modules["ring"].Ring))
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from dss.core.mesi.effects import FOREVER_MS
+from dss.server.core.mesi.effects import FOREVER_MS
 from simulation.cache.model import LEASE_MS, NAMES, Model, Scenario, World
 
 ENDS_WITHIN_MS: Final = 60_000

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,
     Cancel,
@@ -23,7 +23,7 @@ from dss.core.locks.commands import (
     Upgrade,
     Withdraw,
 )
-from dss.core.machine import Result, Wake
+from dss.server.core.machine import Result, Wake
 from simulation.locks.deduplication import DeduplicationModel, dedup_ids_of
 from simulation.locks.model import Hold, HolderId, LockModel, Wait, conflicts, requested_hold
 

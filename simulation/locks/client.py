@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Final
 
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     Break,
     GetLock,
     SessionCreate,

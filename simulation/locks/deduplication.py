@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.core.machine import Result
+from dss.server.core.machine import Result
 from simulation.locks.model import Wait
 
 KEY_MS: Final = 600_000

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,
     Downgrade,

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from dss.base.levels import HOLDERS_LEVEL
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     KEYED_CODEC,
     LOG_CODEC,
     Acquire,
@@ -34,8 +34,8 @@ from dss.core.locks.commands import (
     VerifyToken,
     Withdraw,
 )
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import Machine
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import Machine
 from simulation.linearize import Unknown, is_linearizable
 from simulation.locks import spec
 from simulation.locks.acquires import Effect

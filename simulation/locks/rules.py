@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from dss.base.levels import HOLDERS_LEVEL, TIMERS_LEVEL
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     KEYED_CODEC,
     Acquire,
     AcquireMany,
@@ -44,7 +44,7 @@ from dss.core.locks.commands import (
     Upgrade,
     Withdraw,
 )
-from dss.core.machine import Result, Wake
+from dss.server.core.machine import Result, Wake
 from simulation.locks.acquires import (
     RESERVATION_MS,
     AcquireCommand,

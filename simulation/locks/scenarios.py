@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,
     Cancel,

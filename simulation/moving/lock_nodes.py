@@ -13,12 +13,12 @@ import msgspec
 
 from dss.base.errors import NoQuorum
 from dss.base.levels import FEATURE_LEVEL
-from dss.config.nodes import NodeConfig
-from dss.core.metadata.commands import RegisterNode
-from dss.core.metadata.machine import MetaMachine
-from dss.services.metadata.calls import REGISTER, WATCH, Response
-from dss.services.metadata.service import make_table
-from dss.transport.ports import Peer, Reply
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.metadata.commands import RegisterNode
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.services.metadata.calls import REGISTER, WATCH, Response
+from dss.server.services.metadata.service import make_table
+from dss.server.transport.ports import Peer, Reply
 
 if TYPE_CHECKING:
     from simulation.moving.world import Moving

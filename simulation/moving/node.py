@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from dss.core.raft.messages import Configuration, GroupMessage
-from dss.engine.engine import Engine
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.replicas.leadership import LeaderBalancer
-from dss.services.queues.replicas.moves import Moves
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Peer
+from dss.server.core.raft.messages import Configuration, GroupMessage
+from dss.server.engine.engine import Engine
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.replicas.leadership import LeaderBalancer
+from dss.server.services.queues.replicas.moves import Moves
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Peer
 from simulation.moving.loop import SimLoop, loop_of
 from simulation.moving.ports import SimConsensus, SimTransport, dispatch_call
 from simulation.simnode import SimNode

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import msgspec
 
 from dss.base.errors import DssError, Indeterminate, NoQuorum, RemoteError, Unavailable
-from dss.config.nodes import NodeSpec
-from dss.consensus.group_views import GroupViews
-from dss.core.machine import Machine
-from dss.core.raft.messages import Configuration
-from dss.engine.engine import Engine
-from dss.engine.ports import Admission
-from dss.transport.ports import CacheList, CallHandler, Peer
+from dss.server.config.nodes import NodeSpec
+from dss.server.consensus.group_views import GroupViews
+from dss.server.core.machine import Machine
+from dss.server.core.raft.messages import Configuration
+from dss.server.engine.engine import Engine
+from dss.server.engine.ports import Admission
+from dss.server.transport.ports import CacheList, CallHandler, Peer
 
 if TYPE_CHECKING:
     from simulation.moving.node import QueueNode

@@ -11,11 +11,11 @@ import msgspec
 
 from dss.base.errors import DssError
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.core.raft.messages import Configuration, Member
-from dss.engine.ports import Consensus
-from dss.services.metadata.queue_nodes import QueueNodes
-from dss.transport.ports import Peer
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.engine.ports import Consensus
+from dss.server.services.metadata.queue_nodes import QueueNodes
+from dss.server.transport.ports import Peer
 from simulation.chaos_members import MemberChanges
 from simulation.moving.lock_nodes import NAMES, LockNodes
 from simulation.moving.loop import SimLoop

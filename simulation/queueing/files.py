@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dss.core.payloads import LivePayloads, Payloads
-from dss.core.queues.commands import Expire
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.snapshots import LiveBlocks
-from dss.engine.engine import Engine
-from dss.engine.group import NULL_SINK, Group
-from dss.engine.payload_files import GroupFiles, Range, Shortfall
-from dss.storage.payloads import PayloadFile, PayloadStore, decode_file
+from dss.server.core.payloads import LivePayloads, Payloads
+from dss.server.core.queues.commands import Expire
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.snapshots import LiveBlocks
+from dss.server.engine.engine import Engine
+from dss.server.engine.group import NULL_SINK, Group
+from dss.server.engine.payload_files import GroupFiles, Range, Shortfall
+from dss.server.storage.payloads import PayloadFile, PayloadStore, decode_file
 from simulation.disk import SimFiles
 from simulation.queueing.model import PartitionModel
 from simulation.queueing.sizes import FILE_OVERHEAD_BYTES

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
-from dss.core.queues.commands import KeySettings, Rate
-from dss.core.queues.records import key_hash
+from dss.server.core.queues.commands import KeySettings, Rate
+from dss.server.core.queues.records import key_hash
 from simulation.queueing.share_model import Key, ShareModel
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from dss.base.levels import FLOW_CONTROL_LEVEL, KEY_CONTROL_LEVEL
-from dss.core.queues.commands import (
+from dss.server.core.queues.commands import (
     Ack,
     ChangeKey,
     Configure,

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dss.core.machine import Machine
-from dss.core.payloads import Payloads
-from dss.core.queues.commands import (
+from dss.server.core.machine import Machine
+from dss.server.core.payloads import Payloads
+from dss.server.core.queues.commands import (
     Configure,
     Delivered,
     DropDead,
@@ -30,9 +30,9 @@ from dss.core.queues.commands import (
     Send,
     SendWithOptions,
 )
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.receives import with_payload
-from dss.core.queues.records import CAUSES
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.receives import with_payload
+from dss.server.core.queues.records import CAUSES
 from simulation.plan import DRIFT_TOLERATED
 from simulation.queueing import flow_users, restore_users, users
 from simulation.queueing.model import PartitionModel

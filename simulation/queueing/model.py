@@ -34,8 +34,8 @@ from dss.base.limits import (
     QUEUE_RESTORES_MAX,
     SWEEP_ITEMS_MAX,
 )
-from dss.core.machine import Result, Wake
-from dss.core.queues.commands import (
+from dss.server.core.machine import Result, Wake
+from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
@@ -74,8 +74,8 @@ from dss.core.queues.commands import (
     decode_payload,
     encode_payloads,
 )
-from dss.core.queues.records import CAUSES, with_dead_headers
-from dss.core.queues.reports import FailureReport
+from dss.server.core.queues.records import CAUSES, with_dead_headers
+from dss.server.core.queues.reports import FailureReport
 from simulation.queueing.queue_model import (
     ModelDeadLetter,
     ModelMessage,

@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.records import key_hash
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.records import key_hash
 from simulation.queueing.model import PartitionModel
 from simulation.queueing.queue_model import QueueModel
 

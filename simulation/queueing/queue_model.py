@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dss.core.queues.commands import QueueSettings
-from dss.core.queues.reports import FailureReport
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.core.queues.reports import FailureReport
 from simulation.queueing.flow_model import FlowModel
 
 

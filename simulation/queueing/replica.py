@@ -13,13 +13,13 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.levels import FLOW_CONTROL_LEVEL, QUEUES_LEVEL
-from dss.core.machine import Result, SnapshotData
-from dss.core.payloads import LivePayloads, PayloadBuffer
-from dss.core.queues.commands import Delivered, Receive
-from dss.core.queues.fairness import FairKeys
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.receives import with_payload
-from dss.core.queues.records import Record
+from dss.server.core.machine import Result, SnapshotData
+from dss.server.core.payloads import LivePayloads, PayloadBuffer
+from dss.server.core.queues.commands import Delivered, Receive
+from dss.server.core.queues.fairness import FairKeys
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.receives import with_payload
+from dss.server.core.queues.records import Record
 from simulation.queueing.promptness import Promptness
 from simulation.witness import ObservedInPieces, Witness
 

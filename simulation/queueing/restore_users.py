@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
-from dss.core.queues.commands import (
+from dss.server.core.queues.commands import (
     Configure,
     Drop,
     Message,
@@ -14,8 +14,8 @@ from dss.core.queues.commands import (
     RestoredMessage,
     Send,
 )
-from dss.core.queues.records import REJECTED
-from dss.core.queues.unique import unique_hash
+from dss.server.core.queues.records import REJECTED
+from dss.server.core.queues.unique import unique_hash
 from simulation.queueing.flow_users import UNIQUE_IDS
 from simulation.queueing.users import KEYS, WAITING_MAX, User
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from dss.core.queues.turns import DRIFT_MAX, REFUNDS_MIN
+from dss.server.core.queues.turns import DRIFT_MAX, REFUNDS_MIN
 
 Key = str | None
 

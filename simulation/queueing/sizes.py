@@ -16,7 +16,7 @@ from dss.base.levels import (
     QUEUES_LEVEL,
 )
 from dss.base.limits import MIB
-from dss.engine.payloads import PayloadManager
+from dss.server.engine.payloads import PayloadManager
 
 FILE_OVERHEAD_BYTES: Final = 64
 

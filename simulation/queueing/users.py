@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dss.core.queues.commands import (
+from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
@@ -37,8 +37,8 @@ from dss.core.queues.commands import (
     SendWithOptions,
     Withdraw,
 )
-from dss.core.queues.receipts import SECRET_MIN
-from dss.core.queues.reports import FailureReport
+from dss.server.core.queues.receipts import SECRET_MIN
+from dss.server.core.queues.reports import FailureReport
 
 if TYPE_CHECKING:
     from simulation.queueing.load import QueueWorkload

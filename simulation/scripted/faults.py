@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.engine.group import Group
+from dss.server.engine.group import Group
 from simulation.chaos import Chaos
 from simulation.raftsim import Simulation
 from simulation.scripted.node import LinkedNode

@@ -12,12 +12,12 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from dss.config.nodes import NodeSpec
-from dss.transport.dialer import DIAL_TIMEOUT_S
-from dss.transport.handshake import Identity
-from dss.transport.link import HANDSHAKE_TIMEOUT_S, Link
-from dss.transport.links import REDIAL, Links
-from dss.transport.ports import Peer
+from dss.server.config.nodes import NodeSpec
+from dss.server.transport.dialer import DIAL_TIMEOUT_S
+from dss.server.transport.handshake import Identity
+from dss.server.transport.link import HANDSHAKE_TIMEOUT_S, Link
+from dss.server.transport.links import REDIAL, Links
+from dss.server.transport.ports import Peer
 from simulation.wire import Wire
 
 if TYPE_CHECKING:

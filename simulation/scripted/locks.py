@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.core.locks.commands import SessionCreate, SessionKeepalive
-from dss.core.raft.messages import Configuration, Member
+from dss.server.core.locks.commands import SessionCreate, SessionKeepalive
+from dss.server.core.raft.messages import Configuration, Member
 from simulation.scripted.node import LinkedNode
 from simulation.scripted.run import Scripted, production_plan
 from simulation.sequences.events import Event, Events, Kind

@@ -8,20 +8,20 @@ from typing import TYPE_CHECKING, Final, cast
 from dss.base.levels import FULL_DISK_LEVEL
 from dss.base.limits import DISK_CHECK_MS, MIB, PEER_SILENCE_MS
 from dss.base.tasks import TaskSet
-from dss.consensus.bridge import BridgeMonitor
-from dss.consensus.disk_monitor import DiskMonitor
-from dss.consensus.forward_messages import PeerSink
-from dss.consensus.forwarder import Forwarder
-from dss.consensus.graceful_shutdown import GracefulShutdown
-from dss.consensus.group_views import GroupViews
-from dss.consensus.handover import HandoverMonitor
-from dss.consensus.host import Host
-from dss.core.raft.messages import GroupMessage
-from dss.engine.engine import Engine
-from dss.engine.group import Proposal
-from dss.storage.disk_meter import DiskMeter
-from dss.transport.heartbeats import Heartbeats
-from dss.transport.wire import PAYLOADS
+from dss.server.consensus.bridge import BridgeMonitor
+from dss.server.consensus.disk_monitor import DiskMonitor
+from dss.server.consensus.forward_messages import PeerSink
+from dss.server.consensus.forwarder import Forwarder
+from dss.server.consensus.graceful_shutdown import GracefulShutdown
+from dss.server.consensus.group_views import GroupViews
+from dss.server.consensus.handover import HandoverMonitor
+from dss.server.consensus.host import Host
+from dss.server.core.raft.messages import GroupMessage
+from dss.server.engine.engine import Engine
+from dss.server.engine.group import Proposal
+from dss.server.storage.disk_meter import DiskMeter
+from dss.server.transport.heartbeats import Heartbeats
+from dss.server.transport.wire import PAYLOADS
 from simulation.moving.loop import SimLoop, loop_of
 from simulation.scripted.links import SimLinks
 from simulation.scripted.probes import Probe

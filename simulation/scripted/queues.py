@@ -10,10 +10,10 @@ from typing import Final, cast
 
 import msgspec
 
-from dss.core.queues.commands import Message, Send
-from dss.engine.engine import Engine
-from dss.node import QUIESCE_AFTER
-from dss.transport.ports import CallHandler, Peer
+from dss.server.core.queues.commands import Message, Send
+from dss.server.engine.engine import Engine
+from dss.server.node.node import QUIESCE_AFTER
+from dss.server.transport.ports import CallHandler, Peer
 from simulation.moving.lock_nodes import NAMES
 from simulation.moving.node import QueueNode
 from simulation.moving.ports import SimConsensus, SimTransport

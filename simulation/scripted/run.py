@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from dss.base.limits import LAZY_MS
-from dss.core.raft.settings import RaftSettings
-from dss.node import QUIESCE_AFTER
+from dss.server.core.raft.settings import RaftSettings
+from dss.server.node.node import QUIESCE_AFTER
 from simulation.plan import DRIFT_TOLERATED, Plan
 from simulation.raftsim import QUIET_MS_MAX, Simulation
 from simulation.scripted.faults import Faults

@@ -7,17 +7,17 @@ from collections.abc import Iterator
 from typing import Any, Final
 from unittest import mock
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.leadership import Leadership
-from dss.core.raft.raft import Raft
-from dss.engine.engine import Engine
-from dss.engine.group import Group
-from dss.engine.snapshotter import Snapshotter
-from dss.storage.durable_mark import START, DurableMark
-from dss.storage.files import File, Files
-from dss.storage.recovery import Recovered, recover
-from dss.storage.wal import Wal
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.leadership import Leadership
+from dss.server.core.raft.raft import Raft
+from dss.server.engine.engine import Engine
+from dss.server.engine.group import Group
+from dss.server.engine.snapshotter import Snapshotter
+from dss.server.storage.durable_mark import START, DurableMark
+from dss.server.storage.files import File, Files
+from dss.server.storage.recovery import Recovered, recover
+from dss.server.storage.wal import Wal
 from simulation.simnode import SimNode
 from simulation.tally import Tally
 
@@ -203,8 +203,8 @@ def torn_tail_drops_what_was_durable() -> Iterator[None]:
         return recover(files, mark)
 
     with (
-        mock.patch("dss.storage.wal.recover", broken),
-        mock.patch("dss.storage.recovery.synced_records.max_synced_offset", return_value=0),
+        mock.patch("dss.server.storage.wal.recover", broken),
+        mock.patch("dss.server.storage.recovery.synced_records.max_synced_offset", return_value=0),
     ):
         yield
 
@@ -222,7 +222,7 @@ def restart_trusts_the_page_cache() -> Iterator[None]:
             file.pwrite(bytes(tail_bytes), len(records))
         file.datasync()
 
-    with mock.patch("dss.storage.recovery._make_durable", broken):
+    with mock.patch("dss.server.storage.recovery._make_durable", broken):
         yield
 
 

@@ -9,16 +9,16 @@ from unittest import mock
 
 from msgspec.structs import replace
 
-from dss.core.queues.buckets import KeyBuckets, Meter
-from dss.core.queues.fairness import NO_KEY, FairKeys, KeyState
-from dss.core.queues.flow import Flow
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.overrides import Overrides
-from dss.core.queues.queue import Queue
-from dss.core.queues.refunds import Refunds
-from dss.core.queues.timers import NEVER_MS
-from dss.core.queues.turns import Turns
-from dss.core.queues.unique import UniqueIds
+from dss.server.core.queues.buckets import KeyBuckets, Meter
+from dss.server.core.queues.fairness import NO_KEY, FairKeys, KeyState
+from dss.server.core.queues.flow import Flow
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.overrides import Overrides
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.refunds import Refunds
+from dss.server.core.queues.timers import NEVER_MS
+from dss.server.core.queues.turns import Turns
+from dss.server.core.queues.unique import UniqueIds
 from simulation.zoo.queueing import after_restore
 
 Patch = contextlib.AbstractContextManager[Any]

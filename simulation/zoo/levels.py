@@ -12,16 +12,16 @@ from collections.abc import Callable, Iterator
 from typing import Final
 from unittest import mock
 
-from dss.core.machine import Machine
-from dss.core.raft import effects as fx
-from dss.core.raft import membership as members
-from dss.core.raft.leadership import Leadership
-from dss.core.raft.messages import Entry, Member
-from dss.engine import levels
-from dss.engine.applier import Applier
-from dss.engine.engine import Engine
-from dss.engine.group import Group
-from dss.storage.group_logs import GroupState
+from dss.server.core.machine import Machine
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import membership as members
+from dss.server.core.raft.leadership import Leadership
+from dss.server.core.raft.messages import Entry, Member
+from dss.server.engine import levels
+from dss.server.engine.applier import Applier
+from dss.server.engine.engine import Engine
+from dss.server.engine.group import Group
+from dss.server.storage.group_logs import GroupState
 
 
 @contextlib.contextmanager

@@ -9,19 +9,19 @@ from unittest import mock
 
 import msgspec
 
-from dss.core.locks import snapshots
-from dss.core.locks.acquires import LockAcquires
-from dss.core.locks.commands import AcquireMany, Break, ExpireGrants, Release
-from dss.core.locks.deduplication import LockDeduplication
-from dss.core.locks.history import Hold
-from dss.core.locks.idempotency_keys import IdempotencyKeys, KeyEntry
-from dss.core.locks.machine import LockMachine
-from dss.core.locks.rejections import OK
-from dss.core.locks.revocations import LockRevocations
-from dss.core.locks.state import Lock, LockState, Session, is_compatible
-from dss.core.locks.wait_queues import LockWaitQueues
-from dss.core.locks.waiters import Waiter
-from dss.core.machine import Result, Wake
+from dss.server.core.locks import snapshots
+from dss.server.core.locks.acquires import LockAcquires
+from dss.server.core.locks.commands import AcquireMany, Break, ExpireGrants, Release
+from dss.server.core.locks.deduplication import LockDeduplication
+from dss.server.core.locks.history import Hold
+from dss.server.core.locks.idempotency_keys import IdempotencyKeys, KeyEntry
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.locks.rejections import OK
+from dss.server.core.locks.revocations import LockRevocations
+from dss.server.core.locks.state import Lock, LockState, Session, is_compatible
+from dss.server.core.locks.wait_queues import LockWaitQueues
+from dss.server.core.locks.waiters import Waiter
+from dss.server.core.machine import Result, Wake
 
 
 @contextlib.contextmanager
@@ -32,8 +32,8 @@ def semaphore_off_by_one() -> Iterator[None]:
         return is_compatible(lock, mode, permits - 1 if mode == "semaphore" else permits, limit)
 
     with (
-        mock.patch("dss.core.locks.state.is_compatible", broken),
-        mock.patch("dss.core.locks.wait_queues.is_compatible", broken),
+        mock.patch("dss.server.core.locks.state.is_compatible", broken),
+        mock.patch("dss.server.core.locks.wait_queues.is_compatible", broken),
     ):
         yield
 
@@ -92,8 +92,8 @@ def priority_without_ageing() -> Iterator[None]:
         return since_ms - priority * 10**12
 
     with (
-        mock.patch("dss.core.locks.waiters.rank", broken),
-        mock.patch("dss.core.locks.wait_queues.rank", broken),
+        mock.patch("dss.server.core.locks.waiters.rank", broken),
+        mock.patch("dss.server.core.locks.wait_queues.rank", broken),
     ):
         yield
 
@@ -134,7 +134,7 @@ def confirmation_lost_in_a_snapshot() -> Iterator[None]:
             hold.confirm_by_ms = 0
         original(state, lock, holds)
 
-    with mock.patch("dss.core.locks.snapshots._fill_lock", broken):
+    with mock.patch("dss.server.core.locks.snapshots._fill_lock", broken):
         yield
 
 
@@ -163,7 +163,7 @@ def results_lost_in_a_snapshot() -> Iterator[None]:
         row = original(has_level, session)
         return (*row[:6], [], *row[7:])
 
-    with mock.patch("dss.core.locks.snapshots._session_row", broken):
+    with mock.patch("dss.server.core.locks.snapshots._session_row", broken):
         yield
 
 
@@ -196,7 +196,7 @@ def oldest_is_the_victim() -> Iterator[None]:
     """Planted bug: break a deadlock by aborting its oldest request instead of its youngest."""
 
     def broken(self: LockWaitQueues) -> None:
-        with mock.patch("dss.core.locks.wait_queues.max", min, create=True):
+        with mock.patch("dss.server.core.locks.wait_queues.max", min, create=True):
             original(self)
 
     original = LockWaitQueues._resolve_deadlocks

@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 from unittest import mock
 
-from dss.core.locks.commands import ExpireSessions, SessionKeepalive
-from dss.core.locks.machine import LockMachine
-from dss.core.locks.state import Session
-from dss.core.raft.leadership import Leadership
-from dss.engine.engine import Engine
-from dss.engine.ports import Sink
+from dss.server.core.locks.commands import ExpireSessions, SessionKeepalive
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.locks.state import Session
+from dss.server.core.raft.leadership import Leadership
+from dss.server.engine.engine import Engine
+from dss.server.engine.ports import Sink
 
 
 class _SessionsWithEnded(dict[str, Session]):

@@ -10,11 +10,11 @@ from unittest import mock
 import msgspec
 
 from dss.base.ids import partition_group
-from dss.core.raft import membership
-from dss.core.raft.messages import Configuration
-from dss.core.raft.raft import Raft
-from dss.services.queues.replicas.bootstrap import Bootstrap
-from dss.services.queues.replicas.moves import Moves
+from dss.server.core.raft import membership
+from dss.server.core.raft.messages import Configuration
+from dss.server.core.raft.raft import Raft
+from dss.server.services.queues.replicas.bootstrap import Bootstrap
+from dss.server.services.queues.replicas.moves import Moves
 
 
 @contextlib.contextmanager

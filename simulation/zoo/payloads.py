@@ -7,18 +7,18 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 from unittest import mock
 
-from dss.core.payloads import LivePayloads, Payloads
-from dss.core.queues import receives
-from dss.core.queues.commands import Delivered, Message
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.snapshots import LiveBlocks
-from dss.engine import payload_files
-from dss.engine.group import Group
-from dss.engine.payload_builder import BuildDone, FileBuilder
-from dss.engine.payload_files import GroupFiles, Shortfall, Survey
-from dss.engine.payload_reader import PayloadReader, RangeDone
-from dss.engine.payloads import PayloadManager
-from dss.storage.payloads import PayloadFile, PayloadStore
+from dss.server.core.payloads import LivePayloads, Payloads
+from dss.server.core.queues import receives
+from dss.server.core.queues.commands import Delivered, Message
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.snapshots import LiveBlocks
+from dss.server.engine import payload_files
+from dss.server.engine.group import Group
+from dss.server.engine.payload_builder import BuildDone, FileBuilder
+from dss.server.engine.payload_files import GroupFiles, Shortfall, Survey
+from dss.server.engine.payload_reader import PayloadReader, RangeDone
+from dss.server.engine.payloads import PayloadManager
+from dss.server.storage.payloads import PayloadFile, PayloadStore
 from simulation.disk import SimFile
 
 
@@ -69,7 +69,7 @@ def page_checksum_is_ignored() -> Iterator[None]:
     original = PayloadStore.read_pages
 
     def broken(self: PayloadStore, file: PayloadFile, numbers: list[int]) -> Any:
-        with mock.patch("dss.storage.payloads._unframe", lambda group, framed: framed[4:]):
+        with mock.patch("dss.server.storage.payloads._unframe", lambda group, framed: framed[4:]):
             return list(original(self, file, numbers))
 
     with mock.patch.object(PayloadStore, "read_pages", broken):
@@ -171,7 +171,7 @@ def file_newer_than_snapshot_is_freed() -> Iterator[None]:
         found.unneeded += [file for file in files if file.after >= live.through]
         return found
 
-    with mock.patch("dss.engine.payloads.survey", broken):
+    with mock.patch("dss.server.engine.payloads.survey", broken):
         yield
 
 

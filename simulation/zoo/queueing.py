@@ -10,17 +10,17 @@ from unittest import mock
 import msgspec
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL
-from dss.core.machine import Result
-from dss.core.queues import blocks, receives, settlements
-from dss.core.queues.blocks import Block
-from dss.core.queues.commands import Ack, Delivery, Nack, Release, Withdraw
-from dss.core.queues.index import MessageIndex, Span
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.queue import Queue
-from dss.core.queues.receipts import SECRET_MIN
-from dss.core.queues.records import LEASED, NO_FAILURE, READY, Record
-from dss.core.queues.settlements import AnyAck
-from dss.core.queues.timers import TimerHeap
+from dss.server.core.machine import Result
+from dss.server.core.queues import blocks, receives, settlements
+from dss.server.core.queues.blocks import Block
+from dss.server.core.queues.commands import Ack, Delivery, Nack, Release, Withdraw
+from dss.server.core.queues.index import MessageIndex, Span
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.receipts import SECRET_MIN
+from dss.server.core.queues.records import LEASED, NO_FAILURE, READY, Record
+from dss.server.core.queues.settlements import AnyAck
+from dss.server.core.queues.timers import TimerHeap
 
 
 def after_restore(
@@ -126,7 +126,7 @@ def one_attempt_too_few() -> Iterator[None]:
 @contextlib.contextmanager
 def unstarted_lease_uses_an_attempt() -> Iterator[None]:
     """Planted bug: count the expiry of a provisional lease as a failed attempt."""
-    with mock.patch("dss.core.queues.settlements.LOST_LEASES_MAX", 0):
+    with mock.patch("dss.server.core.queues.settlements.LOST_LEASES_MAX", 0):
         yield
 
 
@@ -432,7 +432,7 @@ def restore_position_lost_in_a_snapshot() -> Iterator[None]:
 @contextlib.contextmanager
 def new_incarnation_deletes_messages() -> Iterator[None]:
     """Planted bug: at every feature level, `Configure` replaces a queue that holds messages."""
-    with mock.patch("dss.core.queues.machine.INSTALLATION_LEVEL", 2**31):
+    with mock.patch("dss.server.core.queues.machine.INSTALLATION_LEVEL", 2**31):
         yield
 
 

@@ -7,16 +7,16 @@ from collections.abc import Iterator
 from typing import Any, Final
 from unittest import mock
 
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import Wake
-from dss.core.queues.machine import QueueMachine
-from dss.engine.waits import Waits
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import Wake
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.engine.waits import Waits
 
 
 @contextlib.contextmanager
 def quiet_partition_forgets_time() -> Iterator[None]:
     """Planted bug: a partition writes no checkpoints, so a leader change restarts its timers."""
-    with mock.patch("dss.engine.ticker.CHECKPOINT_EVERY_MS", 10**9):
+    with mock.patch("dss.server.engine.ticker.CHECKPOINT_EVERY_MS", 10**9):
         yield
 
 

@@ -28,7 +28,7 @@ from tls_files import shared_directory
 
 from dss.base.ids import LOCK_GROUP, partition_group
 from dss.client import sync
-from dss.core.queues.receipts import parse_id
+from dss.server.core.queues.receipts import parse_id
 from tools.cluster.local import clean_environment
 from tools.cluster.nodes import NodeProcesses, die_with_parent
 from tools.cluster.ports import free_port

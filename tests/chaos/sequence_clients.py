@@ -19,8 +19,8 @@ from sequence_rule import Required
 
 from dss.client import Client, DssError, NoQuorum, Overloaded, Unavailable, connect
 from dss.client.clock import clock_s
-from dss.core.queues.receipts import parse_id
-from dss.core.ring.ring import Ring
+from dss.server.core.queues.receipts import parse_id
+from dss.server.core.ring.ring import Ring
 from simulation.linearize import Operation
 from simulation.sequences.state import role_of
 

@@ -22,7 +22,7 @@ from waiting import wait_until
 from dss.cli.cluster.ring import fetch_partitions
 from dss.cli.common.http import HttpClient
 from dss.cli.main import build_parser, run_command
-from dss.config.variables import PEER_LISTS
+from dss.server.config.variables import PEER_LISTS
 from simulation.sequences.events import STORE, Event, Kind
 from simulation.sequences.state import SIZES, State, machine_of, role_of
 from tools.cluster.host_faults import redirect_env

@@ -16,10 +16,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-PRELOADED = (
-    "dss.node", "dss.api.cache.routes", "dss.api.locks.routes", "dss.api.queues.routes",
-    "redis.asyncio",
-)  # fmt: skip
 PR_SET_PDEATHSIG = 1
 
 
@@ -65,8 +61,12 @@ def _become_node(env: dict[str, str], log: str) -> None:
 
 def _serve() -> None:
     gc.disable()
-    for module in PRELOADED:
-        importlib.import_module(module)
+    node = importlib.import_module("dss.node")
+    # Until 0.3.0, the server's packages were directly in `dss`.
+    server = "dss.server" if Path(node.__file__).with_name("server").is_dir() else "dss"
+    for service in ("cache", "locks", "queues"):
+        importlib.import_module(f"{server}.api.{service}.routes")
+    importlib.import_module("redis.asyncio")
     gc.freeze()
     for command in map(json.loads, sys.stdin):
         if "poll" in command:

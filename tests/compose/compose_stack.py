@@ -12,8 +12,8 @@ from typing import Any
 
 import yaml
 
-from dss.config.envfile import read_env_file
 from dss.local.port_owners import holder_of
+from dss.server.config.envfile import read_env_file
 
 ROOT = Path(__file__).parents[2]
 COMPOSE_FILE = ROOT / "docker/docker-compose.yml"

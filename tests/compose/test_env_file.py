@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from envfile_cases import SHELL, VALUES
 
-from dss.config.config import check
-from dss.config.envfile import read_env_file
 from dss.deploy.stack import check_env_file
+from dss.server.config.config import check
+from dss.server.config.envfile import read_env_file
 
 pytestmark = pytest.mark.compose
 

@@ -1,4 +1,4 @@
-"""Measure the memory that the I/O-free state machines in `dss.core` allocate."""
+"""Measure the memory that the I/O-free state machines in `dss.server.core` allocate."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import dss.core
+import dss.server.core
 
-SOURCES = (Path(dss.core.__file__).parent, Path(__file__).parents[1] / "unit/core")
-"""The directories whose allocations are counted: `dss.core` and its unit tests.
+SOURCES = (Path(dss.server.core.__file__).parent, Path(__file__).parents[1] / "unit/server/core")
+"""The directories whose allocations are counted: `dss.server.core` and its unit tests.
 
 The filter is needed because tracemalloc also traces unrelated threads.
 """

@@ -9,13 +9,13 @@ from pathlib import Path
 from free_ports import free_port
 from waiting import until
 
-from dss.backing_store import open_store
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.core.ring.ring import Ring
-from dss.services.cache.service import CacheService
-from dss.transport.handshake import Identity
-from dss.transport.links import Links
-from dss.transport.ports import CacheList
+from dss.server.backing_store import open_store
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.core.ring.ring import Ring
+from dss.server.services.cache.service import CacheService
+from dss.server.transport.handshake import Identity
+from dss.server.transport.links import Links
+from dss.server.transport.ports import CacheList
 
 LEASE_MS = 300
 

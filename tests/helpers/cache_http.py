@@ -10,10 +10,10 @@ from cache_cluster import Cluster
 from declared_statuses import check_declared_statuses
 from yarl import URL
 
-from dss.api.cache import routes as cache_api
-from dss.api.server.app import build_app, serve
-from dss.observe.metrics import Registry
-from dss.services.cache import metrics
+from dss.server.api.cache import routes as cache_api
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.observe.metrics import Registry
+from dss.server.services.cache import metrics
 
 Call = Callable[[str], URL]
 

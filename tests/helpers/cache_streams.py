@@ -12,12 +12,12 @@ from cache_cluster import Cluster, cluster
 from raw_stream import RawStream
 from waiting import run
 
-from dss.api.cache import routes as cache_api
-from dss.api.cache.stream import PATH
-from dss.api.common.auth import Guard
-from dss.api.server.app import build_app, serve
-from dss.config.nodes import TokenSpec
-from dss.observe.metrics import Registry
+from dss.server.api.cache import routes as cache_api
+from dss.server.api.cache.stream import PATH
+from dss.server.api.common.auth import Guard
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.config.nodes import TokenSpec
+from dss.server.observe.metrics import Registry
 
 GUARD = Guard([TokenSpec("app", sha256(b"secret").hexdigest(), "client")])
 TOKEN = {"Authorization": "Bearer secret"}

@@ -8,8 +8,8 @@ from typing import Any
 
 from aiohttp import TraceConfig
 
-from dss.api.common.routes import Route
-from dss.api.server import openapi
+from dss.server.api.common.routes import Route
+from dss.server.api.http_server import openapi
 
 
 def check_declared_statuses(routes: Sequence[Route], *, tokens: bool = False) -> TraceConfig:

@@ -13,8 +13,8 @@ from aiohttp import WSMsgType, web
 from waiting import run
 
 from dss.client import Client, connect, sync
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import PENDING
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import PENDING
 
 
 class FakeCluster:

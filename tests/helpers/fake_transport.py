@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 
 from dss.base.errors import DssError, RemoteError, Unavailable
-from dss.transport.ports import Peer
+from dss.server.transport.ports import Peer
 
 
 class FakeTransport:
-    """A fake dss.transport.ports.Transport that delivers in the next event-loop iteration.
+    """A fake dss.server.transport.ports.Transport that delivers in the next event-loop iteration.
 
     `reach` returns the transport of a node, or None if the link to that node is down.
     """

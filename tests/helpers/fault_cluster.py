@@ -10,7 +10,7 @@ from pathlib import Path
 from fault_proxy import DROP, PASS, FaultProxy
 from node_processes import NodeProcesses
 
-from dss.config.variables import PEER_LISTS
+from dss.server.config.variables import PEER_LISTS
 
 
 class FaultCluster(NodeProcesses):

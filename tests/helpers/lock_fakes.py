@@ -8,14 +8,14 @@ from typing import Any
 
 import msgspec
 
-from dss.api.common.audit import AuditLog
-from dss.api.common.callers import Caller
 from dss.base.errors import NoQuorum
 from dss.base.ids import LOCK_GROUP
-from dss.core.locks.commands import LOG_CODEC
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import PENDING, join_items
-from dss.engine.ports import Sink
+from dss.server.api.common.audit import AuditLog
+from dss.server.api.common.callers import Caller
+from dss.server.core.locks.commands import LOG_CODEC
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import PENDING, join_items
+from dss.server.engine.ports import Sink
 
 
 class FakeConsensus:

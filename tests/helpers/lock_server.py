@@ -13,12 +13,12 @@ from lock_fakes import FakeConsensus
 from machine_world import sid
 from waiting import run, until
 
-from dss.api.common.stream import close_streams
-from dss.api.locks.routes import routes
-from dss.api.server.app import build_app, serve
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.observe.metrics import Registry
-from dss.services.locks.service import LockService
+from dss.server.api.common.stream import close_streams
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.api.locks.routes import routes
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.observe.metrics import Registry
+from dss.server.services.locks.service import LockService
 
 unpack = msgspec.msgpack.decode
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     LOG_CODEC,
     Acquire,
     AcquireMany,
@@ -15,8 +15,8 @@ from dss.core.locks.commands import (
     SessionKeepalive,
     Upgrade,
 )
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import PENDING, Wake, join_items
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import PENDING, Wake, join_items
 
 
 def sid(number: int) -> str:

@@ -23,8 +23,8 @@ from controlled_clock import external_server
 from free_ports import free_port
 from waiting import run
 
-from dss.backing_store import open_store
-from dss.backing_store.ports import BackingStore
+from dss.server.backing_store import open_store
+from dss.server.backing_store.ports import BackingStore
 
 VALKEY: Final = shutil.which("valkey-server")
 

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from fake_api import FakeApi
 
-from dss.core.metadata.commands import Origin, State
+from dss.server.core.metadata.commands import Origin, State
 from dss_operator.clients.kube import Kube
 from dss_operator.clients.lease import Leadership
 from dss_operator.clients.node_client import NodeError, Trust

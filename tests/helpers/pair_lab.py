@@ -8,10 +8,10 @@ import msgspec
 from changes_lab import PAIRED, RELEASES
 from tls_lab import TlsLab, TlsMembers
 
-from dss.base.store_status import PairServer, PairStatus
 from dss.deploy.kube.nodes import uses_pair_url
 from dss.deploy.kube.rbac import GRANTS
 from dss.deploy.kube.redis import has_pair_settings
+from dss.server.common.store_status import PairServer, PairStatus
 
 FIRST, SECOND = SERVERS = ("redis-1", "redis-2")
 CLAIMS = "persistentvolumeclaims"

@@ -12,13 +12,13 @@ from queue_world import World
 from raw_stream import RawStream, Response
 from waiting import run
 
-from dss.api.common.auth import Guard
-from dss.api.common.stream import close_streams
-from dss.api.queues.routes import routes
-from dss.api.queues.stream import PATH
-from dss.api.server.app import build_app, serve
-from dss.observe.metrics import Registry
-from dss.services.queues.service import QueueService
+from dss.server.api.common.auth import Guard
+from dss.server.api.common.stream import close_streams
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.api.queues.routes import routes
+from dss.server.api.queues.stream import PATH
+from dss.server.observe.metrics import Registry
+from dss.server.services.queues.service import QueueService
 
 LONG_MS = 20_000
 """A visibility timeout or wait time that is longer than any test."""

@@ -22,19 +22,19 @@ from dss.base.errors import NoQuorum
 from dss.base.ids import META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import MIB
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.core.machine import join_items
-from dss.core.metadata.machine import MetaMachine
-from dss.core.payloads import Payloads
-from dss.core.raft.messages import Configuration, Member
-from dss.engine.levels import refusal
-from dss.engine.ports import Admission
-from dss.observe.resources import Resources
-from dss.services.metadata.queue_nodes import QueueNodes
-from dss.services.metadata.service import MetadataService
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.service import QueueService
-from dss.transport.ports import Peer
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.core.machine import join_items
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.payloads import Payloads
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.engine.levels import refusal
+from dss.server.engine.ports import Admission
+from dss.server.observe.resources import Resources
+from dss.server.services.metadata.queue_nodes import QueueNodes
+from dss.server.services.metadata.service import MetadataService
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.service import QueueService
+from dss.server.transport.ports import Peer
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -314,7 +314,7 @@ class Node:
 
 
 class FakeConsensus:
-    """A fake dss.engine.ports.Consensus that uses the in-memory Raft groups of a `World`."""
+    """A fake dss.server.engine.ports.Consensus that uses the in-memory Raft groups of a `World`."""
 
     def __init__(self, world: World, node_id: str) -> None:
         self.world = world

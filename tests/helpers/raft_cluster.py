@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.log import SnapshotMeta
-from dss.core.raft.membership import apply_change
-from dss.core.raft.raft import Raft
-from dss.core.raft.settings import RaftSettings
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.log import SnapshotMeta
+from dss.server.core.raft.membership import apply_change
+from dss.server.core.raft.raft import Raft
+from dss.server.core.raft.settings import RaftSettings
 
 GROUP = 7
 CHUNK_BYTES = 8

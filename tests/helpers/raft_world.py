@@ -9,14 +9,14 @@ from free_ports import free_port
 from waiting import run, until
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.config.nodes import NodeSpec
-from dss.consensus.host import Host
-from dss.core.raft.messages import Configuration, Member
-from dss.core.raft.settings import RaftSettings
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import Wal
-from dss.transport.handshake import Identity
-from dss.transport.links import Links
+from dss.server.config.nodes import NodeSpec
+from dss.server.consensus.host import Host
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.core.raft.settings import RaftSettings
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import Wal
+from dss.server.transport.handshake import Identity
+from dss.server.transport.links import Links
 from simulation.disk import SimFiles
 from simulation.tally import Add, Tally
 

@@ -7,10 +7,10 @@ from changes_lab import CURRENT, RELEASES, ChangesLab
 from fake_api import Killed
 from operator_lab import NS
 
-from dss.api.queues.schemas import parse_settings, render_detail
 from dss.base.levels import MANAGED_LEVEL
-from dss.core.metadata.commands import ChangeQueue, DeleteQueue, Partition, Replica
-from dss.core.metadata.machine import MetaMachine
+from dss.server.api.queues.schemas import parse_settings, render_detail
+from dss.server.core.metadata.commands import ChangeQueue, DeleteQueue, Partition, Replica
+from dss.server.core.metadata.machine import MetaMachine
 from dss_operator.clients.node_client import NodeError
 from dss_operator.plan.plan import decoded_secret
 from dss_operator.resources.controller import ResourceController

@@ -9,9 +9,9 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from dss.config.nodes import NodeConfig
 from dss.local.certificates import CertificateDirectory
-from dss.pki.authority import Subject
+from dss.server.config.nodes import NodeConfig
+from dss.server.pki.authority import Subject
 
 TLS_EVERYWHERE = os.environ.get("TEST_TLS") == "1"
 

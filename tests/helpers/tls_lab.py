@@ -12,8 +12,8 @@ from changes_lab import NEW, RELEASES, ChangesLab, Members
 
 from dss.deploy.kube.names import tls_mode_of
 from dss.deploy.kube.redis import mounts_identity
-from dss.pki import authority, pem
-from dss.pki.validator import Purpose, name_problem
+from dss.server.pki import authority, pem
+from dss.server.pki.validator import Purpose, name_problem
 from dss_operator.clients.node_client import NodeError
 from dss_operator.plan.plan import decoded_secret
 

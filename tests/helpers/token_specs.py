@@ -6,7 +6,7 @@ from hashlib import sha256
 
 import msgspec
 
-from dss.config.nodes import TokenSpec
+from dss.server.config.nodes import TokenSpec
 
 
 def secret_of(name):

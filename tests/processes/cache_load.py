@@ -14,7 +14,7 @@ from collections.abc import Callable
 from cache_nodes import CacheNodes
 from cluster_process import request
 
-from dss.core.ring.ring import Ring
+from dss.server.core.ring.ring import Ring
 
 REQUEST_INTERVAL_S = 0.04
 TIMEOUT_S = 120

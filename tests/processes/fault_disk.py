@@ -17,9 +17,9 @@ from cluster_process import dss, request
 from fault_cluster import FaultCluster
 from waiting import wait_until
 
-from dss.storage.durable_mark import DurableMark, Position
-from dss.storage.files import OsFiles
-from dss.storage.records import Reader, frame
+from dss.server.storage.durable_mark import DurableMark, Position
+from dss.server.storage.files import OsFiles
+from dss.server.storage.records import Reader, frame
 
 CORRUPTION_ERROR = re.compile(r"(\S+\.wal) at byte (\d+): (.+) its peers have the data\.")
 """Matches the corruption error's file, offset and remedy: docs/operations/troubleshooting.md."""

@@ -13,7 +13,7 @@ from serve_process import Serve
 from waiting import wait_until
 
 from dss.client import sync
-from dss.storage.lineage import read_lineage
+from dss.server.storage.lineage import read_lineage
 
 # Root ignores permissions until it gives up its capabilities.
 UNPRIVILEGED = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []

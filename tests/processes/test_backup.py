@@ -16,9 +16,9 @@ import pytest
 from cluster_process import dss, request
 from node_processes import NodeProcesses
 
-from dss.backup.locations import Folder
-from dss.backup.restore import write_seed
-from dss.config.config import load_node_config
+from dss.server.backup.locations import Folder
+from dss.server.backup.restore import write_seed
+from dss.server.config.config import load_node_config
 
 pytestmark = pytest.mark.slow
 

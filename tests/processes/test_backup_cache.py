@@ -12,11 +12,11 @@ import pytest
 from cluster_process import dss, request
 from node_processes import NodeProcesses
 
-from dss.backup.locations import Folder
-from dss.backup.restore import write_seed
 from dss.client import sync
-from dss.config.config import load_node_config
-from dss.storage.cache_files import CACHE_SEED_NAME
+from dss.server.backup.locations import Folder
+from dss.server.backup.restore import write_seed
+from dss.server.config.config import load_node_config
+from dss.server.storage.cache_files import CACHE_SEED_NAME
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,10 @@ from fault_proxy import PASS, FaultProxy
 from node_processes import NodeProcesses
 from raw_stream import RawStream
 
-from dss.api.queues.stream import PATH
 from dss.base.limits import DISK_EXIT_MS
-from dss.base.node_problems import MESSAGES
-from dss.services.queues.replicas.leadership import INTERVAL_S
+from dss.server.api.queues.stream import PATH
+from dss.server.common.node_problems import MESSAGES
+from dss.server.services.queues.replicas.leadership import INTERVAL_S
 from tools.cluster.host_faults import SUPPORTED
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not SUPPORTED, reason="needs Linux and cc")]

@@ -24,8 +24,8 @@ from dss.client import Conflict, connect, sync
 from dss.client.cache import large_values
 from dss.client.cache.cache import Cache
 from dss.client.transport.stream import Stream
-from dss.core.mesi.messages import TAG_KEY_PREFIX
-from dss.core.ring.ring import Ring
+from dss.server.core.mesi.messages import TAG_KEY_PREFIX
+from dss.server.core.ring.ring import Ring
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("cache-link-cut")]
 HOMES = ["cache-1", "cache-2"]

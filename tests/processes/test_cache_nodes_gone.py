@@ -16,7 +16,7 @@ import pytest
 from cache_nodes import CacheNodes
 from cluster_process import dss, request
 
-from dss.core.ring.ring import Ring
+from dss.server.core.ring.ring import Ring
 
 pytestmark = pytest.mark.slow
 

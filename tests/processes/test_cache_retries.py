@@ -11,7 +11,7 @@ from cluster_process import request
 
 from dss.client import Indeterminate, Unavailable, sync
 from dss.client.cache.request_ids import new_request_id
-from dss.core.ring.ring import Ring
+from dss.server.core.ring.ring import Ring
 
 pytestmark = pytest.mark.slow
 

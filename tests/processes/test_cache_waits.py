@@ -10,7 +10,7 @@ from cache_nodes import CacheNodes
 from cluster_process import request
 
 from dss.client import sync
-from dss.core.ring.ring import Ring
+from dss.server.core.ring.ring import Ring
 
 pytestmark = pytest.mark.slow
 

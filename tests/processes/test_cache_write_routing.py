@@ -16,7 +16,7 @@ from fault_proxy import HOLD, FaultProxy
 
 from dss.client import sync
 from dss.client.transport.cache_router import VALID_S
-from dss.core.ring.ring import Ring
+from dss.server.core.ring.ring import Ring
 
 RING = Ring(["cache-1", "cache-2"])
 KEY = next(key for key in map(str, range(100)) if RING.home(key) == "cache-2")

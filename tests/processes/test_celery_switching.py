@@ -49,7 +49,7 @@ def test_celery_command__needs_only_the_url(lab):
 def test_celery_command_for_another_broker__does_not_load_the_sdk():
     code = "import sys, celery.bin.celery; print(*sys.modules)"
     loaded = {name for name in python("-c", code).split() if name.startswith("dss.")}
-    assert loaded == {"dss.base", "dss.base.celery_scheme"}
+    assert loaded == {"dss.client_common", "dss.client_common.celery_scheme"}
 
 
 @pytest.mark.parametrize(

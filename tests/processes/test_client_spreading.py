@@ -19,8 +19,8 @@ from dss.client import connect, sync
 from dss.client.transport import cache_balancer, cache_router
 from dss.client.transport.discovery import Nodes
 from dss.client.transport.stream import Stream
-from dss.core.ring.placement import place
-from dss.core.ring.ring import Ring
+from dss.server.core.ring.placement import place
+from dss.server.core.ring.ring import Ring
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("client-spreading")]
 NAMES = ["cache-1", "cache-2"]

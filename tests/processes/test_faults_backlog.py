@@ -32,8 +32,8 @@ from waiting import wait_until
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import KIB, MIB
-from dss.storage.manifest import MANIFEST_NAME
-from dss.storage.payloads import decode_file
+from dss.server.storage.manifest import MANIFEST_NAME
+from dss.server.storage.payloads import decode_file
 
 pytestmark = pytest.mark.faults
 

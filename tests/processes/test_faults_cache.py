@@ -25,7 +25,7 @@ from memory_servers import redis_server, sentinel
 from waiting import wait_until
 
 from dss.base.slots import SLOTS
-from dss.core.mesi.audit import AUDIT_MS
+from dss.server.core.mesi.audit import AUDIT_MS
 
 pytestmark = pytest.mark.faults
 IDLE_KEYS = [f"resting-{n}" for n in range(12)]

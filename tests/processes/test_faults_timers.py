@@ -10,11 +10,11 @@ from cluster_process import dss, request
 from fault_cluster import FaultCluster
 from fault_restarts import levels, rolling_restart
 
-from dss.backup.locations import Folder
-from dss.backup.restore import write_seed
 from dss.base.levels import FEATURE_LEVEL
 from dss.client.sync import connect
-from dss.config.config import load_node_config
+from dss.server.backup.locations import Folder
+from dss.server.backup.restore import write_seed
+from dss.server.config.config import load_node_config
 
 pytestmark = pytest.mark.faults
 

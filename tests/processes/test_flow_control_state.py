@@ -10,11 +10,11 @@ from cluster_process import dss
 from fault_growing_cluster import PARTITIONS, GrowingCluster
 from node_processes import NodeProcesses
 
-from dss.backup.locations import Folder
-from dss.backup.restore import write_seed
 from dss.client import NewMessage, Rate
 from dss.client.sync import connect
-from dss.config.config import load_node_config
+from dss.server.backup.locations import Folder
+from dss.server.backup.restore import write_seed
+from dss.server.config.config import load_node_config
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ import pytest
 from node_processes import NodeProcesses
 
 from dss.client import sync
-from dss.config.variables import PEER_LISTS
+from dss.server.config.variables import PEER_LISTS
 
 
 class OverIPv6(NodeProcesses):

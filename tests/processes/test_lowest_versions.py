@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dss.backing_store import REDIS_LIBRARIES_MIN
+from dss.server.backing_store import REDIS_LIBRARIES_MIN
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -59,15 +59,15 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
         "tests/processes/test_limits_storage.py",
         "tests/processes/test_queues.py",
         "tests/processes/test_sdk_locks.py",
-        "tests/unit/api/common/test_problem.py",
-        "tests/unit/backup/test_archive.py",
+        "tests/unit/server/api/common/test_problem.py",
+        "tests/unit/server/backup/test_archive.py",
         "tests/unit/cli/test_cli.py",
         "tests/unit/cli/queues/test_queue_input.py",
         "tests/unit/django/test_django_cache.py",
         "tests/unit/client/test_client.py",
         "tests/unit/celery/test_celery_settings.py",
         "tests/unit/dramatiq/test_dramatiq.py",
-        "tests/unit/backing_store/redis/test_cache_redis.py",
+        "tests/unit/server/backing_store/redis/test_cache_redis.py",
     )
 
 

@@ -4,8 +4,8 @@ import pytest
 from cluster_process import request
 from node_processes import NodeProcesses
 
-from dss.core.metadata.commands import State
-from dss.services.metadata.copy_file import read_copy
+from dss.server.core.metadata.commands import State
+from dss.server.services.metadata.copy_file import read_copy
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -11,11 +11,11 @@ from cluster_process import Cluster, request
 from lock_requests import session
 from waiting import wait_until
 
-from dss.api.cluster.node_status import NodeStatus
-from dss.api.cluster.routes import RaftEventList
 from dss.base.limits import RESTART_REASON_CHARS_MAX
 from dss.cli.main import main
 from dss.client import sync
+from dss.server.api.cluster.node_status import NodeStatus
+from dss.server.api.cluster.routes import RaftEventList
 
 pytestmark = pytest.mark.processes
 

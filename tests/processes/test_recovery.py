@@ -12,11 +12,11 @@ from waiting import wait_until
 
 from dss.base.errors import EXIT_CONFIG, EXIT_USAGE
 from dss.client import sync
-from dss.core.raft.messages import NOOP, Entry
-from dss.core.ring.placement import place
-from dss.storage.files import OsFiles
-from dss.storage.lineage import read_lineage
-from dss.storage.wal import Wal
+from dss.server.core.raft.messages import NOOP, Entry
+from dss.server.core.ring.placement import place
+from dss.server.storage.files import OsFiles
+from dss.server.storage.lineage import read_lineage
+from dss.server.storage.wal import Wal
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from waiting import wait_until
 
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
 from dss.client import sync
-from dss.storage.lineage import read_lineage
+from dss.server.storage.lineage import read_lineage
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -14,7 +14,7 @@ import pytest
 from cluster_process import Cluster, Reply, request
 from waiting import wait_until
 
-from dss.api.server.reference.catalog import routes_by_role
+from dss.server.api.http_server.reference.catalog import routes_by_role
 
 pytestmark = pytest.mark.slow
 

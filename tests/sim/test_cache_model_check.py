@@ -11,18 +11,18 @@ from typing import Any
 import pytest
 from marks import slow_after
 
-from dss.core.mesi import agent, directory, takeover
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import FOREVER_MS, LinkUp, Send
-from dss.core.mesi.entries import DedupWindow, Entry, Txn
-from dss.core.mesi.leases import Leases
-from dss.core.mesi.load_leases import LoadLeaseTable
-from dss.core.mesi.messages import Invalidate, OwnershipAck, OwnershipCheck
-from dss.core.mesi.near import NearTracker
-from dss.core.mesi.ownership import OwnershipLease
-from dss.core.mesi.states import Phase, State
-from dss.core.mesi.takeover import Takeover, TakeoverMonitor
+from dss.server.core.mesi import agent, directory, takeover
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.directory import Directory
+from dss.server.core.mesi.effects import FOREVER_MS, LinkUp, Send
+from dss.server.core.mesi.entries import DedupWindow, Entry, Txn
+from dss.server.core.mesi.leases import Leases
+from dss.server.core.mesi.load_leases import LoadLeaseTable
+from dss.server.core.mesi.messages import Invalidate, OwnershipAck, OwnershipCheck
+from dss.server.core.mesi.near import NearTracker
+from dss.server.core.mesi.ownership import OwnershipLease
+from dss.server.core.mesi.states import Phase, State
+from dss.server.core.mesi.takeover import Takeover, TakeoverMonitor
 from simulation.cache.model import Scenario
 from simulation.cache.scenarios import LONG, QUICK
 from simulation.cache.search import search

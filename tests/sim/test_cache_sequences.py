@@ -2,8 +2,8 @@
 
 import pytest
 
-from dss.core.mesi import takeover
-from dss.core.mesi.peers import Peers
+from dss.server.core.mesi import takeover
+from dss.server.core.mesi.peers import Peers
 from simulation.cache.availability import Run, sequence, simulate
 from simulation.sequences.events import ON_BANDWIDTH, Kind, parse
 from simulation.sequences.runner import replay

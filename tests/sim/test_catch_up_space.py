@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from dss.base.limits import DISK_RESERVE_DIVISOR, SNAPSHOT_KEEP_MS
-from dss.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
-from dss.engine.group import NULL_SINK
+from dss.server.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
+from dss.server.engine.group import NULL_SINK
 from simulation.plan import Plan
 from simulation.raftsim import Simulation
 from simulation.upgrades import NEW

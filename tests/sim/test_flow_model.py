@@ -11,8 +11,16 @@ from types import SimpleNamespace
 import pytest
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.core.queues.commands import Configure, Message, Pause, QueueSettings, Rate, Receive, Send
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.queues.commands import (
+    Configure,
+    Message,
+    Pause,
+    QueueSettings,
+    Rate,
+    Receive,
+    Send,
+)
+from dss.server.core.queues.machine import QueueMachine
 from simulation.plan import Plan, seeds_with
 from simulation.queueing import flow_users
 from simulation.queueing.model import PartitionModel

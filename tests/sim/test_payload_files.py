@@ -9,9 +9,9 @@ from itertools import islice
 import pytest
 
 from dss.base.limits import BACKUP_IDLE_MS_MAX
-from dss.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
-from dss.engine.group import NULL_SINK
-from dss.engine.payload_files import FILE_OVERHEAD_BYTES
+from dss.server.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
+from dss.server.engine.group import NULL_SINK
+from dss.server.engine.payload_files import FILE_OVERHEAD_BYTES
 from simulation.plan import Plan, seeds_with
 from simulation.raftsim import Simulation
 from simulation.runner import Work, run_seed

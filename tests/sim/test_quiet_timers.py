@@ -4,9 +4,9 @@ import pytest
 from raft_world import Sink
 
 from dss.base.limits import CHECKPOINT_EVERY_MS, IDEMPOTENCY_KEEP_MS
-from dss.core.locks.commands import SessionCreate, SessionEnd
-from dss.core.queues import commands as c
-from dss.core.raft.settings import RaftSettings
+from dss.server.core.locks.commands import SessionCreate, SessionEnd
+from dss.server.core.queues import commands as c
+from dss.server.core.raft.settings import RaftSettings
 from simulation.locks.load import keyed
 from simulation.plan import Plan
 from simulation.raftsim import Simulation

@@ -9,8 +9,8 @@ import pytest
 from marks import slow_after
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.core.queues import commands as c
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.queues import commands as c
+from dss.server.core.queues.machine import QueueMachine
 from simulation.queueing.model import PartitionModel
 from simulation.raftsim import Simulation
 from simulation.zoo import search as zoo

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dss.core.raft.elections import Elections
-from dss.core.raft.leadership import Leadership
+from dss.server.core.raft.elections import Elections
+from dss.server.core.raft.leadership import Leadership
 from simulation.sequences.events import parse, to_text
 from simulation.sequences.runner import replay, run_seed
 

@@ -5,9 +5,9 @@ from itertools import combinations
 import pytest
 
 from dss.base.errors import Indeterminate
-from dss.core.queues.commands import Message, Send
-from dss.node import QUIESCE_AFTER
-from dss.transport.rpc import stall_timeout
+from dss.server.core.queues.commands import Message, Send
+from dss.server.node.node import QUIESCE_AFTER
+from dss.server.transport.rpc import stall_timeout
 from simulation.cache import availability
 from simulation.moving.world import Setup
 from simulation.queueing.users import PLAIN

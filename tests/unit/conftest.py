@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from controlled_clock import Clock, controlled_clock
 
-REAL_CLOCK = ("local", "observe", "storage", "config", "deploy", "generate")
+REAL_CLOCK = ("deploy", "generate", "local", "server/config", "server/observe", "server/storage")
 """Packages whose tests measure real time or wait for child processes."""
 
 
 @pytest.fixture(autouse=True)
 def fake_clock(request: pytest.FixtureRequest) -> Iterator[Clock | None]:
-    if request.path.relative_to(Path(__file__).parent).parts[0] in REAL_CLOCK:
+    if any(request.path.is_relative_to(Path(__file__).parent / name) for name in REAL_CLOCK):
         yield None
         return
     with controlled_clock() as clock:

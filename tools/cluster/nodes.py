@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from dss.config.variables import PEER_LISTS
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
 from tools.cluster.host_faults import HostFaults
@@ -78,7 +77,7 @@ class NodeProcesses(LocalCluster):
         """
         for name in names:
             env = self._envs[name]
-            for variable in PEER_LISTS:
+            for variable in ("RAFT_PEERS", "QUEUE_NODES", "CACHE_PEERS"):
                 peers = json.loads(env[variable])
                 for peer in peers:
                     if peer["id"] != name and peer["id"] in names:

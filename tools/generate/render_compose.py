@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.config.variables import BY_NAME, PEER_LISTS, QUEUE_MIB, VARIABLES
 from dss.deploy.model import (
     GRAFANA_PORT,
     HTTP_PORT,
@@ -22,6 +21,7 @@ from dss.deploy.model import (
     ensure_valid,
 )
 from dss.deploy.monitoring.render_prometheus import ALERTMANAGERS_FILE, HEADER
+from dss.server.config.variables import BY_NAME, PEER_LISTS, QUEUE_MIB, VARIABLES
 
 GUARD_FILE: Final = "settings-guard.yml"
 

@@ -10,19 +10,19 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 from unittest.mock import Mock
 
-from dss.api.cluster import node_status
-from dss.api.cluster.tls_status import register_metrics as register_tls_metrics
-from dss.api.common.token_monitor import TokenMonitor
-from dss.api.server.app import latency_histogram
-from dss.consensus import metrics as raft_metrics
-from dss.core.queues.views import STATES
-from dss.observe.metrics import ProcessMonitor, Registry
-from dss.observe.traffic import StreamMetrics
-from dss.services import member_metrics
-from dss.services.admission.control import AdmissionControl
-from dss.services.cache import metrics as cache_metrics
-from dss.services.locks.service import register_metrics as register_lock_metrics
-from dss.services.queues import metrics as queue_metrics
+from dss.server.api.cluster import node_status
+from dss.server.api.cluster.tls_status import register_metrics as register_tls_metrics
+from dss.server.api.common.token_monitor import TokenMonitor
+from dss.server.api.http_server.app import latency_histogram
+from dss.server.consensus import metrics as raft_metrics
+from dss.server.core.queues.views import STATES
+from dss.server.observe.metrics import ProcessMonitor, Registry
+from dss.server.observe.traffic import StreamMetrics
+from dss.server.services import member_metrics
+from dss.server.services.admission.control import AdmissionControl
+from dss.server.services.cache import metrics as cache_metrics
+from dss.server.services.locks.service import register_metrics as register_lock_metrics
+from dss.server.services.queues import metrics as queue_metrics
 from dss_operator.metrics import Metrics
 
 _HEAD: Final = """\

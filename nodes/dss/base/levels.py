@@ -5,6 +5,9 @@ level only when it applies a LEVEL entry from its Raft log, so all replicas swit
 (docs/internals/decisions.md#feature-levels). A Raft group starts at BASE_LEVEL. Any change to the
 behaviour of `apply`, the fields of a command or the bytes of a snapshot requires a new feature
 level. The meaning of a released feature level never changes.
+
+This module must keep its path. A released operator imports it in the image of a newer release,
+to read that release's level before an upgrade (deploy/kube/trial.py).
 """
 
 from __future__ import annotations

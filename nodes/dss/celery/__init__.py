@@ -16,7 +16,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from dss.base import celery_scheme
+from dss.client_common import celery_scheme
 
 if TYPE_CHECKING:
     from dss.celery.backend import Backend

@@ -20,7 +20,6 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import retry_over_time
 from kombu.utils.url import maybe_sanitize_url
 
-from dss.base.celery_results import CANCELLED_START
 from dss.base.errors import Conflict
 from dss.base.limits import (
     CACHE_TTL_MS_MAX,
@@ -38,6 +37,7 @@ from dss.client import sync
 from dss.client.cache import large_values
 from dss.client.cache.values import fitting_key
 from dss.client.clock import clock_s
+from dss.client_common.celery_results import CANCELLED_START
 
 ON_INTERVAL_S: Final = 1.0
 """How often a wait for results calls `on_interval`, with which Celery checks for failed parents."""

@@ -22,7 +22,6 @@ from kombu.common import oid_from
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.transport import base
 
-from dss.base.celery_results import NOTICE_HEADER
 from dss.base.errors import DssError, NotFound
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.base.names import is_direct_queue
@@ -39,6 +38,7 @@ from dss.celery.revocations import decode_command, revoked_by
 from dss.celery.settings import OUTAGE
 from dss.client.clock import clock_s
 from dss.client.queues.snooze import Snooze
+from dss.client_common.celery_results import NOTICE_HEADER
 
 if TYPE_CHECKING:
     from dss.celery.transport import Connection

@@ -16,7 +16,6 @@ from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from celery.exceptions import TaskRevokedError
 
-from dss.base import celery_results
 from dss.base.errors import DssError
 from dss.base.limits import HEADER_CHARS_MAX
 from dss.celery.backend import Backend
@@ -25,6 +24,7 @@ from dss.celery.envelope import Envelope
 from dss.celery.settings import Cluster
 from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.task_options import UniqueSend
+from dss.client_common import celery_results
 
 MERGED_REASON: Final = "merged into a waiting task with the same name and unique_id"
 QUEUED_MAX: Final = 1_000

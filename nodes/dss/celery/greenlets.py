@@ -13,7 +13,7 @@ from typing import Any, Final
 from celery import signals
 
 from dss.celery.outages import bound
-from dss.processes.tasks import Subprocesses
+from dss.client_common.processes.tasks import Subprocesses
 
 _request: Final[ContextVar[Any]] = ContextVar("dss_celery_request", default=None)
 

@@ -29,7 +29,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal
 
-from dss.base.celery_results import NOTICE_HEADER
 from dss.base.client_identity import default_name
 from dss.base.errors import DssError
 from dss.celery import activity
@@ -47,6 +46,7 @@ from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription
 from dss.client.worker.reports import Reporter
+from dss.client_common.celery_results import NOTICE_HEADER
 
 READY_MAX: Final = 256
 """The most messages that wait for Celery's thread, whatever the prefetch limit."""

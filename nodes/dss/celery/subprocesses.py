@@ -5,7 +5,7 @@ subprocesses are stopped in a thread, and then Celery's signal follows. A runnin
 to its next step, release its locks, or kill a subprocess that is cleaning up. A dead one would
 break the pipes to which the cleanup writes.
 
-Each task has its own mark (dss/processes/linux.py), so the daemons of finished tasks are spared.
+Each task has its own mark (dss/client_common/processes/linux.py), so the daemons of finished tasks are spared.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from billiard.einfo import ExceptionWithTraceback
 from celery.exceptions import Retry, SoftTimeLimitExceeded, Terminated, WorkerLostError
 from celery.worker import state
 
-from dss.processes.linux import can_mark, new_mark
-from dss.processes.trees import GRACE_S, POLL_S, ProcessTree, send_signal
+from dss.client_common.processes.linux import can_mark, new_mark
+from dss.client_common.processes.trees import GRACE_S, POLL_S, ProcessTree, send_signal
 
 _KILL: Final = getattr(signal, "SIGKILL", signal.SIGTERM)
 

@@ -37,8 +37,8 @@ from dss.celery.outages import (
 from dss.celery.outbox import applied_settings
 from dss.celery.settings import BEAT_NAME, DRIVER, name_process
 from dss.celery.time_limits import WaitClock
-from dss.processes.janitor import Janitor, RunningTasks
-from dss.processes.linux import can_mark, marking
+from dss.client_common.processes.janitor import Janitor, RunningTasks
+from dss.client_common.processes.linux import can_mark, marking
 
 CHILDREN_MAX: Final = 4_096
 """The most prefork children whose time limits are extended. It sizes the shared memory."""

@@ -10,7 +10,6 @@ import msgspec
 
 from dss.base.errors import ConfigProblem
 from dss.base.redaction import repr_without
-from dss.config.variables import PEER_LISTS
 from dss.deploy.model import (
     BASE_PORT,
     PEER_PORT_OFFSET,
@@ -19,6 +18,7 @@ from dss.deploy.model import (
     cluster_environment,
     ensure_valid,
 )
+from dss.server.config.variables import PEER_LISTS
 
 HOST = "127.0.0.1"
 _PORT_SPAN = PEER_PORT_OFFSET + max(ROLE_PORT_OFFSET.values()) + 9

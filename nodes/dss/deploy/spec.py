@@ -22,8 +22,8 @@ from dss.base.limits import (
     PARTITIONS_MAX,
     SCOPE_PREFIXES_MAX,
 )
-from dss.config.scopes import ACTION_PATTERNS
-from dss.config.variables import ALERTMANAGER_URL, REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
+from dss.server.config.scopes import ACTION_PATTERNS
+from dss.server.config.variables import ALERTMANAGER_URL, REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
 
 REDIS_IMAGE: Final = "redis:7.2.15-bookworm"
 PROMETHEUS_IMAGE: Final = "prom/prometheus:v2.53.3"

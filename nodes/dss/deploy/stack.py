@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Final
 
-from dss.config.config import Problem, Settings
-from dss.config.envfile import EnvFile
-from dss.config.variables import BY_NAME, EXAMPLE_SECRETS, PEER_LISTS, VARIABLES
 from dss.deploy.model import HTTP_PORT, PEER_PORT, DSSCluster
+from dss.server.config.config import Problem, Settings
+from dss.server.config.envfile import EnvFile
+from dss.server.config.variables import BY_NAME, EXAMPLE_SECRETS, PEER_LISTS, VARIABLES
 
 _SCOPES: Final = ("cluster", "stack")
 _PASSED_TO_CONTAINERS: Final = tuple(

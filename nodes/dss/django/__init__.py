@@ -7,7 +7,7 @@
 Importing this package needs Django.
 """
 
-from dss.base import celery_scheme
+from dss.client_common import celery_scheme
 
 try:
     from dss.django.cache import DssCache

@@ -6,7 +6,7 @@
 the package django-tasks before that.
 """
 
-from dss.base import celery_scheme
+from dss.client_common import celery_scheme
 from dss.django_tasks.backend import DssBackend
 from dss.django_tasks.execution import worker
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from dss.base import celery_scheme
+from dss.client_common import celery_scheme
 
 if TYPE_CHECKING:
     from dss.dramatiq.backends import DssRateLimiterBackend, DssResultBackend

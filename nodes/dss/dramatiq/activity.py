@@ -18,8 +18,8 @@ from dss.client.clock import clock_s
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.heartbeat import CANCELLED_REASON, Running
 from dss.client.sync.concurrency import _gevent
+from dss.client_common.processes.tasks import Subprocesses
 from dss.dramatiq.consumer import Received
-from dss.processes.tasks import Subprocesses
 
 
 class Cancelled(Interrupt):

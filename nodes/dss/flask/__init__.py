@@ -5,7 +5,7 @@
 Importing this package needs Flask-Caching.
 """
 
-from dss.base import celery_scheme
+from dss.client_common import celery_scheme
 from dss.flask.cache import DssCache
 from dss.flask.sessions import MirroredSessions
 

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from dss.base.errors import ConfigProblem
 from dss.base.trust import read_pem
-from dss.pki import authority
-from dss.pki.authority import KeyPair, Subject
+from dss.server.pki import authority
+from dss.server.pki.authority import KeyPair, Subject
 
 
 class CertificateDirectory:

@@ -29,10 +29,10 @@ import msgspec
 
 from dss.base.errors import ConfigProblem, DssError
 from dss.local.options import ServeOptions, UpOptions
-from dss.storage.files import OsFiles
-from dss.storage.identity import write_file
-from dss.storage.seed import has_data, has_only_seed
-from dss.storage.wal import Wal
+from dss.server.storage.files import OsFiles
+from dss.server.storage.identity import write_file
+from dss.server.storage.seed import has_data, has_only_seed
+from dss.server.storage.wal import Wal
 
 REWRITE_COUNTS = (
     "Restore it, or write it again with the cluster's numbers of nodes, which for dss serve are: "

@@ -10,14 +10,14 @@ from pathlib import Path
 import msgspec
 
 from dss.base.errors import ConfigProblem
-from dss.config.config import load_node_config
-from dss.config.nodes import NodeConfig
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
 from dss.local.datadir import REWRITE_COUNTS, DataDir
 from dss.local.options import UpOptions
-from dss.storage.files import ReadOnlyFiles
-from dss.storage.identity import IDENTITY_NAME, Identity, read_json_file
+from dss.server.config.config import load_node_config
+from dss.server.config.nodes import NodeConfig
+from dss.server.storage.files import ReadOnlyFiles
+from dss.server.storage.identity import IDENTITY_NAME, Identity, read_json_file
 
 
 @contextmanager

@@ -5,18 +5,18 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from dss.backup.archive import Progress, no_progress, read_manifest
-from dss.backup.locations import Location
-from dss.backup.restore import write_seed
 from dss.base.errors import ConfigProblem
-from dss.config.config import load_node_config
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
 from dss.local.datadir import DataDir
 from dss.local.options import UpOptions
-from dss.storage.identity import IDENTITY_NAME
-from dss.storage.manifest import Manifest
-from dss.storage.seed import SEED_NAME, Seed
+from dss.server.backup.archive import Progress, no_progress, read_manifest
+from dss.server.backup.locations import Location
+from dss.server.backup.restore import write_seed
+from dss.server.config.config import load_node_config
+from dss.server.storage.identity import IDENTITY_NAME
+from dss.server.storage.manifest import Manifest
+from dss.server.storage.seed import SEED_NAME, Seed
 
 
 def restore_all(source: Location, options: UpOptions, progress: Progress = no_progress) -> Manifest:

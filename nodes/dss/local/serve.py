@@ -19,15 +19,15 @@ import uvloop
 from dss.base import limits
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
-from dss.config.config import is_loopback
 from dss.deploy.render_local import HOST
 from dss.local import port_owners
 from dss.local.datadir import DataDir, NodeCounts
 from dss.local.options import ServeOptions
 from dss.local.single_process import Settings, SingleProcess
-from dss.node import prepare_process
-from dss.observe import resources
-from dss.storage.identity import access_errors
+from dss.server.config.config import is_loopback
+from dss.server.node.node import prepare_process
+from dss.server.observe import resources
+from dss.server.storage.identity import access_errors
 
 log = logging.getLogger("dss.node")
 
@@ -119,7 +119,7 @@ def _check_counts(data: DataDir) -> None:
 def _issue_certificate(path: Path, names: tuple[str, ...]) -> dict[str, str]:
     """Issue or renew the server's certificate in `path`, and return the variables that use it."""
     from dss.local.certificates import CertificateDirectory
-    from dss.pki.authority import Subject
+    from dss.server.pki.authority import Subject
 
     directory = CertificateDirectory(path)
     hosts = tuple(dict.fromkeys((HOST, "::1", "localhost", *names)))

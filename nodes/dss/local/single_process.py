@@ -16,20 +16,20 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.common.plaintext import PlaintextClients
-from dss.api.server.shared_port import SharedPort
 from dss.base import limits
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
 from dss.base.redaction import repr_without
-from dss.config.config import load_node_config
-from dss.config.nodes import NodeConfig
-from dss.config.variables import PEER_LISTS
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import HOST, render_local
 from dss.local import port_owners
-from dss.node import Node, SharedProcess
-from dss.transport.tls import Tls
+from dss.server.api.common.plaintext import PlaintextClients
+from dss.server.api.http_server.shared_port import SharedPort
+from dss.server.config.config import load_node_config
+from dss.server.config.nodes import NodeConfig
+from dss.server.config.variables import PEER_LISTS
+from dss.server.node.node import Node, SharedProcess
+from dss.server.transport.tls import Tls
 
 _READY_POLL_S: Final = 0.01
 _RAFT_TIMING: Final = {"HEARTBEAT_MS": "500", "ELECTION_MIN_MS": "1200", "ELECTION_MAX_MS": "1800"}

@@ -25,7 +25,6 @@ from dss.base import limits
 from dss.base.bearer import authorization
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem
 from dss.base.trust import client_context
-from dss.config.variables import QUEUE_MIB
 from dss.deploy.model import BASE_PORT, cluster_of
 from dss.deploy.render_local import HOST, LocalNode, render_local
 from dss.local import detach, port_owners
@@ -35,7 +34,8 @@ from dss.local.readiness import NodeView, leader_line, partitions_led, probe_all
 from dss.local.screen import Screen
 from dss.local.supervisor import NodeCommand, Supervisor
 from dss.local.terminal import own_foreground
-from dss.storage.identity import access_errors
+from dss.server.config.variables import QUEUE_MIB
+from dss.server.storage.identity import access_errors
 
 NODE = (sys.executable, "-P", "-m", "dss.cli.main", "node")
 """The command that starts a node. -P stops a local `dss` folder from shadowing the package."""
@@ -100,7 +100,7 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
 def _with_tls(nodes: Sequence[LocalNode], path: Path) -> tuple[LocalNode, ...]:
     """Issue or renew the nodes' certificates in `path`, and return the nodes set to use them."""
     from dss.local.certificates import CertificateDirectory
-    from dss.pki.authority import Subject
+    from dss.server.pki.authority import Subject
 
     directory = CertificateDirectory(path)
     try:

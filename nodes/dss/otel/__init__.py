@@ -12,7 +12,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any
 
-from dss.base import celery_scheme
+from dss.client_common import celery_scheme
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider

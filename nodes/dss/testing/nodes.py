@@ -20,14 +20,14 @@ from typing import Final
 
 import uvloop
 
-from dss.api.server.shared_port import NODE_PREFIX
 from dss.base.errors import RemoteError
-from dss.core.queues.commands import Drop
 from dss.deploy.render_local import HOST
 from dss.local.single_process import Settings, SingleProcess
-from dss.node import Node, prepare_process
-from dss.services.queues.replicas.reconcile import configure
-from dss.services.queues.service import QueueService
+from dss.server.api.http_server.shared_port import NODE_PREFIX
+from dss.server.core.queues.commands import Drop
+from dss.server.node.node import Node, prepare_process
+from dss.server.services.queues.replicas.reconcile import configure
+from dss.server.services.queues.service import QueueService
 
 _VARIABLES: Final = {
     "CLUSTER_ID": "test",

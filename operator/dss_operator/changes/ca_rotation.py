@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from dss.base.errors import ConfigProblem
 from dss.deploy.kube.names import ClusterRef, service_host
-from dss.pki.pem import Bundle
+from dss.server.pki.pem import Bundle
 from dss_operator.changes.certificates import Certificates, certificate_problem
 
 EXPIRY_MARGIN: Final = timedelta(minutes=10)

@@ -25,9 +25,9 @@ from dss.deploy.kube.tls import (
     required_hosts,
 )
 from dss.deploy.model import ROLES
-from dss.pki import authority, pem
-from dss.pki.pem import Bundle, Identity
-from dss.pki.validator import Purpose, validate
+from dss.server.pki import authority, pem
+from dss.server.pki.pem import Bundle, Identity
+from dss.server.pki.validator import Purpose, validate
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import SECRETS, Kube

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from dss.base.node_problems import CATCH_UP_STUCK, DISK_FULL, DISK_STALLED
+from dss.server.common.node_problems import CATCH_UP_STUCK, DISK_FULL, DISK_STALLED
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.healing import reason_data_is_needed
 from dss_operator.changes.rollout import is_rolling, pods_of

@@ -21,7 +21,7 @@ from dss.base.levels import PAIR_LEVEL
 from dss.deploy.kube.names import REDIS_SERVERS, RedisStage, service_host
 from dss.deploy.kube.nodes import uses_pair_url
 from dss.deploy.kube.redis import has_pair_settings
-from dss.pki.validator import Purpose, name_problem
+from dss.server.pki.validator import Purpose, name_problem
 from dss_operator.changes.certificates import mounted_certificates
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.clients.events import Event

@@ -18,9 +18,9 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.store_status import PairStatus
 from dss.deploy.kube.pods import without_spreading
 from dss.deploy.model import ROLES, SUPPORT_SERVICES, DSSCluster
+from dss.server.common.store_status import PairStatus
 from dss_operator.clients.node_client import MemberStatus
 from dss_operator.observe.members import LAG_MAX, groups_of, is_idle, pod_ready, unschedulable
 from dss_operator.observe.redis_pair import newest_report, serving_primary

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dss.config.nodes import TokenSpec
 from dss.deploy.kube import render_secrets, secret_names
 from dss.deploy.kube.secrets import ROTATION
+from dss.server.config.nodes import TokenSpec
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.plan.plan import decoded_secret
 from dss_operator.state import Object, Observed, owner_uid

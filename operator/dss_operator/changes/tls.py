@@ -32,7 +32,7 @@ from dss.deploy.kube.tls import (
     tls_secret_names,
 )
 from dss.deploy.model import ROLES
-from dss.pki import pem
+from dss.server.pki import pem
 from dss_operator.changes.ca_rotation import Loaded, next_certificates, retained_certificates
 from dss_operator.changes.certificates import (
     Certificates,

@@ -9,8 +9,8 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Mapping
 
-from dss.config.nodes import TokenSpec
 from dss.deploy.kube.secrets import ROTATION, TOKENS, sha256_of
+from dss.server.config.nodes import TokenSpec
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.clients.events import Event
 from dss_operator.clients.node_client import NodeClient, all_accept

@@ -19,12 +19,12 @@ from dss.base.bearer import require_single_line
 from dss.base.errors import Invalid
 from dss.base.levels import MANY_TOKENS_LEVEL, VIEWER_LEVEL
 from dss.base.limits import AUTH_TOKENS_MAX, KIB, SETTING_FILE_BYTES_MAX
-from dss.config.nodes import TokenSpec
-from dss.config.scopes import Rule, Scope, rules_problem
-from dss.config.tokens import VIEWER, parse_time, parse_tokens
 from dss.deploy.kube.secrets import TOKENS, sha256_of
 from dss.deploy.model import ROLES
 from dss.deploy.spec import TokenSecret
+from dss.server.config.nodes import TokenSpec
+from dss.server.config.scopes import Rule, Scope, rules_problem
+from dss.server.config.tokens import VIEWER, parse_time, parse_tokens
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.token_rotation import TokenRotation
 from dss_operator.clients.events import Event

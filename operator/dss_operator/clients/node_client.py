@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple, Protocol
 import aiohttp
 import msgspec
 
-from dss.base.store_status import PairStatus
 from dss.base.trust import bundle_context, describe_tls_error
 from dss.deploy.model import HTTP_PORT
+from dss.server.common.store_status import PairStatus
 from dss_operator.state import Object
 
 REQUEST_TIMEOUT_S: Final = 2.0

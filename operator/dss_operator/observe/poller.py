@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from dss.base.store_status import PairStatus
+from dss.server.common.store_status import PairStatus
 from dss_operator.clients.node_client import MemberStatus, NodeClient, NodeError, fetch_statuses
 from dss_operator.observe.members import pods_by_member, replicas_of
 from dss_operator.observe.redis_pair import FIRST

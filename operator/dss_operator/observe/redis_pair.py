@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from dss.base.store_status import PairStatus
 from dss.deploy.kube.names import REDIS_SERVERS
+from dss.server.common.store_status import PairStatus
 from dss_operator.clients.node_client import MemberStatus
 from dss_operator.state import Object, Observed
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from dss.base.node_problems import (
+from dss.deploy.kube.names import REDIS_SERVERS
+from dss.server.common.node_problems import (
     STORE_ALONE,
     STORE_DATA_LOST,
     STORE_FAILOVER_BLOCKED,
     STORE_FULL,
     STORE_UNREACHABLE,
 )
-from dss.base.store_status import PairStatus
-from dss.deploy.kube.names import REDIS_SERVERS
+from dss.server.common.store_status import PairStatus
 from dss_operator.clients.node_client import MemberStatus
 from dss_operator.observe.members import replicas_of
 from dss_operator.observe.redis_pair import (

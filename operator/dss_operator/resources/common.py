@@ -10,10 +10,10 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from dss.config.tokens import RANKS
 from dss.deploy.crd import with_defaults
 from dss.deploy.resource_specs import QUEUE_KIND, USER_KIND, ResourceSpec
 from dss.deploy.spec import AllowedNamespace
+from dss.server.config.tokens import RANKS
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.events import Event, event_body
 from dss_operator.clients.kube import CLUSTERS, EVENTS, Api, ApiError, LeaseNotHeld

@@ -20,9 +20,9 @@ from urllib.parse import quote, urlencode
 from dss.base.levels import MANAGED_LEVEL
 from dss.base.limits import LIST_ITEMS_MAX, QUEUES_MAX
 from dss.base.names import has_dot_segment
-from dss.config.tokens import CLIENT
 from dss.deploy.queue_defaults import QUEUE_DEFAULTS, RATE_DEFAULTS
 from dss.deploy.resource_specs import KEPT_IF_OMITTED, QUEUE_KIND, DSSQueueSpec, camel_case
+from dss.server.config.tokens import CLIENT
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.events import Event
 from dss_operator.clients.kube import Kube, LeaseNotHeld

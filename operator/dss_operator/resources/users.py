@@ -20,10 +20,10 @@ from typing import Final
 import msgspec
 
 from dss.base.redaction import repr_without
-from dss.config.nodes import TokenSpec
-from dss.config.scopes import Rule, rules_problem
 from dss.deploy.kube.secrets import sha256_of
 from dss.deploy.resource_specs import DSSUserSpec
+from dss.server.config.nodes import TokenSpec
+from dss.server.config.scopes import Rule, rules_problem
 from dss_operator.changes.tokens import USER_PREFIX, owner_of
 from dss_operator.changes.view import ClusterView
 from dss_operator.clients.events import Event

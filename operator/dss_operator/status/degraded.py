@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dss.base.node_problems import describe
 from dss.deploy.kube.names import REDIS_SERVERS
+from dss.server.common.node_problems import describe
 from dss_operator.changes.machines import taint_advice
 from dss_operator.observe import store_health
 from dss_operator.observe.members import (

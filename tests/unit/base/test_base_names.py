@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 import pytest
 
-from dss.api.common import requests
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
 from dss.base.names import has_dot_segment, size_if_too_long
 from dss.client import checks
-from dss.core.locks import commands
+from dss.server.api.common import requests
+from dss.server.core.locks import commands
 
 GOOD = (
     "a", "orders/42", "...", ".hidden", "a.", "..a/b..", "a/.../b", "é" * (NAME_BYTES_MAX // 2),

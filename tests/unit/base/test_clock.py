@@ -9,8 +9,8 @@ PROGRAM = """
 import time
 vars(time).pop("CLOCK_BOOTTIME", None)
 from dss.client.clock import clock_s
-from dss.backing_store.redis import store
-from dss.services.cache import process
+from dss.server.backing_store.redis import store
+from dss.server.services.cache import process
 print(process.boottime_ms(), store.boottime_ms(), clock_s() * 1000)
 """
 

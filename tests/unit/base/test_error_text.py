@@ -6,9 +6,9 @@ import pytest
 from queue_servers import run_with_queue_servers
 
 from dss.base import error_text
-from dss.core.locks import rejections
-from dss.core.queues.views import suggest_remedy
-from dss.services.queues.types import unknown_queue
+from dss.server.core.locks import rejections
+from dss.server.core.queues.views import suggest_remedy
+from dss.server.services.queues.types import unknown_queue
 
 
 def test_messages_of_released_nodes__are_recognized() -> None:

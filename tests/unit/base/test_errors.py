@@ -18,7 +18,7 @@ import dss.client
 import dss.client.sync
 from dss.base.errors import DssError
 from dss.client.errors import error_of
-from dss.core.locks import rejections
+from dss.server.core.locks import rejections
 
 VALUES = {
     "str": 'lock "a"', "int": 409, "int | None": 9, "dict[str, Any]": {"code": "c"}, "Any": 0,

@@ -10,18 +10,18 @@ import traceback
 import pytest
 from free_ports import free_port
 
-from dss.backup.locations import open_location
 from dss.base.errors import Invalid
 from dss.base.redaction import conceal, redact, scrubbed
 from dss.cli.main import main
 from dss.client import sync
 from dss.client.errors import error_of
-from dss.config.config import load_node_config
-from dss.config.memory_url import parse_memory_url
 from dss.limits import DssStorage
-from dss.observe import logs
-from dss.pki.authority import KeyPair
-from dss.pki.pem import Identity, parse_identity
+from dss.server.backup.locations import open_location
+from dss.server.config.config import load_node_config
+from dss.server.config.memory_url import parse_memory_url
+from dss.server.observe import logs
+from dss.server.pki.authority import KeyPair
+from dss.server.pki.pem import Identity, parse_identity
 from dss_operator.changes.remediator import Target
 from dss_operator.state import Action, Observed
 

@@ -18,7 +18,7 @@ from npm import needs_npm, npm_install
 import dss
 from dss.client import Cache, Queue, Worker, connect, keywords
 from dss.client.worker.options import WorkerOptions
-from dss.core.queues.commands import QueueSettings
+from dss.server.core.queues.commands import QueueSettings
 
 PYRIGHT = "pyright@1.1.414"
 PROGRAMS = Path(__file__).with_name("typed_programs")

@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from dss.base.errors import ConfigProblem
-from dss.config.memory_url import RedisLocation, parse_memory_url
 from dss.deploy.crd import cluster_of_resource, default_spec
 from dss.deploy.model import KUBE_DEFAULTS, DSSCluster, validate
 from dss.deploy.spec import LockSpec
+from dss.server.config.memory_url import RedisLocation, parse_memory_url
 from tools.generate.crd.cluster import render_crd
 from tools.generate.crd.schema import schema_of
 from tools.generate.crd.status import CONDITIONS

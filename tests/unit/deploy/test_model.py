@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from dss.base.errors import ConfigProblem
-from dss.config.config import load_node_config
 from dss.deploy.model import (
     CacheSpec,
     DSSCluster,
@@ -19,6 +18,7 @@ from dss.deploy.model import (
     validate,
 )
 from dss.deploy.render_local import render_local
+from dss.server.config.config import load_node_config
 
 
 def test_default_cluster__eleven_services_on_the_contracts_ports() -> None:

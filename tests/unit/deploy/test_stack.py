@@ -7,8 +7,8 @@ from pathlib import Path
 
 from config_examples import RAFT_EXAMPLE, peers
 
-from dss.config.envfile import parse_env
 from dss.deploy.stack import check_env_file, env_file_warnings
+from dss.server.config.envfile import parse_env
 
 EXAMPLE = (Path(__file__).parents[3] / ".env.example").read_text()
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from manual import ROOT
 
-from dss.core.mesi import agent, directory
-from dss.core.mesi.states import Phase, State
+from dss.server.core.mesi import agent, directory
+from dss.server.core.mesi.states import Phase, State
 
 PAGE = "docs/internals/cache-protocol.md"
 

@@ -23,11 +23,11 @@ from queue_servers import Setting, run_with_queue_servers
 from waiting import until, wait_until
 
 import dss.dramatiq
-from dss.api.server.app import KEEP_ALIVE_S
-from dss.api.server.connections import Site
 from dss.client import sync
 from dss.client.queues import leases
 from dss.dramatiq import DssBroker
+from dss.server.api.http_server.app import KEEP_ALIVE_S
+from dss.server.api.http_server.connections import Site
 
 WEEK_MS = 7 * 24 * 3_600_000
 

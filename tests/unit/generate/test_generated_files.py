@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 import yaml
 
-from dss.config.config import load_node_config
-from dss.config.envfile import parse_env
-from dss.config.variables import EXAMPLE_SECRETS, VARIABLES
 from dss.deploy.model import DSSCluster, cluster_of
 from dss.deploy.monitoring.alerts import ALERTS, alerts
 from dss.deploy.render_local import render_local
 from dss.deploy.stack import check_env_file
+from dss.server.config.config import load_node_config
+from dss.server.config.envfile import parse_env
+from dss.server.config.variables import EXAMPLE_SECRETS, VARIABLES
 from tools.generate.main import generated_files, main, stale_files
 from tools.generate.render_compose import render_compose
 from tools.generate.render_env import render_configuration_page, render_env

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import yaml
 
-from dss.config.variables import PEER_LISTS, VARIABLES
 from dss.deploy.kube import ClusterRef, render_objects
 from dss.deploy.model import KUBE_DEFAULTS, ROLES, cluster_environment
+from dss.server.config.variables import PEER_LISTS, VARIABLES
 from tools.generate.render_compose import render_compose
 from tools.generate.render_env import container_peers
 

@@ -12,7 +12,6 @@ import msgspec
 import pytest
 from raft_cluster import GROUP, Cluster
 
-from dss.core.raft import effects as fx
 from dss.remediation import (
     Action,
     Diagnosis,
@@ -23,6 +22,7 @@ from dss.remediation import (
     diagnose,
     parse_status,
 )
+from dss.server.core.raft import effects as fx
 
 TIMEOUT_MS = 300
 POLICY = Policy(window_ms=10 * TIMEOUT_MS)

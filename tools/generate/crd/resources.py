@@ -6,8 +6,6 @@ import re
 
 import msgspec
 
-from dss.api.server.reference.docstrings import describe_schemas
-from dss.core.queues.commands import QueueSettings, Rate
 from dss.deploy.resource_specs import (
     KEPT_IF_OMITTED,
     QUEUE_KIND,
@@ -17,6 +15,8 @@ from dss.deploy.resource_specs import (
     ResourceSpec,
     camel_case,
 )
+from dss.server.api.http_server.reference.docstrings import describe_schemas
+from dss.server.core.queues.commands import QueueSettings, Rate
 from tools.generate.crd.backup import ready_status
 from tools.generate.crd.cluster import definition
 from tools.generate.crd.schema import Schema, schema_of

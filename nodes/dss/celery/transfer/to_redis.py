@@ -16,7 +16,6 @@ import redis
 from celery.utils.nodenames import WORKER_DIRECT_EXCHANGE, worker_direct
 from kombu.utils import json
 
-from dss.base.celery_results import NOTICE_HEADER
 from dss.base.errors import Conflict, DssError, Indeterminate, NotFound
 from dss.base.limits import MESSAGE_PRIORITY_MAX
 from dss.celery.envelope import Envelope, decode, early_eta
@@ -27,6 +26,7 @@ from dss.celery.transfer.transit import Record, Transit
 from dss.client.cache import large_values
 from dss.client.queues.messages import DeadLetter, PeekedMessage, dead_letter_of, peeked_of
 from dss.client.queues.queue import requests_of
+from dss.client_common.celery_results import NOTICE_HEADER
 
 _PAGE_ITEMS: Final = 50
 _ARRIVALS_MAX: Final = 1_000

@@ -15,7 +15,7 @@ from dss.base.errors import Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.cli.common.cache_requests import cache_request
 from dss.cli.common.http import CliError, HttpClient, Problem, Response, query
-from dss.storage.cache_files import SavedValue
+from dss.server.storage.cache_files import SavedValue
 
 RETRY_S_MAX: Final = 15.0
 """How long a request is retried. This outlasts the failover of a cache node or of a Redis pair."""

@@ -12,9 +12,6 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
-from dss.backup import archive
-from dss.backup.locations import Location, file_errors, open_location
-from dss.backup.retention import Pruned, prune
 from dss.base.errors import EXIT_FAILED, DssError, StorageFailed
 from dss.base.limits import MIB
 from dss.cli.backup.cache_export import CacheFetcher
@@ -23,11 +20,14 @@ from dss.cli.common import connect
 from dss.cli.common.http import CliError, HttpClient
 from dss.cli.common.progress import progress_printer
 from dss.cli.common.suggestions import program
-from dss.config.config import load_node_config
-from dss.config.nodes import NodeConfig
 from dss.local.options import ServeOptions, UpOptions
-from dss.storage.manifest import Manifest
-from dss.storage.seed import has_data
+from dss.server.backup import archive
+from dss.server.backup.locations import Location, file_errors, open_location
+from dss.server.backup.retention import Pruned, prune
+from dss.server.config.config import load_node_config
+from dss.server.config.nodes import NodeConfig
+from dss.server.storage.manifest import Manifest
+from dss.server.storage.seed import has_data
 
 
 def backup(args: argparse.Namespace) -> int:
@@ -155,7 +155,7 @@ def restore(args: argparse.Namespace) -> int:
 
 def restore_node(open_source: Callable[[], Location], config: NodeConfig) -> str:
     """Restore a backup into one node's data directory if it is empty, and return a status line."""
-    from dss.backup.restore import discard_partial_seed, write_seed  # also needs POSIX
+    from dss.server.backup.restore import discard_partial_seed, write_seed  # also needs POSIX
 
     node_id, path = config.node_id, Path(config.data_dir)
     if config.role == "cache":
@@ -181,7 +181,7 @@ def _is_bootstrapped(config: NodeConfig) -> bool:
 
     If so, a failed restore is not fatal, because this node can get its data from its peers.
     """
-    from dss.api.cluster.routes import node_url
+    from dss.server.api.cluster.routes import node_url
 
     scheme = "https" if config.tls == "require" else "http"
     ca_file = config.tls_ca_file if scheme == "https" else None

@@ -10,9 +10,9 @@ from typing import Final
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.cli.common.http import CliError, HttpClient, Problem, Response, parse_node_list
-from dss.core.payloads import Payloads
-from dss.storage.manifest import Part, digest
-from dss.storage.payloads import decode_file
+from dss.server.core.payloads import Payloads
+from dss.server.storage.manifest import Part, digest
+from dss.server.storage.payloads import decode_file
 
 _STATUS_TIMEOUT_S: Final = 3.0
 _RETRY_DELAY_S: Final = 0.2

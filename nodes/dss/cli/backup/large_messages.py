@@ -6,13 +6,13 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from dss.backup.archive import read_part
-from dss.backup.saved_queue import SavedQueue
 from dss.base.control_keys import is_message_chunk
 from dss.client.cache.large_values import is_reference
-from dss.core.queues.commands import Message, RestoredMessage
-from dss.storage.cache_files import SavedValue, decode_values
-from dss.storage.manifest import digest
+from dss.server.backup.archive import read_part
+from dss.server.backup.saved_queue import SavedQueue
+from dss.server.core.queues.commands import Message, RestoredMessage
+from dss.server.storage.cache_files import SavedValue, decode_values
+from dss.server.storage.manifest import digest
 
 
 class LargeMessages:

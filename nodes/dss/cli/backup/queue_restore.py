@@ -13,8 +13,6 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import asdict, replace
 
-from dss.backup.locations import open_location
-from dss.backup.saved_queue import SavedQueue
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.backup.large_messages import LargeMessages
 from dss.cli.backup.target_queue import TargetQueue
@@ -22,9 +20,11 @@ from dss.cli.common import connect
 from dss.cli.common.http import CliError
 from dss.cli.common.output import Output
 from dss.cli.common.progress import progress_printer
-from dss.core.queues.commands import QueueSettings
-from dss.services.queues.admin.restore import RestoreStatus, SavedMessage
-from dss.storage.manifest import digest
+from dss.server.backup.locations import open_location
+from dss.server.backup.saved_queue import SavedQueue
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.services.queues.admin.restore import RestoreStatus, SavedMessage
+from dss.server.storage.manifest import digest
 
 BATCH_BYTES: Final = BODY_BYTES_MAX // 2
 ROUND_POSITIONS: Final = 2**36

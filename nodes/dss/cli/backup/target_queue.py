@@ -14,9 +14,9 @@ from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.escapes import escape_controls
 from dss.base.limits import CACHE_TTL_MS_MIN
 from dss.cli.common.http import CliError, HttpClient, Problem, query, segment
-from dss.core.queues.commands import RESTORE_LEVEL, KeySettings, QueueSettings
-from dss.services.queues.admin.restore import RestoreStatus
-from dss.storage.cache_files import SavedValue
+from dss.server.core.queues.commands import RESTORE_LEVEL, KeySettings, QueueSettings
+from dss.server.services.queues.admin.restore import RestoreStatus
+from dss.server.storage.cache_files import SavedValue
 
 _RETRY_DELAY_S: Final = 0.5
 _BAD_DEAD_LETTER_QUEUE: Final = ("unknown_queue", "ordered_target", "limited_target")

@@ -7,7 +7,6 @@ import base64
 import sys
 from typing import Any
 
-from dss.base.charsets import decode_text
 from dss.base.control_keys import deletion_warning
 from dss.base.errors import EXIT_USAGE
 from dss.base.escapes import escape_controls
@@ -18,6 +17,7 @@ from dss.cli.common.confirmation import confirm, should_ask
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, HttpClient, Problem, query, segment
 from dss.cli.common.output import Output, duration
+from dss.client_common.charsets import decode_text
 
 
 def get(args: argparse.Namespace) -> int:

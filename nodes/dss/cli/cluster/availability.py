@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from dss.base.ids import LOCK_GROUP
-from dss.base.node_problems import DISK_FULL, DISK_STALLED
 from dss.cli.cluster.cache_homes import lease_waits, without_store
 from dss.cli.cluster.node_probes import Probe, cut_off_from, failed_links
+from dss.server.common.node_problems import DISK_FULL, DISK_STALLED
 
 _STORE: Final = "store"
 _PARTITIONS_SHOWN_MAX: Final = 12

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from dss.base.node_problems import STORE_UNREACHABLE
 from dss.cli.common.http import CliError, HttpClient
+from dss.server.common.node_problems import STORE_UNREACHABLE
 
 
 def check_cache_homes(

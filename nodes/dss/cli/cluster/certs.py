@@ -12,10 +12,10 @@ from typing import Final
 
 from dss.base.errors import ConfigProblem
 from dss.cli.cluster.processes import load_env_file
-from dss.config.config import Settings, report
-from dss.config.variables import PEER_LISTS
 from dss.local.certificates import CertificateDirectory
-from dss.pki.authority import Subject
+from dss.server.config.config import Settings, report
+from dss.server.config.variables import PEER_LISTS
+from dss.server.pki.authority import Subject
 
 _HOST: Final = re.compile(r"(\*\.)?[A-Za-z0-9._-]{1,253}")
 _PUBLISHED_HOSTS: Final = ("127.0.0.1", "localhost")

@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any, Final
 
 from dss.base.installation import WrongInstallation, differ
-from dss.base.node_problems import describe
 from dss.cli.common.http import CliError, HttpClient, Problem, parse_node_list
+from dss.server.common.node_problems import describe
 
 _TIMEOUT_S: Final = 2.0
 """The timeout of the first request to a node. For a slower node, its peers' view is used."""

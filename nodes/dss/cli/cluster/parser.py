@@ -366,7 +366,7 @@ def _base_port(text: str) -> int:
 
 
 def _memory(text: str) -> str:
-    from dss.config.memory_url import parse_memory_url
+    from dss.server.config.memory_url import parse_memory_url
 
     try:
         parse_memory_url(text)

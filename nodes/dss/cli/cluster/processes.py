@@ -16,13 +16,13 @@ from dss.cli.common.streams import unescaped
 from dss.cli.common.suggestions import command, program
 
 if TYPE_CHECKING:
-    from dss.config.config import Problem
-    from dss.config.envfile import EnvFile
+    from dss.server.config.config import Problem
+    from dss.server.config.envfile import EnvFile
 
 
 def node(args: argparse.Namespace) -> int:
     """Run one node, configured by environment variables, until SIGTERM."""
-    from dss.node import run
+    from dss.server.node.node import run
 
     return run(os.environ)
 
@@ -90,8 +90,8 @@ def down(args: argparse.Namespace) -> int:
 
 def _certificate_problems() -> list[Problem]:
     """Return the problem, if any, with the certificate files of an otherwise valid environment."""
-    from dss.config.config import Problem, load_node_config
-    from dss.transport.tls import Tls
+    from dss.server.config.config import Problem, load_node_config
+    from dss.server.transport.tls import Tls
 
     config = load_node_config(os.environ)
     try:
@@ -105,7 +105,7 @@ def _certificate_problems() -> list[Problem]:
 
 def load_env_file(path: Path) -> EnvFile:
     """Read a Compose `.env` file. Raises ConfigProblem if it cannot be read."""
-    from dss.config.envfile import read_env_file
+    from dss.server.config.envfile import read_env_file
 
     try:
         return read_env_file(path, os.environ)
@@ -119,7 +119,7 @@ def load_env_file(path: Path) -> EnvFile:
 
 def config_check(args: argparse.Namespace) -> int:
     """Print every configuration problem on its own line. Return exit code 78 if there is any."""
-    from dss.config.config import check, report
+    from dss.server.config.config import check, report
 
     warnings: list[Problem] = []
     if args.env_file is None:

@@ -16,8 +16,8 @@ from typing import Any, Final
 from dss.base.errors import ConfigProblem, Invalid
 from dss.base.limits import SETTING_FILE_BYTES_MAX
 from dss.cli.common.output import Output
-from dss.config.config import parse_watched
-from dss.config.tokens import is_empty_list, parse_time, parse_tokens
+from dss.server.config.config import parse_watched
+from dss.server.config.tokens import is_empty_list, parse_time, parse_tokens
 
 _TOKEN_BYTES: Final = 32
 _DAY_S: Final = 86_400

@@ -7,8 +7,8 @@ import os
 from typing import TYPE_CHECKING
 
 from dss.base.client_identity import this_process
-from dss.base.endpoints import local_endpoints
 from dss.cli.common.http import HttpClient
+from dss.client_common.endpoints import local_endpoints
 
 if TYPE_CHECKING:
     from dss.client.sync import Client

@@ -27,7 +27,6 @@ import msgspec
 
 from dss.base import error_text
 from dss.base.bearer import authorization, require_single_line
-from dss.base.endpoints import rebase_urls
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from dss.base.installation import INSTALLATION_HEADER, WrongInstallation
 from dss.base.redaction import redact, redact_url
@@ -40,6 +39,7 @@ from dss.base.trust import (
 )
 from dss.cli.common import json_bodies
 from dss.cli.common.suggestions import program
+from dss.client_common.endpoints import rebase_urls
 
 ROLES = ("lock", "queue", "cache")
 _DEFAULT_TIMEOUT_S = 10.0

@@ -24,14 +24,14 @@ from urllib.parse import urlencode
 
 from aiohttp import web
 
-from dss.backup.locations import Location
 from dss.base.errors import EXIT_FAILED, DssError, StorageFailed
 from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.cli.backup.commands import restore_node
 from dss.cli.common.http import HttpClient, Problem
-from dss.config.config import load_node_config
 from dss.deploy.model import HTTP_PORT
-from dss.storage.manifest import MANIFEST_NAME
+from dss.server.backup.locations import Location
+from dss.server.config.config import load_node_config
+from dss.server.storage.manifest import MANIFEST_NAME
 
 ATTEMPTS_MAX: Final = 30
 """How many times to try a file's download, since the server pod may still be starting.

@@ -14,10 +14,10 @@ from typing import Final, Protocol
 
 from dss.client.clock import clock_s
 from dss.client.sync import Held
-from dss.processes import command_reaper
-from dss.processes.helpers import helper_command
-from dss.processes.linux import new_mark
-from dss.processes.trees import ProcessTree
+from dss.client_common.processes import command_reaper
+from dss.client_common.processes.helpers import helper_command
+from dss.client_common.processes.linux import new_mark
+from dss.client_common.processes.trees import ProcessTree
 
 _REPORT_S_MIN, _REPORT_S_MAX = 0.01, 1.0
 _REPORTS_PER_EXPIRY: Final = 4

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from dss.base import celery_results
 from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.base.errors import EXIT_FAILED, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_MAX
@@ -21,6 +20,7 @@ from dss.cli.common.output import BAD, Output, Styled, duration, escape_controls
 from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute
 from dss.cli.queues.peek import Item, read_page
+from dss.client_common import celery_results
 
 CANCELLED_TTL_MS: Final = 86_400_000
 """How long a cancelled task's result is kept. Only its worker knows the task's `result_ttl`."""

@@ -13,20 +13,20 @@ from typing import Final
 
 import msgspec
 
-from dss.backup.locations import file_errors
 from dss.base.errors import ConfigProblem, Invalid
 from dss.cli.common.confirmation import can_ask, confirm
 from dss.cli.common.output import Output
 from dss.cli.common.progress import progress_printer
 from dss.cli.recovery.summary import describe
-from dss.config.config import load_node_config
-from dss.config.nodes import NodeConfig
 from dss.local.recover import stopped_nodes
-from dss.recovery.plan import Plan, make_plan
-from dss.recovery.reports import REPORTS_BYTES_MAX, Report, decode_reports
-from dss.recovery.rewrite import finish, is_applied, rewrite
-from dss.recovery.survey import survey
-from dss.storage.identity import RECOVERY_NAME, locked
+from dss.server.backup.locations import file_errors
+from dss.server.config.config import load_node_config
+from dss.server.config.nodes import NodeConfig
+from dss.server.recovery.plan import Plan, make_plan
+from dss.server.recovery.reports import REPORTS_BYTES_MAX, Report, decode_reports
+from dss.server.recovery.rewrite import finish, is_applied, rewrite
+from dss.server.recovery.survey import survey
+from dss.server.storage.identity import RECOVERY_NAME, locked
 
 CONNECT_TIMEOUT_S: Final = 2.0
 _STEPS: Final = """--node takes two steps, because all survivors must agree on the newest copies.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP, META_GROUP
-from dss.recovery.plan import Plan
+from dss.server.recovery.plan import Plan
 
 
 def describe(plan: Plan) -> Iterator[str]:

@@ -13,13 +13,13 @@ from uuid import UUID
 
 import msgspec
 
-from dss.base.charsets import decode_text
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
 from dss.client.checks import Duration, seconds_of
 from dss.client.json_text import from_json, json_text
 from dss.client.pydantic_models import mentions_model, validate_plain
 from dss.client.transport.http_codecs import BYTES_TYPE, TEXT_TYPE
+from dss.client_common.charsets import decode_text
 
 if TYPE_CHECKING:  # With a default, a bare `Entry` is valid under strict checking.
     from typing_extensions import TypeVar

@@ -18,7 +18,6 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from dss.base.endpoints import local_endpoints, rebase_urls
 from dss.base.errors import DssError, Invalid, Unauthenticated, Unavailable
 from dss.base.ids import LOCK_GROUP
 from dss.base.installation import INSTALLATION_HEADER, differ
@@ -27,6 +26,7 @@ from dss.base.slots import point
 from dss.client.transport.health import ATTEMPTS_MAX, REFUSALS_MAX, NodeHealth
 from dss.client.transport.hedging import race
 from dss.client.transport.installation import Installation
+from dss.client_common.endpoints import local_endpoints, rebase_urls
 
 REQUEST_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 """The timeout of one discovery request. All nodes are queried concurrently."""

@@ -21,9 +21,9 @@ from weakref import WeakSet
 from dss.client.clock import clock_s
 from dss.client.queues.messages import Message
 from dss.client.worker.threads import Threads
-from dss.processes.table import Process, read_proc_file
-from dss.processes.tasks import Subprocesses
-from dss.processes.trees import GRACE_S
+from dss.client_common.processes.table import Process, read_proc_file
+from dss.client_common.processes.tasks import Subprocesses
+from dss.client_common.processes.trees import GRACE_S
 
 SHUTDOWN_GRACE_S: Final = 3.0
 """The time between SIGTERM and SIGKILL for a task's subprocesses when the worker shuts down. It is

@@ -5,7 +5,7 @@ its parent has died. The reaper runs no tasks, so it can act in both cases:
 
 * When the parent dies, the reaper gives the child KILL_S seconds to exit, and then kills it.
 * When the child dies, the reaper stops the child's subprocesses. It is a subreaper
-  (dss/processes/linux.py), so it finds them on Linux. On other systems, they keep running.
+  (dss/client_common/processes/linux.py), so it finds them on Linux. On other systems, they keep running.
 
 To kill the child, the reaper suspends it and stops its subprocesses first. A dead child would break
 the pipes to which their cleanup writes.
@@ -22,8 +22,8 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from dss.processes.linux import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, load_prctl
-from dss.processes.trees import ProcessTree, send_signal
+from dss.client_common.processes.linux import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, load_prctl
+from dss.client_common.processes.trees import ProcessTree, send_signal
 
 KILL_S: Final = 4.0
 """How long a child gets to requeue its messages after the grace period or its parent's death,

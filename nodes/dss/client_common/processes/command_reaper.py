@@ -25,10 +25,15 @@ from contextlib import suppress
 from typing import Final
 
 from dss.base.clock import boottime_ms
-from dss.processes.group_signals import Witness
-from dss.processes.linux import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, load_prctl, marking
-from dss.processes.table import Process, is_in_mask
-from dss.processes.trees import GRACE_S, POLL_S, ProcessTree, send_signal
+from dss.client_common.processes.group_signals import Witness
+from dss.client_common.processes.linux import (
+    PR_SET_CHILD_SUBREAPER,
+    PR_SET_PDEATHSIG,
+    load_prctl,
+    marking,
+)
+from dss.client_common.processes.table import Process, is_in_mask
+from dss.client_common.processes.trees import GRACE_S, POLL_S, ProcessTree, send_signal
 
 EXPIRY_MARGIN_MS: Final = 250
 """How long before a dead wrapper's lock can expire its processes are killed."""

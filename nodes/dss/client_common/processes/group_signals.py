@@ -12,7 +12,7 @@ import socket
 from collections.abc import Collection
 from contextlib import suppress
 
-from dss.processes.trees import send_signal
+from dss.client_common.processes.trees import send_signal
 
 
 class Witness:

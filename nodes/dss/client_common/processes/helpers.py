@@ -12,6 +12,6 @@ from pathlib import Path
 
 def helper_command(module: str) -> list[str]:
     """Return a command that calls `main` of a module. It loads no third-party packages."""
-    root = str(Path(__file__).parents[2])
+    root = str(Path(__file__).parents[3])
     program = f"import sys; sys.path.append({root!a}); from {module} import main; main()"
     return [sys.executable, "-P", "-S", "-c", program]

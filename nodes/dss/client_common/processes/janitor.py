@@ -15,10 +15,10 @@ import sys
 import time
 from contextlib import suppress
 
-from dss.processes.helpers import helper_command
-from dss.processes.linux import mark_of
-from dss.processes.table import running_processes
-from dss.processes.trees import GRACE_S, KILLED_S, POLL_S, ProcessTree
+from dss.client_common.processes.helpers import helper_command
+from dss.client_common.processes.linux import mark_of
+from dss.client_common.processes.table import running_processes
+from dss.client_common.processes.trees import GRACE_S, KILLED_S, POLL_S, ProcessTree
 
 
 class RunningTasks:

@@ -18,9 +18,9 @@ from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, Final
 
-from dss.processes.linux import can_mark, mark_of, marking, new_mark
-from dss.processes.table import Process
-from dss.processes.trees import GRACE_S, ProcessTree
+from dss.client_common.processes.linux import can_mark, mark_of, marking, new_mark
+from dss.client_common.processes.table import Process
+from dss.client_common.processes.trees import GRACE_S, ProcessTree
 
 _current: Final[ContextVar[Subprocesses | None]] = ContextVar("dss-subprocesses", default=None)
 _spawn_mutexes: Final[dict[int, threading.RLock]] = {}

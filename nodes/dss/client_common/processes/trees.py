@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
-from dss.processes.linux import mark_of
-from dss.processes.table import Process, is_in_mask, pipes_of, running_processes
+from dss.client_common.processes.linux import mark_of
+from dss.client_common.processes.table import Process, is_in_mask, pipes_of, running_processes
 
 GRACE_S: Final = 5.0
 """The time between SIGTERM and SIGKILL, in which a process can clean up."""

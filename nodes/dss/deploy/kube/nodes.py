@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from dss.config.variables import PEER_LISTS
 from dss.deploy.kube.names import (
     REDIS_SERVERS,
     ClusterRef,
@@ -42,6 +41,7 @@ from dss.deploy.model import (
     DSSCluster,
     cluster_environment,
 )
+from dss.server.config.variables import PEER_LISTS
 
 NODE_UID: Final = 10_001
 """The user id in the node image. It must stay the same, because it owns the existing volumes."""

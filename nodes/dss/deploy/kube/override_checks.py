@@ -18,7 +18,6 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from dss.base.limits import POD_TEMPLATE_BYTES_MAX, POD_TEMPLATE_DEPTH_MAX
-from dss.config.variables import VARIABLES
 from dss.deploy.kube.names import Object
 from dss.deploy.kube.overrides import MAIN
 from dss.deploy.kube.tls import REDIS_TLS_PORT
@@ -31,6 +30,7 @@ from dss.deploy.model import (
     ROLES,
     DSSCluster,
 )
+from dss.server.config.variables import VARIABLES
 
 _PORTS: Final = {
     **dict.fromkeys(ROLES, (HTTP_PORT, PEER_PORT)),

@@ -13,8 +13,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from dss.base.store_status import ADMITTED_PRIORITY, USER_PREFIX
-from dss.config.variables import REDIS_MIB
 from dss.deploy.kube.names import (
     REDIS_SERVERS,
     ClusterRef,
@@ -43,6 +41,8 @@ from dss.deploy.kube.tls import (
 )
 from dss.deploy.model import REDIS_PORT, DSSCluster
 from dss.deploy.spec import REDIS_IMAGE, RedisSpec
+from dss.server.common.store_status import ADMITTED_PRIORITY, USER_PREFIX
+from dss.server.config.variables import REDIS_MIB
 
 REDIS_UID: Final = 999
 PASSWORD_PATH: Final = "/etc/dss/redis"  # noqa: S105 - a path

@@ -13,11 +13,11 @@ from typing import Final
 
 import msgspec
 
-from dss.config.nodes import TokenSpec
-from dss.config.tokens import ADMIN, CLIENT, VIEWER
 from dss.deploy.kube.names import INSTANCE_LABEL, RETAINED, ClusterRef, Object, manifest
 from dss.deploy.kube.nodes import memory_urls
 from dss.deploy.model import DSSCluster
+from dss.server.config.nodes import TokenSpec
+from dss.server.config.tokens import ADMIN, CLIENT, VIEWER
 
 TOKENS: Final = {"admin": ADMIN, "client": CLIENT, "operator": ADMIN, "viewer": VIEWER}
 """Maps the name of each API token that the operator generates to its role."""

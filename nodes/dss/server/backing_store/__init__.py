@@ -9,11 +9,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
-from dss.backing_store.ports import BackingStore, RoleRecord
-from dss.backing_store.sqlite.store import SqliteStore
 from dss.base.errors import ConfigProblem
 from dss.base.redaction import scrubbed
-from dss.config.memory_url import SqliteLocation, parse_memory_url
+from dss.server.backing_store.ports import BackingStore, RoleRecord
+from dss.server.backing_store.sqlite.store import SqliteStore
+from dss.server.config.memory_url import SqliteLocation, parse_memory_url
 
 __all__ = ["BackingStore", "StoreChanged", "open_store", "update_credentials"]
 
@@ -48,8 +48,8 @@ def open_store(
     if isinstance(place, SqliteLocation):
         return SqliteStore(place.path, cluster_id, max_mib=place.max_mib, data_dir=data_dir)
     _check_redis_libraries()
-    from dss.backing_store.redis.pair.store import PairStore
-    from dss.backing_store.redis.store import RedisStore
+    from dss.server.backing_store.redis.pair.store import PairStore
+    from dss.server.backing_store.redis.store import RedisStore
 
     if place.is_pair:
         assert roles is not None
@@ -85,7 +85,7 @@ def update_credentials(memory: BackingStore, old: str, new: str) -> bool:
         raise StoreChanged
     if credentials == known:
         return False
-    from dss.backing_store.redis.store import RedisStore
+    from dss.server.backing_store.redis.store import RedisStore
 
     assert isinstance(memory, RedisStore), "only redis URLs have credentials"
     memory.use_credentials(credentials)

@@ -13,9 +13,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from dss.backing_store.ledger import Ledger, Stamp
-from dss.backing_store.listing import KeyQuery
-from dss.backing_store.ports import (
+from dss.base import limits
+from dss.server.backing_store.ledger import Ledger, Stamp
+from dss.server.backing_store.listing import KeyQuery
+from dss.server.backing_store.ports import (
     KeyPage,
     Owner,
     OwnershipLost,
@@ -25,8 +26,7 @@ from dss.backing_store.ports import (
     StoreUnknown,
     Usage,
 )
-from dss.backing_store.tenancy import Tenancy
-from dss.base import limits
+from dss.server.backing_store.tenancy import Tenancy
 
 log = logging.getLogger("dss.cache")
 

@@ -19,9 +19,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from dss.backing_store.ports import MarkHolder, NoPrimary, StoreUnavailable
-from dss.backing_store.tenancy import CHECK_INTERVAL_S, Marking
 from dss.base.errors import Conflict
+from dss.server.backing_store.ports import MarkHolder, NoPrimary, StoreUnavailable
+from dss.server.backing_store.tenancy import CHECK_INTERVAL_S, Marking
 
 WAIT_S: Final = 3 * CHECK_INTERVAL_S
 """How long the owner has to respond. Within this time, it would also give its pair a primary."""

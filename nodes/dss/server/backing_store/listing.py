@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
-from dss.backing_store.ports import KeyPage, ListedKey
 from dss.base import limits
 from dss.base.slots import slot_of
+from dss.server.backing_store.ports import KeyPage, ListedKey
 
 SCANNED_KEYS_MAX: Final = 10 * limits.BATCH_ITEMS_MAX
 """The most keys that Redis scans for one page. This takes it a few milliseconds."""

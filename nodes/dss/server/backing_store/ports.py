@@ -20,10 +20,10 @@ from typing import Protocol
 
 import msgspec
 
-from dss.backing_store.tenancy import Marking, Tenancy
 from dss.base.errors import Unavailable
-from dss.base.store_status import PairStatus
-from dss.core.metadata.commands import StoreRoles
+from dss.server.backing_store.tenancy import Marking, Tenancy
+from dss.server.common.store_status import PairStatus
+from dss.server.core.metadata.commands import StoreRoles
 
 
 class StoreUnavailable(Unavailable):

@@ -11,7 +11,7 @@ import time
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from dss.core.metadata.commands import InstallationId
+from dss.server.core.metadata.commands import InstallationId
 
 EMPTY: Final = "empty"
 """Stands for the mark of a store that no cache node has used."""

@@ -18,19 +18,19 @@ from typing import Final, Protocol
 import msgspec
 
 import dss
-from dss.backup.locations import Location
 from dss.base.errors import ConfigProblem, CorruptData, DssError, NotFound, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
 from dss.base.limits import BACKUP_CACHE_FILE_BYTES, BATCH_ITEMS_MAX
-from dss.core.locks.machine import LockMachine
-from dss.core.metadata.machine import MetaMachine
-from dss.core.payloads import LivePayloads, Payloads
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.snapshots import LiveBlocks
-from dss.core.restoring import loaded
-from dss.storage.cache_files import SavedValue, decode_values
-from dss.storage.manifest import (
+from dss.server.backup.locations import Location
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.payloads import LivePayloads, Payloads
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.snapshots import LiveBlocks
+from dss.server.core.restoring import loaded
+from dss.server.storage.cache_files import SavedValue, decode_values
+from dss.server.storage.manifest import (
     MANIFEST_NAME,
     AnyPart,
     CachePart,
@@ -43,7 +43,7 @@ from dss.storage.manifest import (
     groups_of,
     verified,
 )
-from dss.storage.payloads import encode_file, file_name
+from dss.server.storage.payloads import encode_file, file_name
 
 Progress = Callable[[int], None]
 """Is called with the size of each file that was copied or verified."""

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from dss.base.errors import ConfigProblem, Invalid, StorageFailed
 from dss.base.redaction import redact_url, scrubbed
-from dss.storage.files import OsFiles
+from dss.server.storage.files import OsFiles
 
 
 class Location(Protocol):
@@ -52,7 +52,7 @@ def open_location(text: str, environ: Mapping[str, str]) -> Location:
                 "not in the URL"
             )
         try:
-            from dss.backup.s3 import open_bucket
+            from dss.server.backup.s3 import open_bucket
         except ModuleNotFoundError as error:
             raise ConfigProblem(
                 f"{text}: S3 needs botocore, which is not installed here: pip install botocore"

@@ -11,17 +11,17 @@ import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from dss.backup.archive import Progress, no_progress, read_manifest, read_part
-from dss.backup.locations import Folder, Location, file_errors
 from dss.base.errors import ConfigProblem
 from dss.base.ids import FIRST_PARTITION_GROUP
-from dss.config.nodes import NodeConfig
-from dss.consensus.seeding import check_restorable
-from dss.storage.cache_files import CACHE_SEED_NAME
-from dss.storage.files import OsFiles
-from dss.storage.identity import DataDir
-from dss.storage.manifest import MANIFEST_NAME, AnyPart, Manifest, digest, encode_manifest
-from dss.storage.seed import SEED_NAME, STAGING_NAME, has_data
+from dss.server.backup.archive import Progress, no_progress, read_manifest, read_part
+from dss.server.backup.locations import Folder, Location, file_errors
+from dss.server.config.nodes import NodeConfig
+from dss.server.consensus.seeding import check_restorable
+from dss.server.storage.cache_files import CACHE_SEED_NAME
+from dss.server.storage.files import OsFiles
+from dss.server.storage.identity import DataDir
+from dss.server.storage.manifest import MANIFEST_NAME, AnyPart, Manifest, digest, encode_manifest
+from dss.server.storage.seed import SEED_NAME, STAGING_NAME, has_data
 
 
 def write_seed(source: Location, config: NodeConfig, progress: Progress = no_progress) -> Manifest:

@@ -16,10 +16,10 @@ from collections.abc import Sequence
 
 import msgspec
 
-from dss.backup.archive import Backup, list_backups, read_manifest
-from dss.backup.locations import Location
 from dss.base.errors import ConfigProblem, CorruptData, NotFound
-from dss.storage.manifest import MANIFEST_NAME
+from dss.server.backup.archive import Backup, list_backups, read_manifest
+from dss.server.backup.locations import Location
+from dss.server.storage.manifest import MANIFEST_NAME
 
 
 class Pruned(msgspec.Struct, frozen=True):

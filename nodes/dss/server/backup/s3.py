@@ -15,11 +15,11 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, SSLError
 from botocore.session import Session
 
-from dss.backup.web_identity import ROLE, TOKEN_FILE, WebIdentity
 from dss.base.bearer import require_single_line
 from dss.base.errors import ConfigProblem, Invalid, StorageFailed
 from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.base.redaction import scrubbed
+from dss.server.backup.web_identity import ROLE, TOKEN_FILE, WebIdentity
 
 _KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _CONNECT_S: Final = 10

@@ -11,20 +11,20 @@ from typing import Final
 
 import msgspec
 
-from dss.backup.archive import read_manifest, read_part
-from dss.backup.locations import Location
 from dss.base.errors import ConfigProblem, CorruptData, NotFound
 from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
-from dss.core.metadata.machine import MetaMachine
-from dss.core.payloads import Payloads
-from dss.core.queues.commands import KeySettings, RestoredMessage, decode_payload
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.records import DEAD, DELAYED, LEASED, Record, with_dead_headers
-from dss.core.restoring import loaded
-from dss.services.queues.admin.restore import SavedMessage
-from dss.storage.manifest import Part
-from dss.storage.payloads import decode_file
+from dss.server.backup.archive import read_manifest, read_part
+from dss.server.backup.locations import Location
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.payloads import Payloads
+from dss.server.core.queues.commands import KeySettings, RestoredMessage, decode_payload
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.records import DEAD, DELAYED, LEASED, Record, with_dead_headers
+from dss.server.core.restoring import loaded
+from dss.server.services.queues.admin.restore import SavedMessage
+from dss.server.storage.manifest import Part
+from dss.server.storage.payloads import decode_file
 
 NAMES_LISTED_MAX: Final = 50
 

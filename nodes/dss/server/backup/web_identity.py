@@ -11,8 +11,8 @@ from botocore.credentials import RefreshableCredentials
 from botocore.exceptions import BotoCoreError, ClientError
 from botocore.parsers import ResponseParserError
 
-from dss.backup.locations import file_errors
 from dss.base.errors import StorageFailed
+from dss.server.backup.locations import file_errors
 
 ROLE: Final = "AWS_ROLE_ARN"
 TOKEN_FILE: Final = "AWS_WEB_IDENTITY_TOKEN_FILE"  # noqa: S105 - a variable's name

@@ -17,10 +17,10 @@ import msgspec
 from dss.base.errors import ConfigProblem
 from dss.base.limits import SETTING_FILE_BYTES_MAX
 from dss.base.redaction import scrubbed
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.config.peers import parse_peers
-from dss.config.tokens import parse_tokens
-from dss.config.variables import BY_NAME, PEER_LISTS, VARIABLES, BadValue, Variable
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.config.peers import parse_peers
+from dss.server.config.tokens import parse_tokens
+from dss.server.config.variables import BY_NAME, PEER_LISTS, VARIABLES, BadValue, Variable
 
 WATCHED_FILES: Final = ("AUTH_TOKENS", *PEER_LISTS, "CLUSTER_SECRET", "MEMORY_URL")
 """The variables that a running node reloads when the file named by `<variable>_FILE` changes."""

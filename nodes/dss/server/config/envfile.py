@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 
 from dss.base.limits import ENV_FILE_BYTES_MAX
-from dss.config.references import BadReference, substitute
+from dss.server.config.references import BadReference, substitute
 
 _BLANKS_AND_COMMENTS: Final = re.compile(r"(?:\s+|#[^\n]*)*+")
 _NAME: Final = re.compile(r"(?:export\s+)?([^=:\n]*)([=:]?)[\t\v\f\r \x85\xa0]*")

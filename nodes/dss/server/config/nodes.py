@@ -7,7 +7,7 @@ from datetime import datetime
 import msgspec
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.config.scopes import Rule
+from dss.server.config.scopes import Rule
 
 
 class NodeSpec(msgspec.Struct, frozen=True):

@@ -6,8 +6,8 @@ import re
 from typing import Any, Final
 
 from dss.base.limits import NODES_PER_ROLE_MAX, PEER_LIST_CHARS_MAX
-from dss.config.jsonlist import Fault, Fields, ListReader, show
-from dss.config.nodes import NodeSpec
+from dss.server.config.jsonlist import Fault, Fields, ListReader, show
+from dss.server.config.nodes import NodeSpec
 
 ID_PATTERN: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 """A node id must be a DNS label, because it also names the node's container and pod."""

@@ -13,9 +13,9 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from dss.base.limits import AUTH_TOKENS_MAX, SETTING_FILE_BYTES_MAX
-from dss.config.jsonlist import Fault, Fields, ListReader
-from dss.config.nodes import TokenSpec
-from dss.config.scopes import Rule, rules_problem
+from dss.server.config.jsonlist import Fault, Fields, ListReader
+from dss.server.config.nodes import TokenSpec
+from dss.server.config.scopes import Rule, rules_problem
 
 ADMIN: Final = "admin"
 CLIENT: Final = "client"

@@ -20,9 +20,9 @@ from dss.base.limits import (
     QUEUE_MEMORY_MIB_MAX,
     QUEUE_MEMORY_MIB_MIN,
 )
-from dss.config.jsonlist import show
-from dss.config.memory_url import parse_memory_url
-from dss.config.peers import ID_EXPECTED, ID_PATTERN
+from dss.server.config.jsonlist import show
+from dss.server.config.memory_url import parse_memory_url
+from dss.server.config.peers import ID_EXPECTED, ID_PATTERN
 
 TEST_MODES: Final = ("split-vote", "split-vote-no-backoff")
 """The values of TEST_MODE, which forces a split vote in tests (consensus/split_vote.py).

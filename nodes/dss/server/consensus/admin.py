@@ -15,9 +15,9 @@ from dss import __version__
 from dss.base.errors import Conflict, Invalid, NotFound, Unavailable
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import BACKOFF_MS_MAX
-from dss.base.node_problems import describe
-from dss.consensus.host import Host
-from dss.transport.ports import Transport
+from dss.server.common.node_problems import describe
+from dss.server.consensus.host import Host
+from dss.server.transport.ports import Transport
 
 BACKOFF_ELECTIONS: Final = 2
 """How long a member refrains from campaigning when told to back off, by default.

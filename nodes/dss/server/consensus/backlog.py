@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from dss.base import limits
-from dss.engine.ports import Sink
+from dss.server.engine.ports import Sink
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 
 class Batch(msgspec.Struct):

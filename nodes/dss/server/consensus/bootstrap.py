@@ -31,16 +31,16 @@ from dss.base.backoff import Backoff
 from dss.base.errors import DssError, Invalid
 from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.tasks import TaskSet
-from dss.config.nodes import NodeConfig
-from dss.consensus.host import Host
-from dss.consensus.seeding import Seeding
-from dss.core.machine import Machine
-from dss.core.metadata.commands import Origin
-from dss.core.metadata.machine import MetaMachine
-from dss.core.raft.messages import Configuration, Member
-from dss.transport.links import Links
-from dss.transport.ports import Peer
-from dss.transport.rpc import Method
+from dss.server.config.nodes import NodeConfig
+from dss.server.consensus.host import Host
+from dss.server.consensus.seeding import Seeding
+from dss.server.core.machine import Machine
+from dss.server.core.metadata.commands import Origin
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.transport.links import Links
+from dss.server.transport.ports import Peer
+from dss.server.transport.rpc import Method
 
 log = logging.getLogger("dss.raft")
 

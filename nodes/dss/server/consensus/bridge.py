@@ -14,11 +14,16 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from dss.consensus.monitor import Monitor
-from dss.transport.reachability import decode_reachable, probe_reachable, probe_via, serve_probes
+from dss.server.consensus.monitor import Monitor
+from dss.server.transport.reachability import (
+    decode_reachable,
+    probe_reachable,
+    probe_via,
+    serve_probes,
+)
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 log = logging.getLogger("dss.raft")
 

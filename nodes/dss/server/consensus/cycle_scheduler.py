@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from dss.engine.engine import Engine
+from dss.server.engine.engine import Engine
 
 LINGER_FROM_SUBMISSIONS: Final = 4
 """A cycle that completes at least this many client batches delays the next cycle.

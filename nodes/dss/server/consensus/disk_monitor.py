@@ -2,7 +2,7 @@
 
 A node with a stalled disk has already lost its leaderships (`Engine.overlap_ms`), and refuses all
 work. A node with a full disk suspends its replicas (engine/disk_space.py). This monitor needs a
-running event loop. api/server/disk_watchdog.py covers a loop that is blocked on the disk.
+running event loop. api/http_server/disk_watchdog.py covers a loop that is blocked on the disk.
 """
 
 from __future__ import annotations
@@ -14,16 +14,23 @@ from collections.abc import Callable
 from statistics import median_high
 from typing import TYPE_CHECKING, Final
 
-from dss.base import limits, node_problems
+from dss.base import limits
 from dss.base.errors import Unavailable
 from dss.base.levels import FULL_DISK_LEVEL
-from dss.consensus.disk_policy import STALLED_CHECKS, Hysteresis, Peers, has_quorum, is_stalled
-from dss.consensus.monitor import Monitor
-from dss.storage.disk_meter import DiskMeter
-from dss.transport.heartbeats import DiskSample, Heartbeats
+from dss.server.common import node_problems
+from dss.server.consensus.disk_policy import (
+    STALLED_CHECKS,
+    Hysteresis,
+    Peers,
+    has_quorum,
+    is_stalled,
+)
+from dss.server.consensus.monitor import Monitor
+from dss.server.storage.disk_meter import DiskMeter
+from dss.server.transport.heartbeats import DiskSample, Heartbeats
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 log = logging.getLogger("dss.raft")
 

@@ -15,7 +15,7 @@ from dss.base.limits import (
     DISK_STALL_MS,
     HANDOVER_RATIO,
 )
-from dss.transport.heartbeats import DiskSample
+from dss.server.transport.heartbeats import DiskSample
 
 SAMPLE_AGE_MS_MAX: Final = 700
 """The oldest sample that shows a peer's disk to work. It is well below DISK_STALL_MS, so that the

@@ -10,9 +10,9 @@ from typing import Final
 
 from dss.base.errors import Unavailable
 from dss.base.limits import PAYLOAD_FILE_BYTES
-from dss.consensus.host import Host
-from dss.core.payloads import BUFFER_ENTRY_BYTES, Payloads
-from dss.engine.snapshotter import Export
+from dss.server.consensus.host import Host
+from dss.server.core.payloads import BUFFER_ENTRY_BYTES, Payloads
+from dss.server.engine.snapshotter import Export
 
 PIECE_BYTES: Final = PAYLOAD_FILE_BYTES // 2
 """About how many bytes of payloads one request of a backup gets."""

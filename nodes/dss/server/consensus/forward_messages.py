@@ -7,9 +7,9 @@ from typing import Any, Final
 import msgspec
 
 from dss.base import limits
-from dss.engine.waits import CommandId, Relay
-from dss.transport.links import Links
-from dss.transport.ports import Peer
+from dss.server.engine.waits import CommandId, Relay
+from dss.server.transport.links import Links
+from dss.server.transport.ports import Peer
 
 FORWARD: Final = "raft.forward"
 FORWARD_RESPONSE: Final = "raft.answers"

@@ -22,9 +22,9 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, Invalid
-from dss.base.slow_links import extension_ms
-from dss.consensus.backlog import Backlog, Batch
-from dss.consensus.forward_messages import (
+from dss.server.common.slow_links import extension_ms
+from dss.server.consensus.backlog import Backlog, Batch
+from dss.server.consensus.forward_messages import (
     FORWARD,
     FORWARD_RESPONSE,
     Forward,
@@ -33,17 +33,17 @@ from dss.consensus.forward_messages import (
     decode_response,
     encode,
 )
-from dss.consensus.link_monitor import LinkMonitor
-from dss.core.machine import strip_array_header
-from dss.engine.group import NULL_SINK, Proposal
-from dss.engine.ports import Sink
-from dss.engine.waits import CommandId
-from dss.transport.links import Links
-from dss.transport.ports import Peer
-from dss.transport.wire import CALLS
+from dss.server.consensus.link_monitor import LinkMonitor
+from dss.server.core.machine import strip_array_header
+from dss.server.engine.group import NULL_SINK, Proposal
+from dss.server.engine.ports import Sink
+from dss.server.engine.waits import CommandId
+from dss.server.transport.links import Links
+from dss.server.transport.ports import Peer
+from dss.server.transport.wire import CALLS
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 OUTGOING_MS_MAX: Final = limits.WAIT_MS_MAX + 5_000
 """The time limit for all responses to a batch that was forwarded to the leader.

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from dss.core.raft import effects as fx
-from dss.transport.links import Links
-from dss.transport.ports import Peer
+from dss.server.core.raft import effects as fx
+from dss.server.transport.links import Links
+from dss.server.transport.ports import Peer
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 LEAVING: Final = "node.leaving"
 POLL_INTERVAL_S: Final = 0.01

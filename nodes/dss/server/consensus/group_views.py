@@ -11,16 +11,16 @@ from typing import Any, Final, TypeVar
 
 from dss.base.errors import NoQuorum, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP
-from dss.consensus.forwarder import Forwarder
-from dss.core.payloads import Payloads
-from dss.core.raft import effects as fx
-from dss.core.raft.messages import Configuration, Member
-from dss.core.raft.settings import RaftSettings
-from dss.engine.engine import Engine
-from dss.engine.ports import Sink
-from dss.engine.waits import CommandId
-from dss.storage.wal import GroupState
-from dss.transport.links import Links
+from dss.server.consensus.forwarder import Forwarder
+from dss.server.core.payloads import Payloads
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.core.raft.settings import RaftSettings
+from dss.server.engine.engine import Engine
+from dss.server.engine.ports import Sink
+from dss.server.engine.waits import CommandId
+from dss.server.storage.wal import GroupState
+from dss.server.transport.links import Links
 
 CHANGE_TIMEOUT_MS: Final = 5_000
 """How long to wait for a membership change, which takes only a single commit."""

@@ -14,18 +14,19 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from dss.base import limits, node_problems
+from dss.base import limits
 from dss.base.errors import Indeterminate, Unavailable
-from dss.consensus.delay_meter import DelayMeter
-from dss.consensus.disk_monitor import DiskMonitor
-from dss.consensus.disk_policy import Peers
-from dss.consensus.handover_policy import HandoverPolicy, Situation
-from dss.consensus.monitor import Monitor
-from dss.transport.heartbeats import Heartbeats, Vitals
-from dss.transport.reachability import ECHO
+from dss.server.common import node_problems
+from dss.server.consensus.delay_meter import DelayMeter
+from dss.server.consensus.disk_monitor import DiskMonitor
+from dss.server.consensus.disk_policy import Peers
+from dss.server.consensus.handover_policy import HandoverPolicy, Situation
+from dss.server.consensus.monitor import Monitor
+from dss.server.transport.heartbeats import Heartbeats, Vitals
+from dss.server.transport.reachability import ECHO
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 log = logging.getLogger("dss.raft")
 

@@ -19,9 +19,9 @@ from typing import Final
 import msgspec
 
 from dss.base import limits
-from dss.base.node_problems import DISK_SLOW, NETWORK_SLOW, PROCESS_SLOW
-from dss.consensus.disk_policy import Hysteresis, Peers, faster_peers, has_quorum
-from dss.transport.heartbeats import DiskSample, Vitals
+from dss.server.common.node_problems import DISK_SLOW, NETWORK_SLOW, PROCESS_SLOW
+from dss.server.consensus.disk_policy import Hysteresis, Peers, faster_peers, has_quorum
+from dss.server.transport.heartbeats import DiskSample, Vitals
 
 SLOW_CHECKS: Final = 5
 THRESHOLDS_MS: Final = {

@@ -21,30 +21,30 @@ import msgspec
 from dss.base import limits
 from dss.base.errors import ConfigProblem, StorageFailed, Unavailable
 from dss.base.levels import FEATURE_LEVEL
-from dss.consensus.call_sink import CallSink
-from dss.consensus.cycle_scheduler import CycleScheduler
-from dss.consensus.events import RaftEvents
-from dss.consensus.forwarder import Forwarder
-from dss.consensus.graceful_shutdown import GracefulShutdown
-from dss.consensus.group_views import GroupViews
-from dss.consensus.split_vote import SplitVote
-from dss.consensus.sync_policy import SyncPolicy
-from dss.consensus.wall_clock import WallClock
-from dss.core.machine import Machine
-from dss.core.raft.follower import EntriesLost
-from dss.core.raft.messages import Configuration, GroupMessage, VoteRequest
-from dss.core.raft.settings import RaftSettings
-from dss.engine import levels
-from dss.engine.engine import Engine
-from dss.engine.group import Proposal
-from dss.engine.ports import Admission, Sink
-from dss.observe.logs import event
-from dss.observe.metrics import Histogram
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import GroupState, Wal
-from dss.transport.links import Links
-from dss.transport.ports import Peer
-from dss.transport.wire import PAYLOADS
+from dss.server.consensus.call_sink import CallSink
+from dss.server.consensus.cycle_scheduler import CycleScheduler
+from dss.server.consensus.events import RaftEvents
+from dss.server.consensus.forwarder import Forwarder
+from dss.server.consensus.graceful_shutdown import GracefulShutdown
+from dss.server.consensus.group_views import GroupViews
+from dss.server.consensus.split_vote import SplitVote
+from dss.server.consensus.sync_policy import SyncPolicy
+from dss.server.consensus.wall_clock import WallClock
+from dss.server.core.machine import Machine
+from dss.server.core.raft.follower import EntriesLost
+from dss.server.core.raft.messages import Configuration, GroupMessage, VoteRequest
+from dss.server.core.raft.settings import RaftSettings
+from dss.server.engine import levels
+from dss.server.engine.engine import Engine
+from dss.server.engine.group import Proposal
+from dss.server.engine.ports import Admission, Sink
+from dss.server.observe.logs import event
+from dss.server.observe.metrics import Histogram
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import GroupState, Wal
+from dss.server.transport.links import Links
+from dss.server.transport.ports import Peer
+from dss.server.transport.wire import PAYLOADS
 
 log = logging.getLogger("dss.raft")
 

@@ -15,11 +15,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from dss.base.errors import NoQuorum
-from dss.consensus.monitor import Monitor
-from dss.transport.reachability import probe_reachable
+from dss.server.consensus.monitor import Monitor
+from dss.server.transport.reachability import probe_reachable
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 log = logging.getLogger("dss.raft")
 

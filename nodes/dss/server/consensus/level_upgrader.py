@@ -9,11 +9,11 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
-from dss.core.raft.messages import Member
-from dss.engine.levels import target_level
+from dss.server.core.raft.messages import Member
+from dss.server.engine.levels import target_level
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 log = logging.getLogger("dss.raft")
 

@@ -19,9 +19,9 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import Indeterminate, Unavailable
-from dss.transport.links import Links
-from dss.transport.ports import Peer
-from dss.transport.reachability import ECHO
+from dss.server.transport.links import Links
+from dss.server.transport.ports import Peer
+from dss.server.transport.reachability import ECHO
 
 log = logging.getLogger("dss.transport")
 

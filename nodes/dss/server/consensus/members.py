@@ -26,13 +26,13 @@ from dss.base.errors import (
 )
 from dss.base.levels import BASE_LEVEL
 from dss.base.tasks import TaskSet
-from dss.config.nodes import NodeConfig
-from dss.consensus.bootstrap import GROUPS, JOIN
-from dss.consensus.group_views import CHANGE_TIMEOUT_MS
-from dss.consensus.host import Host
-from dss.core.raft.messages import Member
-from dss.transport.ports import Peer, Transport
-from dss.transport.rpc import Method
+from dss.server.config.nodes import NodeConfig
+from dss.server.consensus.bootstrap import GROUPS, JOIN
+from dss.server.consensus.group_views import CHANGE_TIMEOUT_MS
+from dss.server.consensus.host import Host
+from dss.server.core.raft.messages import Member
+from dss.server.transport.ports import Peer, Transport
+from dss.server.transport.rpc import Method
 
 VIEW, ADD, REMOVE = "view", "add", "remove"
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.consensus.host import Host
-from dss.core.raft.raft import Raft
-from dss.observe.metrics import Registry
+from dss.server.consensus.host import Host
+from dss.server.core.raft.raft import Raft
+from dss.server.observe.metrics import Registry
 
 FSYNC_BUCKETS: Final = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.05, 0.2, 1.0)
 

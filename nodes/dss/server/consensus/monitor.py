@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from dss.base.tasks import BackgroundService
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 
 class Monitor(BackgroundService):

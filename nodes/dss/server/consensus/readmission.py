@@ -9,9 +9,9 @@ from typing import Final
 from dss.base.errors import DssError
 from dss.base.ids import META_GROUP
 from dss.base.tasks import BackgroundService
-from dss.consensus.host import Host
-from dss.consensus.members import RaftMembers
-from dss.core.metadata.commands import VACANT
+from dss.server.consensus.host import Host
+from dss.server.consensus.members import RaftMembers
+from dss.server.core.metadata.commands import VACANT
 
 log = logging.getLogger("dss.raft")
 

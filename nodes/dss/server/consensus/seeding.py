@@ -24,16 +24,16 @@ import msgspec
 from dss.base.errors import ConfigProblem, DssError
 from dss.base.levels import RESTORED_LEVEL
 from dss.base.limits import TOKEN_FLOOR_MAX
-from dss.config.nodes import NodeConfig
-from dss.consensus.host import Host
-from dss.core.machine import Machine, PreparedMachine
-from dss.core.metadata.commands import Origin
-from dss.core.raft.messages import Configuration
-from dss.core.restoring import initial_state, machine_from
-from dss.storage.manifest import Manifest
-from dss.storage.seed import Seed
-from dss.storage.snapshots import SnapshotMeta, SnapshotStore
-from dss.storage.wal import GroupState, Wal
+from dss.server.config.nodes import NodeConfig
+from dss.server.consensus.host import Host
+from dss.server.core.machine import Machine, PreparedMachine
+from dss.server.core.metadata.commands import Origin
+from dss.server.core.raft.messages import Configuration
+from dss.server.core.restoring import initial_state, machine_from
+from dss.server.storage.manifest import Manifest
+from dss.server.storage.seed import Seed
+from dss.server.storage.snapshots import SnapshotMeta, SnapshotStore
+from dss.server.storage.wal import GroupState, Wal
 
 log = logging.getLogger("dss.raft")
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from dss.core.raft.settings import RaftSettings
+from dss.server.core.raft.settings import RaftSettings
 
 BOOTSTRAP_PHASE = 0.6
 """The point within an election period at which the Raft groups are bootstrapped, as a fraction.

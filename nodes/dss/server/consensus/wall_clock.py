@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dss.base.levels import TIMERS_LEVEL
 from dss.base.limits import CLOCK_SKEW_MS_MAX
-from dss.consensus.monitor import Monitor
-from dss.transport.ports import Peer
+from dss.server.consensus.monitor import Monitor
+from dss.server.transport.ports import Peer
 
 if TYPE_CHECKING:
-    from dss.consensus.host import Host
+    from dss.server.consensus.host import Host
 
 log = logging.getLogger("dss.raft")
 

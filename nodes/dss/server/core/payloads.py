@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat, takewhile
 from typing import Final, Protocol
 
-from dss.core.machine import SnapshotData
+from dss.server.core.machine import SnapshotData
 
 Payloads = dict[int, bytes]
 """Encoded payloads by sequence number, in ascending order."""

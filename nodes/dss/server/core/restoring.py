@@ -12,11 +12,11 @@ from contextlib import AbstractContextManager, contextmanager
 
 from dss.base.ids import LOCK_GROUP, META_GROUP, GroupId, group_partition
 from dss.base.levels import RESTORED_LEVEL
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import SnapshotData
-from dss.core.metadata.commands import Origin
-from dss.core.metadata.machine import MetaMachine
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import SnapshotData
+from dss.server.core.metadata.commands import Origin
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.queues.machine import QueueMachine
 
 AnyMachine = MetaMachine | LockMachine | QueueMachine
 

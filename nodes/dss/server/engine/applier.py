@@ -8,16 +8,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dss.base import limits
-from dss.core.machine import PENDING, effort_of
-from dss.core.raft import effects as fx
-from dss.core.raft import membership as members
-from dss.core.raft.messages import COMMAND, CONFIGURATION, LEVEL, NOOP, Entry
-from dss.engine import levels
-from dss.engine.group import NULL_SINK, Group, Proposal
-from dss.engine.ports import Sink
+from dss.server.core.machine import PENDING, effort_of
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import membership as members
+from dss.server.core.raft.messages import COMMAND, CONFIGURATION, LEVEL, NOOP, Entry
+from dss.server.engine import levels
+from dss.server.engine.group import NULL_SINK, Group, Proposal
+from dss.server.engine.ports import Sink
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 log = logging.getLogger("dss.raft")
 

@@ -21,14 +21,14 @@ from typing import TYPE_CHECKING, Final
 
 from dss.base import limits
 from dss.base.ids import META_GROUP
-from dss.core.machine import Result
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.engine.group import Group
-from dss.storage.files import NO_SPACE
+from dss.server.core.machine import Result
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.engine.group import Group
+from dss.server.storage.files import NO_SPACE
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 RETRY_MS: Final = 4_000
 """How long a group takes no snapshot and spills no payloads after finding no space for either."""

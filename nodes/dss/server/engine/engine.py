@@ -23,10 +23,10 @@ import msgspec
 
 from dss.base import limits
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL, UNIQUE_IDS_LEVEL
-from dss.core.machine import Machine, join_items
-from dss.core.raft import effects as fx
-from dss.core.raft.log import SnapshotMeta
-from dss.core.raft.messages import (
+from dss.server.core.machine import Machine, join_items
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.log import SnapshotMeta
+from dss.server.core.raft.messages import (
     RESPONSES,
     AppendRequest,
     Configuration,
@@ -37,12 +37,12 @@ from dss.core.raft.messages import (
     RaftMessage,
     SnapshotChunk,
 )
-from dss.core.raft.raft import Raft
-from dss.core.raft.settings import RaftSettings, RandomSource
-from dss.engine import levels
-from dss.engine.applier import Applier
-from dss.engine.disk_space import DiskSpace
-from dss.engine.group import (
+from dss.server.core.raft.raft import Raft
+from dss.server.core.raft.settings import RaftSettings, RandomSource
+from dss.server.engine import levels
+from dss.server.engine.applier import Applier
+from dss.server.engine.disk_space import DiskSpace
+from dss.server.engine.group import (
     NULL_SINK,
     ChangeDone,
     EngineHooks,
@@ -51,14 +51,14 @@ from dss.engine.group import (
     incarnations,
     refuse,
 )
-from dss.engine.log_budget import LogBudget
-from dss.engine.payloads import PayloadManager
-from dss.engine.ports import Admission, Sink
-from dss.engine.snapshotter import Snapshotter
-from dss.engine.ticker import Ticker
-from dss.storage.payloads import PayloadStore
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import GroupState, Wal
+from dss.server.engine.log_budget import LogBudget
+from dss.server.engine.payloads import PayloadManager
+from dss.server.engine.ports import Admission, Sink
+from dss.server.engine.snapshotter import Snapshotter
+from dss.server.engine.ticker import Ticker
+from dss.server.storage.payloads import PayloadStore
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import GroupState, Wal
 
 log = logging.getLogger("dss.raft")
 

@@ -7,13 +7,13 @@ from typing import Any, Protocol
 
 import msgspec
 
-from dss.core.machine import Machine, Result
-from dss.core.raft import effects as fx
-from dss.core.raft.messages import Configuration, Entry, GroupMessage, SnapshotChunk
-from dss.core.raft.raft import Raft
-from dss.engine.ports import Sink
-from dss.engine.waits import Waits
-from dss.storage.snapshots import SnapshotReceiver
+from dss.server.core.machine import Machine, Result
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.messages import Configuration, Entry, GroupMessage, SnapshotChunk
+from dss.server.core.raft.raft import Raft
+from dss.server.engine.ports import Sink
+from dss.server.engine.waits import Waits
+from dss.server.storage.snapshots import SnapshotReceiver
 
 
 class Proposal(msgspec.Struct):

@@ -14,11 +14,11 @@ from typing import Any
 
 from dss.base.errors import ConfigProblem
 from dss.base.levels import FEATURE_LEVEL, LEVELS
-from dss.core.raft.membership import level_in
-from dss.core.raft.messages import CONFIGURATION, LEVEL, Entry, Member
-from dss.engine.group import NULL_SINK, Group, refuse
-from dss.engine.ports import Sink
-from dss.storage.wal import GroupState
+from dss.server.core.raft.membership import level_in
+from dss.server.core.raft.messages import CONFIGURATION, LEVEL, Entry, Member
+from dss.server.engine.group import NULL_SINK, Group, refuse
+from dss.server.engine.ports import Sink
+from dss.server.storage.wal import GroupState
 
 
 def check_recovered(recovered: Mapping[int, GroupState], supported: int) -> None:

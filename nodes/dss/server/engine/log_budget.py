@@ -31,13 +31,13 @@ from dss.base.limits import (
     REPLAY_ENTRIES_MAX,
     WAL_SEGMENT_BYTES,
 )
-from dss.core.machine import PiecewiseMachine
-from dss.core.raft import effects as fx
-from dss.core.raft.log import RaftLog
-from dss.engine.group import Group
+from dss.server.core.machine import PiecewiseMachine
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.log import RaftLog
+from dss.server.engine.group import Group
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 CHECKS_PER_BUDGET: Final = 64
 """The log memory budget is checked this many times per budget's worth of bytes written to the

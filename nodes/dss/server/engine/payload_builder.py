@@ -8,12 +8,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dss.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, Payloads
-from dss.engine.payload_files import GroupFiles
-from dss.storage.payloads import PayloadFile
+from dss.server.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, Payloads
+from dss.server.engine.payload_files import GroupFiles
+from dss.server.storage.payloads import PayloadFile
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 log = logging.getLogger("dss.raft")
 

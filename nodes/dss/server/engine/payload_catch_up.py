@@ -20,11 +20,11 @@ from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from dss.base.limits import MIB
-from dss.engine.payload_files import GroupFiles, Shortfall
-from dss.storage.payloads import PayloadFile
+from dss.server.engine.payload_files import GroupFiles, Shortfall
+from dss.server.storage.payloads import PayloadFile
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 
 class CatchUp:

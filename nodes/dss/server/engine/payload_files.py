@@ -11,11 +11,11 @@ from typing import Final
 import msgspec
 
 from dss.base.limits import KIB
-from dss.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, PayloadMachine
-from dss.engine.group import Group
-from dss.engine.mutex import Mutex
-from dss.engine.payload_holds import Holds
-from dss.storage.payloads import PayloadFile
+from dss.server.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, PayloadMachine
+from dss.server.engine.group import Group
+from dss.server.engine.mutex import Mutex
+from dss.server.engine.payload_holds import Holds
+from dss.server.storage.payloads import PayloadFile
 
 Range = tuple[int, int]
 """The sequence numbers above the first item, up to and including the second."""

@@ -10,7 +10,7 @@ from operator import itemgetter
 import msgspec
 
 from dss.base import limits
-from dss.core.payloads import LivePayloads
+from dss.server.core.payloads import LivePayloads
 
 
 class Hold(msgspec.Struct):

@@ -15,15 +15,15 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import CorruptData
-from dss.base.slow_links import extension_ms
-from dss.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, Payloads, split_payloads
-from dss.core.raft.messages import PayloadMessage, PayloadRequest, PayloadResponse
-from dss.engine.group import Group
-from dss.engine.payload_files import GroupFiles
-from dss.storage.payloads import PayloadFile, PayloadStore
+from dss.server.common.slow_links import extension_ms
+from dss.server.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, Payloads, split_payloads
+from dss.server.core.raft.messages import PayloadMessage, PayloadRequest, PayloadResponse
+from dss.server.engine.group import Group
+from dss.server.engine.payload_files import GroupFiles
+from dss.server.storage.payloads import PayloadFile, PayloadStore
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 log = logging.getLogger("dss.raft")
 

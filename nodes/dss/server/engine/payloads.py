@@ -21,23 +21,30 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Final, cast
 
 from dss.base import limits
-from dss.core.machine import SnapshotData
-from dss.core.payloads import (
+from dss.server.core.machine import SnapshotData
+from dss.server.core.payloads import (
     LivePayloads,
     PayloadMachine,
     split_payloads,
 )
-from dss.engine.group import Group
-from dss.engine.mutex import Mutex
-from dss.engine.payload_builder import BuildDone, FileBuilder
-from dss.engine.payload_catch_up import CatchUp
-from dss.engine.payload_files import GroupFiles, Range, Shortfall, Survey, find_shortfall, survey
-from dss.engine.payload_holds import needed_ranges
-from dss.engine.payload_reader import PayloadReader
-from dss.storage.payloads import PayloadFile, PayloadStore
+from dss.server.engine.group import Group
+from dss.server.engine.mutex import Mutex
+from dss.server.engine.payload_builder import BuildDone, FileBuilder
+from dss.server.engine.payload_catch_up import CatchUp
+from dss.server.engine.payload_files import (
+    GroupFiles,
+    Range,
+    Shortfall,
+    Survey,
+    find_shortfall,
+    survey,
+)
+from dss.server.engine.payload_holds import needed_ranges
+from dss.server.engine.payload_reader import PayloadReader
+from dss.server.storage.payloads import PayloadFile, PayloadStore
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 log = logging.getLogger("dss.raft")
 

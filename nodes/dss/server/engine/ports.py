@@ -11,10 +11,10 @@ from typing import Any, Protocol
 
 import msgspec
 
-from dss.core.machine import Machine, Result
-from dss.core.metadata.commands import Origin
-from dss.core.payloads import Payloads
-from dss.core.raft.messages import Configuration, Member
+from dss.server.core.machine import Machine, Result
+from dss.server.core.metadata.commands import Origin
+from dss.server.core.payloads import Payloads
+from dss.server.core.raft.messages import Configuration, Member
 
 Admission = Callable[[int, Any], Result | None]
 """An admission check: given a group id and a command, it returns an error result or None.

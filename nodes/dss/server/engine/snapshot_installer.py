@@ -22,16 +22,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dss.base import limits
-from dss.core.machine import PreparedMachine, SnapshotData
-from dss.core.raft import effects as fx
-from dss.core.raft.messages import SnapshotChunk
-from dss.engine.group import Group, IncomingSnapshot, Stall
-from dss.engine.mutex import Mutex
-from dss.engine.payload_files import Shortfall
-from dss.storage.snapshots import SnapshotReceiver, SnapshotStore
+from dss.server.core.machine import PreparedMachine, SnapshotData
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.messages import SnapshotChunk
+from dss.server.engine.group import Group, IncomingSnapshot, Stall
+from dss.server.engine.mutex import Mutex
+from dss.server.engine.payload_files import Shortfall
+from dss.server.storage.snapshots import SnapshotReceiver, SnapshotStore
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 log = logging.getLogger("dss.raft")
 

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dss.base import limits
-from dss.core.machine import Machine, PiecewiseMachine
-from dss.core.raft import effects as fx
-from dss.core.raft.membership import effective_configuration
-from dss.core.raft.messages import Configuration, SnapshotChunk, SnapshotResponse
-from dss.engine import levels
-from dss.engine.group import Group
-from dss.engine.mutex import Mutex
-from dss.engine.snapshot_installer import SnapshotInstaller, is_last
-from dss.storage.snapshots import SnapshotStore
+from dss.server.core.machine import Machine, PiecewiseMachine
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.membership import effective_configuration
+from dss.server.core.raft.messages import Configuration, SnapshotChunk, SnapshotResponse
+from dss.server.engine import levels
+from dss.server.engine.group import Group
+from dss.server.engine.mutex import Mutex
+from dss.server.engine.snapshot_installer import SnapshotInstaller, is_last
+from dss.server.storage.snapshots import SnapshotStore
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 log = logging.getLogger("dss.raft")
 

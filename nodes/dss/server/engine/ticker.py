@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from dss.base.levels import TIMERS_LEVEL
 from dss.base.limits import CHECKPOINT_EVERY_MS
-from dss.core.machine import due_bound_of
-from dss.core.raft import effects as fx
-from dss.core.raft.messages import NODE_HEARTBEAT
-from dss.engine.group import NULL_SINK, Group
+from dss.server.core.machine import due_bound_of
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.messages import NODE_HEARTBEAT
+from dss.server.engine.group import NULL_SINK, Group
 
 if TYPE_CHECKING:
-    from dss.engine.engine import Engine
+    from dss.server.engine.engine import Engine
 
 
 class Ticker:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.core.machine import Wake
-from dss.engine.ports import Sink
+from dss.server.core.machine import Wake
+from dss.server.engine.ports import Sink
 
 CommandId = tuple[int, int]
 """Identifies a command by its log entry's index and its position within that entry."""

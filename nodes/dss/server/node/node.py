@@ -23,86 +23,87 @@ import uvloop
 from aiohttp import web
 
 import dss
-from dss.api.cluster import backup, node_status, tls_status
-from dss.api.cluster import routes as cluster
-from dss.api.cluster.node_status import NodeReporter, ServiceStatus
-from dss.api.common.auth import Guard
-from dss.api.common.plaintext import PlaintextClients
-from dss.api.common.routes import Route
-from dss.api.common.stream import (
+from dss.base import limits
+from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, CorruptData, DssError
+from dss.base.ids import LOCK_GROUP, META_GROUP
+from dss.base.limits import BATCH_ITEMS_MAX
+from dss.server.api.cluster import backup, node_status, tls_status
+from dss.server.api.cluster import routes as cluster
+from dss.server.api.cluster.node_status import NodeReporter, ServiceStatus
+from dss.server.api.common.auth import Guard
+from dss.server.api.common.plaintext import PlaintextClients
+from dss.server.api.common.routes import Route
+from dss.server.api.common.stream import (
     ADMISSION_CHECK,
     close_streams,
     evict_foreign_streams,
     evict_streams,
 )
-from dss.api.common.token_monitor import TokenMonitor
-from dss.api.server import app as web_app
-from dss.api.server.connections import Site
-from dss.api.server.disk_watchdog import DiskWatchdog
-from dss.base import limits, node_problems
-from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, CorruptData, DssError
-from dss.base.ids import LOCK_GROUP, META_GROUP
-from dss.base.limits import BATCH_ITEMS_MAX
-from dss.config.config import load_node_config, parse_watched
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.consensus import metrics as raft_metrics
-from dss.consensus.admin import RaftAdmin
-from dss.consensus.bootstrap import Bootstrap, serve_bootstrap_status
-from dss.consensus.bridge import BridgeMonitor
-from dss.consensus.disk_monitor import DiskMonitor
-from dss.consensus.handover import HandoverMonitor
-from dss.consensus.host import Host
-from dss.consensus.isolation import IsolationMonitor
-from dss.consensus.level_upgrader import LevelUpgrader
-from dss.consensus.members import RaftMembers
-from dss.consensus.readmission import Readmission
-from dss.consensus.seeding import Seeding, check_restorable, recover_interrupted_restore
-from dss.consensus.split_vote import SplitVote, split_vote_settings
-from dss.consensus.wall_clock import WallClock
-from dss.core.locks.machine import LockMachine
-from dss.core.metadata.machine import MetaMachine
-from dss.core.raft.follower import EntriesLost
-from dss.core.raft.settings import RaftSettings
-from dss.engine.levels import rollback_warning
-from dss.observe import logs, resources
-from dss.observe.metrics import ProcessMonitor, Registry
-from dss.observe.traffic import Traffic
-from dss.services import member_metrics
-from dss.services.admission.control import AdmissionControl
-from dss.services.cache.agreement import make_peer_list
-from dss.services.cache_restore import CacheRestore
-from dss.services.installation import Installation, Superseded
-from dss.services.peer_lists import PeerLists
-from dss.services.rollback.check import RollbackCheck
-from dss.services.rollback.witness import Witness
-from dss.services.watched_file import WatchedFile
-from dss.storage import copies
-from dss.storage.cache_files import CacheSeed
-from dss.storage.disk_meter import DiskMeter
-from dss.storage.identity import (
+from dss.server.api.common.token_monitor import TokenMonitor
+from dss.server.api.http_server import app as web_app
+from dss.server.api.http_server.connections import Site
+from dss.server.api.http_server.disk_watchdog import DiskWatchdog
+from dss.server.common import node_problems
+from dss.server.config.config import load_node_config, parse_watched
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.consensus import metrics as raft_metrics
+from dss.server.consensus.admin import RaftAdmin
+from dss.server.consensus.bootstrap import Bootstrap, serve_bootstrap_status
+from dss.server.consensus.bridge import BridgeMonitor
+from dss.server.consensus.disk_monitor import DiskMonitor
+from dss.server.consensus.handover import HandoverMonitor
+from dss.server.consensus.host import Host
+from dss.server.consensus.isolation import IsolationMonitor
+from dss.server.consensus.level_upgrader import LevelUpgrader
+from dss.server.consensus.members import RaftMembers
+from dss.server.consensus.readmission import Readmission
+from dss.server.consensus.seeding import Seeding, check_restorable, recover_interrupted_restore
+from dss.server.consensus.split_vote import SplitVote, split_vote_settings
+from dss.server.consensus.wall_clock import WallClock
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.raft.follower import EntriesLost
+from dss.server.core.raft.settings import RaftSettings
+from dss.server.engine.levels import rollback_warning
+from dss.server.observe import logs, resources
+from dss.server.observe.metrics import ProcessMonitor, Registry
+from dss.server.observe.traffic import Traffic
+from dss.server.services import member_metrics
+from dss.server.services.admission.control import AdmissionControl
+from dss.server.services.cache.agreement import make_peer_list
+from dss.server.services.cache_restore import CacheRestore
+from dss.server.services.installation import Installation, Superseded
+from dss.server.services.peer_lists import PeerLists
+from dss.server.services.rollback.check import RollbackCheck
+from dss.server.services.rollback.witness import Witness
+from dss.server.services.watched_file import WatchedFile
+from dss.server.storage import copies
+from dss.server.storage.cache_files import CacheSeed
+from dss.server.storage.disk_meter import DiskMeter
+from dss.server.storage.identity import (
     IDENTITY_NAME,
     REVERTED_NAME,
     SUPERSEDED_NAME,
     DataDir,
     access_errors,
 )
-from dss.storage.lineage import check_log
-from dss.storage.presence import Presence
-from dss.storage.seed import Seed
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import Wal
-from dss.transport.handshake import Identity
-from dss.transport.heartbeats import Heartbeats
-from dss.transport.links import Links
-from dss.transport.ports import CacheList
-from dss.transport.tls import Tls
+from dss.server.storage.lineage import check_log
+from dss.server.storage.presence import Presence
+from dss.server.storage.seed import Seed
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import Wal
+from dss.server.transport.handshake import Identity
+from dss.server.transport.heartbeats import Heartbeats
+from dss.server.transport.links import Links
+from dss.server.transport.ports import CacheList
+from dss.server.transport.tls import Tls
 
 if TYPE_CHECKING:
-    from dss.api.server.shared_port import RequestHandler
-    from dss.services.cache.service import CacheService
-    from dss.services.cache.store_monitor import StoreMonitor
-    from dss.services.locks.service import LockService
-    from dss.services.queues.service import QueueService
+    from dss.server.api.http_server.shared_port import RequestHandler
+    from dss.server.services.cache.service import CacheService
+    from dss.server.services.cache.store_monitor import StoreMonitor
+    from dss.server.services.locks.service import LockService
+    from dss.server.services.queues.service import QueueService
 
 log = logging.getLogger("dss.node")
 
@@ -588,13 +589,13 @@ class Node:
     # --- roles --------------------------------------------------------------------------
 
     def _build_lock_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
-        from dss.api.cluster import queue_nodes
-        from dss.api.locks import routes as locks_api
-        from dss.services.locks.grants import refusing_grants
-        from dss.services.locks.memory import LockMemory
-        from dss.services.locks.service import LockService, register_metrics
-        from dss.services.metadata.queue_nodes import QueueNodes
-        from dss.services.metadata.service import MetadataService
+        from dss.server.api.cluster import queue_nodes
+        from dss.server.api.locks import routes as locks_api
+        from dss.server.services.locks.grants import refusing_grants
+        from dss.server.services.locks.memory import LockMemory
+        from dss.server.services.locks.service import LockService, register_metrics
+        from dss.server.services.metadata.queue_nodes import QueueNodes
+        from dss.server.services.metadata.service import MetadataService
 
         assert host is not None
         machines: dict[int, Callable[[], Any]] = {
@@ -628,11 +629,11 @@ class Node:
         return lambda: node_status.lock_status(locks, memory.usage())
 
     def _build_queue_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
-        from dss.api.queues import routes as queues_api
-        from dss.services.metadata.saved import SavedMetadata
-        from dss.services.metadata.view import MetadataView
-        from dss.services.queues import metrics as queue_metrics
-        from dss.services.queues.service import QueueService
+        from dss.server.api.queues import routes as queues_api
+        from dss.server.services.metadata.saved import SavedMetadata
+        from dss.server.services.metadata.view import MetadataView
+        from dss.server.services.queues import metrics as queue_metrics
+        from dss.server.services.queues.service import QueueService
 
         assert host is not None
         view = MetadataView(links, self.config, self.installation)
@@ -669,17 +670,17 @@ class Node:
         return lambda: node_status.queue_status(queues)
 
     def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
-        from dss.api.cache import routes as cache_api
-        from dss.api.cluster import store as store_api
-        from dss.backing_store import StoreChanged, open_store, update_credentials
-        from dss.services.cache import metrics
-        from dss.services.cache.backups import Importer
-        from dss.services.cache.failover_feed import FailoverFeed
-        from dss.services.cache.service import CacheService
-        from dss.services.cache.store_monitor import StoreMonitor
-        from dss.services.cache.store_owner import StoreOwner
-        from dss.services.metadata.store_roles import StoreRolesClient
-        from dss.services.rollback.store_witness import StoreWitness
+        from dss.server.api.cache import routes as cache_api
+        from dss.server.api.cluster import store as store_api
+        from dss.server.backing_store import StoreChanged, open_store, update_credentials
+        from dss.server.services.cache import metrics
+        from dss.server.services.cache.backups import Importer
+        from dss.server.services.cache.failover_feed import FailoverFeed
+        from dss.server.services.cache.service import CacheService
+        from dss.server.services.cache.store_monitor import StoreMonitor
+        from dss.server.services.cache.store_owner import StoreOwner
+        from dss.server.services.metadata.store_roles import StoreRolesClient
+        from dss.server.services.rollback.store_witness import StoreWitness
 
         config = self.config
         roles = StoreRolesClient(
@@ -742,7 +743,3 @@ def main() -> int:
     except DssError as error:
         print(error.message, file=sys.stderr)
         return EXIT_FAILED
-
-
-if __name__ == "__main__":
-    sys.exit(main())

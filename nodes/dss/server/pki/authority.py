@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dss.base.redaction import repr_without, scrubbed
-from dss.pki.names import ROLE_URI
-from dss.pki.pem import is_signed_by
+from dss.server.pki.names import ROLE_URI
+from dss.server.pki.pem import is_signed_by
 
 CA_LIFETIME: Final = timedelta(days=3_650)
 NODE_LIFETIME: Final = timedelta(days=365)

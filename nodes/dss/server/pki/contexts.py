@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import IO
 
 from dss.base.trust import VERIFY_FLAGS
-from dss.pki.pem import Bundle, Identity, to_pem
+from dss.server.pki.pem import Bundle, Identity, to_pem
 
 
 class Context(ssl.SSLContext):

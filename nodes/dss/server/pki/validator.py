@@ -20,9 +20,17 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from dss.base.errors import ConfigProblem
 from dss.base.limits import CERTIFICATE_VERDICT_CHARS_MAX, CERTIFICATE_VERDICTS_MAX
 from dss.base.trust import UNKNOWN_ISSUER
-from dss.pki.contexts import mutual_context, server_context
-from dss.pki.names import Names, identity_problem
-from dss.pki.pem import MALFORMED, SECRET_KEYS, Bundle, Identity, Labels, fingerprint, is_signed_by
+from dss.server.pki.contexts import mutual_context, server_context
+from dss.server.pki.names import Names, identity_problem
+from dss.server.pki.pem import (
+    MALFORMED,
+    SECRET_KEYS,
+    Bundle,
+    Identity,
+    Labels,
+    fingerprint,
+    is_signed_by,
+)
 
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the `ssl` module has no name."""

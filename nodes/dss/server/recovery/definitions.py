@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from dss.core.metadata.commands import QueueEntry, State
-from dss.recovery.reports import QueueCopy
+from dss.server.core.metadata.commands import QueueEntry, State
+from dss.server.recovery.reports import QueueCopy
 
 Sighting = tuple[int, QueueCopy]
 """A partition's number, and a queue that it has."""

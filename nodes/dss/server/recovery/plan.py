@@ -19,8 +19,8 @@ from dss import __version__
 from dss.base.errors import ConfigProblem
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP, META_GROUP, partition_group
 from dss.base.levels import FEATURE_LEVEL
-from dss.core.lineage import RECOVERIES_MAX, is_reverted, precedes
-from dss.core.metadata.commands import (
+from dss.server.core.lineage import RECOVERIES_MAX, is_reverted, precedes
+from dss.server.core.metadata.commands import (
     VACANT,
     Deletions,
     InstallationId,
@@ -30,9 +30,9 @@ from dss.core.metadata.commands import (
     State,
     StoreRoles,
 )
-from dss.core.ring.placement import place
-from dss.recovery.definitions import Renumbered, merge_queues
-from dss.recovery.reports import Report
+from dss.server.core.ring.placement import place
+from dss.server.recovery.definitions import Renumbered, merge_queues
+from dss.server.recovery.reports import Report
 
 TERM_JUMP: Final = 1_000_000
 """More terms than the lost nodes can have used, so that a rebuilt copy is always the newest."""

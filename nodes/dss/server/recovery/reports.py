@@ -8,8 +8,8 @@ import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.limits import MIB
-from dss.core.metadata.commands import QueueEntry, State
-from dss.core.raft.messages import Member
+from dss.server.core.metadata.commands import QueueEntry, State
+from dss.server.core.raft.messages import Member
 
 REPORTS_BYTES_MAX: Final = 512 * MIB
 """Enough for three replicas of the most partitions, each with the most queues."""

@@ -16,24 +16,24 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
-from dss.base.file_times import advance_times
 from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import TOKEN_FLOOR_MAX
-from dss.core.locks.machine import LockMachine
-from dss.core.metadata.machine import MetaMachine
-from dss.core.queues.machine import QueueMachine
-from dss.core.raft.messages import Configuration
-from dss.core.restoring import loaded
-from dss.recovery.plan import TERM_JUMP, Plan
-from dss.recovery.reports import Report
-from dss.recovery.survey import Progress, log_end, read_groups, replay, snapshot_of
-from dss.storage import identity
-from dss.storage.files import OsFiles
-from dss.storage.lineage import LINEAGE_NAME, SavedLineage, read_lineage, write_lineage
-from dss.storage.segments import segment_number
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import GroupState, Wal
+from dss.server.common.file_times import advance_times
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.raft.messages import Configuration
+from dss.server.core.restoring import loaded
+from dss.server.recovery.plan import TERM_JUMP, Plan
+from dss.server.recovery.reports import Report
+from dss.server.recovery.survey import Progress, log_end, read_groups, replay, snapshot_of
+from dss.server.storage import identity
+from dss.server.storage.files import OsFiles
+from dss.server.storage.lineage import LINEAGE_NAME, SavedLineage, read_lineage, write_lineage
+from dss.server.storage.segments import segment_number
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import GroupState, Wal
 
 _STAGING_NAME: Final = "recovery.tmp"
 

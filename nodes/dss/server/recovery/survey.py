@@ -10,20 +10,20 @@ from dss import __version__
 from dss.base.errors import ConfigProblem
 from dss.base.ids import META_GROUP
 from dss.base.levels import FEATURE_LEVEL
-from dss.config.nodes import NodeConfig
-from dss.core.metadata.commands import QueueEntry
-from dss.core.metadata.machine import MetaMachine
-from dss.core.queues.machine import QueueMachine
-from dss.core.raft.membership import apply_change
-from dss.core.raft.messages import COMMAND, NOOP, Configuration
-from dss.core.restoring import AnyMachine, loaded
-from dss.engine.levels import check_recovered
-from dss.recovery.reports import Copy, QueueCopy, Report
-from dss.storage.files import ReadOnlyFiles
-from dss.storage.identity import REVERTED_NAME, SUPERSEDED_NAME, read_identity
-from dss.storage.lineage import read_lineage
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import GroupState, Wal
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.raft.membership import apply_change
+from dss.server.core.raft.messages import COMMAND, NOOP, Configuration
+from dss.server.core.restoring import AnyMachine, loaded
+from dss.server.engine.levels import check_recovered
+from dss.server.recovery.reports import Copy, QueueCopy, Report
+from dss.server.storage.files import ReadOnlyFiles
+from dss.server.storage.identity import REVERTED_NAME, SUPERSEDED_NAME, read_identity
+from dss.server.storage.lineage import read_lineage
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import GroupState, Wal
 
 Progress = Callable[[str], None]
 

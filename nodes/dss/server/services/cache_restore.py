@@ -19,13 +19,13 @@ from dss.base.errors import DssError, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.base.tasks import BackgroundService
-from dss.config.nodes import NodeConfig
-from dss.core.metadata.commands import Sync
-from dss.core.metadata.machine import MetaMachine
-from dss.engine.ports import Consensus
-from dss.storage.cache_files import CacheSeed
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.metadata.commands import Sync
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.engine.ports import Consensus
+from dss.server.storage.cache_files import CacheSeed
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 log = logging.getLogger("dss.metadata")
 

@@ -27,13 +27,13 @@ from msgspec.structs import replace
 
 from dss.base.errors import ConfigProblem, CorruptData
 from dss.base.tasks import BackgroundService
-from dss.config.nodes import NodeConfig
-from dss.core.lineage import STARTS_MAX, is_reverted, precedes
-from dss.core.metadata.commands import MEMBERS_MAX
-from dss.core.raft.follower import EntriesLost
-from dss.storage.advice import IF_LOST
-from dss.storage.lineage import read_lineage, record_start, write_lineage
-from dss.transport.ports import NO_LINEAGE, Lineage, Peer, Transport
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.lineage import STARTS_MAX, is_reverted, precedes
+from dss.server.core.metadata.commands import MEMBERS_MAX
+from dss.server.core.raft.follower import EntriesLost
+from dss.server.storage.advice import IF_LOST
+from dss.server.storage.lineage import read_lineage, record_start, write_lineage
+from dss.server.transport.ports import NO_LINEAGE, Lineage, Peer, Transport
 
 SAVE_RETRY_S: Final = 5.0
 ABSENT_S: Final = 5.0

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dss.config.nodes import NodeConfig
-from dss.observe.metrics import Registry, Samples
-from dss.services.peer_lists import PeerLists
-from dss.transport.ports import Transport
+from dss.server.config.nodes import NodeConfig
+from dss.server.observe.metrics import Registry, Samples
+from dss.server.services.peer_lists import PeerLists
+from dss.server.transport.ports import Transport
 
 
 def register(

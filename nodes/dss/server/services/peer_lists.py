@@ -12,11 +12,11 @@ from functools import partial
 
 import msgspec
 
-from dss.config.config import parse_watched
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.config.variables import PEER_LISTS
-from dss.services.watched_file import WatchedFile
-from dss.transport.ports import Transport
+from dss.server.config.config import parse_watched
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.config.variables import PEER_LISTS
+from dss.server.services.watched_file import WatchedFile
+from dss.server.transport.ports import Transport
 
 Peers = tuple[NodeSpec, ...]
 

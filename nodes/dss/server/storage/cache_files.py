@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import CorruptData
-from dss.storage.files import OsFiles
-from dss.storage.manifest import MANIFEST_NAME, CachePart, decode_manifest, verified
+from dss.server.storage.files import OsFiles
+from dss.server.storage.manifest import MANIFEST_NAME, CachePart, decode_manifest, verified
 
 CACHE_SEED_NAME: Final = "restore-cache"
 _USED_NAME: Final = "wal/restore-cache.used"

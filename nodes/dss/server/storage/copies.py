@@ -1,7 +1,7 @@
 """Makes a data directory safe to copy in two passes: while its node runs, and after a stop.
 
 Such a copy has two pitfalls. Without `--delete`, it keeps *leftovers*, which are files that were
-deleted between the passes. And `rsync` skips a file that looks unchanged (base/file_times.py).
+deleted between the passes. And `rsync` skips a file that looks unchanged (server/common/file_times.py).
 
 Leftover segments are handled in recovery.py, and leftover payload files in payloads.py.
 """
@@ -14,11 +14,11 @@ from pathlib import Path
 import msgspec
 
 from dss.base.errors import CorruptData
-from dss.base.file_times import advance_times
-from dss.storage.identity import RECOVERY_NAME, REVERTED_NAME, SUPERSEDED_NAME
-from dss.storage.lineage import SavedLineage, read_lineage
-from dss.storage.manifest import MANIFEST_NAME, decode_manifest
-from dss.storage.seed import SEED_NAME, STAGING_NAME, has_data
+from dss.server.common.file_times import advance_times
+from dss.server.storage.identity import RECOVERY_NAME, REVERTED_NAME, SUPERSEDED_NAME
+from dss.server.storage.lineage import SavedLineage, read_lineage
+from dss.server.storage.manifest import MANIFEST_NAME, decode_manifest
+from dss.server.storage.seed import SEED_NAME, STAGING_NAME, has_data
 
 
 def marker_text(path: Path) -> bytes:

@@ -11,8 +11,8 @@ from time import perf_counter_ns
 from typing import Final
 
 from dss.base.limits import DISK_CHECK_MS
-from dss.storage.files import OsFile, OsFiles
-from dss.storage.wal import Wal
+from dss.server.storage.files import OsFile, OsFiles
+from dss.server.storage.wal import Wal
 
 SAMPLES: Final = 5
 """The number of syncs whose median is the usual sync time."""

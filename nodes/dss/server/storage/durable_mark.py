@@ -14,8 +14,8 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from dss.storage.files import File, Files
-from dss.storage.records import extend_crc
+from dss.server.storage.files import File, Files
+from dss.server.storage.records import extend_crc
 
 NAME: Final = "durable"
 _SLOT: Final = struct.Struct("<8sQQQ")

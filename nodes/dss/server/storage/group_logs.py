@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from dss.core.raft.messages import Configuration, Entry
+from dss.server.core.raft.messages import Configuration, Entry
 
 
 class GroupState(msgspec.Struct):

@@ -23,9 +23,9 @@ from typing import Final, NoReturn, TypeVar
 import msgspec
 
 from dss.base.errors import ConfigProblem, CorruptData
-from dss.storage.advice import IF_IDENTITY_LOST, IF_LOST
-from dss.storage.files import OsFiles, ReadOnlyFiles, remove_if_exists
-from dss.storage.seed import has_only_seed
+from dss.server.storage.advice import IF_IDENTITY_LOST, IF_LOST
+from dss.server.storage.files import OsFiles, ReadOnlyFiles, remove_if_exists
+from dss.server.storage.seed import has_only_seed
 
 IDENTITY_NAME: Final = "identity.json"
 LOCK_NAME: Final = "lock"

@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import ConfigProblem, CorruptData
-from dss.storage.advice import IF_LOST
-from dss.storage.files import OsFiles, ReadOnlyFiles
-from dss.storage.identity import read_json_file, write_json_file
+from dss.server.storage.advice import IF_LOST
+from dss.server.storage.files import OsFiles, ReadOnlyFiles
+from dss.server.storage.identity import read_json_file, write_json_file
 
 LINEAGE_NAME: Final = "lineage.json"
 

@@ -24,9 +24,9 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import CorruptData, StorageFailed
-from dss.core.payloads import Payloads, split_payloads
-from dss.storage.files import File, Files, remove_if_exists
-from dss.storage.records import extend_crc
+from dss.server.core.payloads import Payloads, split_payloads
+from dss.server.storage.files import File, Files, remove_if_exists
+from dss.server.storage.records import extend_crc
 
 _MAGIC: Final = b"DSSPAY1\n"
 _CRC: Final = struct.Struct("<I")

@@ -13,10 +13,10 @@ from typing import Final
 
 from dss.base.errors import ConfigProblem
 from dss.base.tasks import BackgroundService
-from dss.storage import durable_mark
-from dss.storage.advice import IF_LOST
-from dss.storage.identity import IDENTITY_NAME
-from dss.storage.wal import Wal
+from dss.server.storage import durable_mark
+from dss.server.storage.advice import IF_LOST
+from dss.server.storage.identity import IDENTITY_NAME
+from dss.server.storage.wal import Wal
 
 CHECK_INTERVAL_S: Final = 0.5
 

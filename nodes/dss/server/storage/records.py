@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("dss.storage.records")
 
 _HEAD: Final = struct.Struct("<IIB")
 _LENGTH_CRC: Final = struct.Struct("<II")

@@ -21,14 +21,14 @@ from typing import Any, Final, NoReturn
 import msgspec
 
 from dss.base.errors import ConfigProblem, CorruptData
-from dss.core.raft.messages import Configuration, Entry
-from dss.storage import segments as fmt
-from dss.storage import synced_records
-from dss.storage.advice import IF_COPY, IF_LOST
-from dss.storage.durable_mark import DurableMark, Position
-from dss.storage.files import File, Files
-from dss.storage.group_logs import Checkpoint, GroupLog, GroupState
-from dss.storage.records import TERMINATOR, Reader, Record
+from dss.server.core.raft.messages import Configuration, Entry
+from dss.server.storage import segments as fmt
+from dss.server.storage import synced_records
+from dss.server.storage.advice import IF_COPY, IF_LOST
+from dss.server.storage.durable_mark import DurableMark, Position
+from dss.server.storage.files import File, Files
+from dss.server.storage.group_logs import Checkpoint, GroupLog, GroupState
+from dss.server.storage.records import TERMINATOR, Reader, Record
 
 logger = logging.getLogger("dss.raft")
 

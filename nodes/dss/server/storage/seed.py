@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from dss.base.errors import ConfigProblem
-from dss.storage.files import OsFiles
-from dss.storage.manifest import MANIFEST_NAME, Manifest, decode_manifest, verified
+from dss.server.storage.files import OsFiles
+from dss.server.storage.manifest import MANIFEST_NAME, Manifest, decode_manifest, verified
 
 SEED_NAME: Final = "restore"
 STAGING_NAME: Final = "restore.tmp"

@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from dss.storage.files import File, Files, remove_if_exists
-from dss.storage.group_logs import Checkpoint
-from dss.storage.records import FIRST_SEED, TERMINATOR, frame
+from dss.server.storage.files import File, Files, remove_if_exists
+from dss.server.storage.group_logs import Checkpoint
+from dss.server.storage.records import FIRST_SEED, TERMINATOR, frame
 
 MAGIC: Final = "DSS WAL"
 FORMAT_VERSION: Final = 2

@@ -19,10 +19,10 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import ConfigProblem, CorruptData, Invalid
-from dss.core.raft.messages import Configuration
-from dss.storage.advice import IF_COPY, IF_LOST
-from dss.storage.files import File, Files, remove_if_exists
-from dss.storage.records import extend_crc
+from dss.server.core.raft.messages import Configuration
+from dss.server.storage.advice import IF_COPY, IF_LOST
+from dss.server.storage.files import File, Files, remove_if_exists
+from dss.server.storage.records import extend_crc
 
 _MAGIC: Final = b"DSSSNAP\n"
 _FORMAT_VERSION: Final = 1

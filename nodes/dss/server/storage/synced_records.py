@@ -19,7 +19,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from dss.storage.records import extend_crc
+from dss.server.storage.records import extend_crc
 
 _MAGIC: Final = b"DSSSYNC\n"
 _BODY: Final = struct.Struct("<8sQ")

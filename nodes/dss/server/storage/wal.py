@@ -19,14 +19,14 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import StorageFailed
-from dss.core.raft.messages import Configuration, Entry
-from dss.storage import segments as fmt
-from dss.storage import synced_records
-from dss.storage.durable_mark import DurableMark, Position
-from dss.storage.files import File, Files
-from dss.storage.group_logs import GroupLog, GroupState
-from dss.storage.records import TERMINATOR, frame, framed_bytes, warn_if_slow
-from dss.storage.recovery import recover
+from dss.server.core.raft.messages import Configuration, Entry
+from dss.server.storage import segments as fmt
+from dss.server.storage import synced_records
+from dss.server.storage.durable_mark import DurableMark, Position
+from dss.server.storage.files import File, Files
+from dss.server.storage.group_logs import GroupLog, GroupState
+from dss.server.storage.records import TERMINATOR, frame, framed_bytes, warn_if_slow
+from dss.server.storage.recovery import recover
 
 __all__ = ["GroupState", "Wal"]
 

@@ -23,7 +23,7 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 from dss.base.limits import HEAD_MS_MAX, OPEN_FILES_RESERVED
-from dss.observe.logs import event
+from dss.server.observe.logs import event
 
 BACKLOG: Final = 1_024
 ACCEPTS_PER_ITERATION: Final = 32

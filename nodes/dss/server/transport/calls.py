@@ -11,9 +11,9 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, RemoteError, Unavailable
-from dss.base.slow_links import extension_ms
-from dss.core.machine import DECODE_ERRORS
-from dss.transport.wire import URGENT_METHODS, Return
+from dss.server.common.slow_links import extension_ms
+from dss.server.core.machine import DECODE_ERRORS
+from dss.server.transport.wire import URGENT_METHODS, Return
 
 
 class _PendingCall(msgspec.Struct):

@@ -15,10 +15,10 @@ from cryptography import x509
 
 from dss.base.errors import ConfigProblem
 from dss.base.trust import read_pem
-from dss.config.nodes import NodeConfig
-from dss.pki import pem
-from dss.pki.contexts import Context, mutual_context, server_context
-from dss.pki.validator import Purpose, validate
+from dss.server.config.nodes import NodeConfig
+from dss.server.pki import pem
+from dss.server.pki.contexts import Context, mutual_context, server_context
+from dss.server.pki.validator import Purpose, validate
 
 
 class PemFiles(NamedTuple):

@@ -8,8 +8,8 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final
 
-from dss.config.nodes import NodeSpec
-from dss.transport.link import HANDSHAKE_TIMEOUT_S, Link, describe_error
+from dss.server.config.nodes import NodeSpec
+from dss.server.transport.link import HANDSHAKE_TIMEOUT_S, Link, describe_error
 
 RESOLVE_TIMEOUT_S: Final = 10.0
 """The DNS timeout. It allows for two resolver attempts, in case the first name server is down."""

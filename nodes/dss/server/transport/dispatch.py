@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dss.base.errors import DssError, Unavailable
-from dss.core.machine import DECODE_ERRORS
-from dss.core.raft.messages import GroupMessage
-from dss.observe.logs import log_unexpected
-from dss.transport.calls import PendingCalls
-from dss.transport.ports import CallHandler, Peer
-from dss.transport.wire import Call, Cast, Message, Return
+from dss.server.core.machine import DECODE_ERRORS
+from dss.server.core.raft.messages import GroupMessage
+from dss.server.observe.logs import log_unexpected
+from dss.server.transport.calls import PendingCalls
+from dss.server.transport.ports import CallHandler, Peer
+from dss.server.transport.wire import Call, Cast, Message, Return
 
 if TYPE_CHECKING:
-    from dss.transport.links import Links
+    from dss.server.transport.links import Links
 
 log = logging.getLogger("dss.transport")
 

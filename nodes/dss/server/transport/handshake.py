@@ -29,8 +29,8 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.levels import BASE_LEVEL
-from dss.core.machine import DECODE_ERRORS
-from dss.transport.ports import NO_LINEAGE, CacheList, Lineage
+from dss.server.core.machine import DECODE_ERRORS
+from dss.server.transport.ports import NO_LINEAGE, CacheList, Lineage
 
 MAGIC: Final = "dss-peer/1"
 NONCE_BYTES: Final = 32

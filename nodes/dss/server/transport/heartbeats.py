@@ -22,9 +22,9 @@ from msgspec.structs import astuple
 
 from dss.base.levels import LINK_WINDOWS_LEVEL, TIMERS_LEVEL
 from dss.base.limits import CLOCK_SKEW_MS_MAX, NODE_HEARTBEAT_MS
-from dss.transport.links import Links
-from dss.transport.ports import Peer
-from dss.transport.wire import Cast
+from dss.server.transport.links import Links
+from dss.server.transport.ports import Peer
+from dss.server.transport.wire import Cast
 
 HEALTH: Final = "node.health"
 COMPACT_HEALTH: Final = "hb"
@@ -102,7 +102,7 @@ class Heartbeats:
 
     Args:
         silence_ms: how long a peer may be silent before its link is closed.
-        problems: returns the causes of this node's problems (base/node_problems.py).
+        problems: returns the causes of this node's problems (server/common/node_problems.py).
         disk: returns the speed of this node's disk, or None if it has no Raft log.
 
     Attributes:

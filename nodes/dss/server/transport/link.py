@@ -20,8 +20,8 @@ import msgspec
 from dss.base import limits
 from dss.base.levels import BASE_LEVEL, LINK_WINDOWS_LEVEL
 from dss.base.trust import describe_tls_error
-from dss.core.machine import DECODE_ERRORS
-from dss.transport.handshake import (
+from dss.server.core.machine import DECODE_ERRORS
+from dss.server.transport.handshake import (
     HANDSHAKE_BYTES_MAX,
     Acceptor,
     Dialer,
@@ -30,13 +30,13 @@ from dss.transport.handshake import (
     Welcome,
     reject,
 )
-from dss.transport.multiplexer import Multiplexer
-from dss.transport.peer_access import allowed_methods
-from dss.transport.ports import Peer
-from dss.transport.wire import LENGTH, Call, Cast, Message, Return
+from dss.server.transport.multiplexer import Multiplexer
+from dss.server.transport.peer_access import allowed_methods
+from dss.server.transport.ports import Peer
+from dss.server.transport.wire import LENGTH, Call, Cast, Message, Return
 
 if TYPE_CHECKING:
-    from dss.transport.links import Links
+    from dss.server.transport.links import Links
 
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0

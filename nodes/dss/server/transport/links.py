@@ -22,24 +22,24 @@ from dss.base.backoff import Backoff
 from dss.base.errors import DssError
 from dss.base.limits import PEER_HANDSHAKES_MAX
 from dss.base.tasks import TaskSet
-from dss.config.nodes import NodeSpec
-from dss.pki.names import Names, identity_problem
-from dss.transport.accept import (
+from dss.server.config.nodes import NodeSpec
+from dss.server.pki.names import Names, identity_problem
+from dss.server.transport.accept import (
     ACCEPT_RETRY_S,
     EVICTION_DELAY_S,
     EVICTION_GRACE_S,
     TcpListener,
     listen,
 )
-from dss.transport.calls import PendingCalls
-from dss.transport.dialer import NO_TLS, TlsRefused, dial
-from dss.transport.dispatch import Dispatcher, RaftListener
-from dss.transport.handshake import Identity
-from dss.transport.link import Link, describe_error
-from dss.transport.ports import NO_LINEAGE, CacheList, CallHandler, Gate, Lineage, Peer
-from dss.transport.renewal import Renewals
-from dss.transport.tls import Tls
-from dss.transport.wire import CALLS, Call, Cast, Message
+from dss.server.transport.calls import PendingCalls
+from dss.server.transport.dialer import NO_TLS, TlsRefused, dial
+from dss.server.transport.dispatch import Dispatcher, RaftListener
+from dss.server.transport.handshake import Identity
+from dss.server.transport.link import Link, describe_error
+from dss.server.transport.ports import NO_LINEAGE, CacheList, CallHandler, Gate, Lineage, Peer
+from dss.server.transport.renewal import Renewals
+from dss.server.transport.tls import Tls
+from dss.server.transport.wire import CALLS, Call, Cast, Message
 
 log = logging.getLogger("dss.transport")
 

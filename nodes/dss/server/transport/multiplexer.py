@@ -25,8 +25,8 @@ from collections.abc import Callable
 from typing import Final
 
 from dss.base import limits
-from dss.core.raft import messages as raft
-from dss.transport.wire import (
+from dss.server.core.raft import messages as raft
+from dss.server.transport.wire import (
     LENGTH,
     Credit,
     Fragment,

@@ -12,8 +12,8 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from dss.base.levels import BASE_LEVEL
-from dss.config.nodes import NodeSpec
-from dss.transport.wire import Message
+from dss.server.config.nodes import NodeSpec
+from dss.server.transport.wire import Message
 
 
 class CacheList(msgspec.Struct, frozen=True, array_like=True):

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from dss.base.errors import Indeterminate, Unavailable
-from dss.transport.ports import Peer, Transport
-from dss.transport.rpc import Method
+from dss.server.transport.ports import Peer, Transport
+from dss.server.transport.rpc import Method
 
 ECHO: Final = "link.echo"
 """The method name of the echo call. An "unknown method" error counts as a reply too."""

@@ -20,10 +20,10 @@ import msgspec
 
 from dss.base.limits import SECRET_OVERLAP_S
 from dss.base.tasks import TaskSet
-from dss.transport.link import Link, describe_error
+from dss.server.transport.link import Link, describe_error
 
 if TYPE_CHECKING:
-    from dss.transport.links import Links
+    from dss.server.transport.links import Links
 
 log = logging.getLogger("dss.transport")
 

@@ -13,10 +13,10 @@ from typing import Any, Final, Generic, TypeVar, get_args
 import msgspec
 
 from dss.base.errors import DssError
-from dss.base.slow_links import extension_ms
 from dss.base.tasks import TaskSet
-from dss.observe.logs import log_unexpected
-from dss.transport.ports import Peer, Reply, Transport
+from dss.server.common.slow_links import extension_ms
+from dss.server.observe.logs import log_unexpected
+from dss.server.transport.ports import Peer, Reply, Transport
 
 log = logging.getLogger("dss.transport")
 

@@ -9,8 +9,8 @@ from functools import partial
 from dss.base.errors import ConfigProblem
 from dss.base.limits import SETTING_FILE_POLL_S
 from dss.base.tasks import BackgroundService
-from dss.config.nodes import NodeConfig
-from dss.observe.logs import log_unexpected
+from dss.server.config.nodes import NodeConfig
+from dss.server.observe.logs import log_unexpected
 
 log = logging.getLogger("dss.transport")
 
@@ -29,7 +29,7 @@ class Tls(BackgroundService):
 
     def __init__(self, config: NodeConfig, *, for_clients_only: bool = False) -> None:
         # A node without TLS saves the memory and time that importing `cryptography` takes.
-        from dss.transport import certificates
+        from dss.server.transport import certificates
 
         super().__init__()
         self._config = config

@@ -17,7 +17,7 @@ from typing import Final, final
 import msgspec
 
 from dss.base import limits
-from dss.core.raft import messages as raft
+from dss.server.core.raft import messages as raft
 
 log = logging.getLogger("dss.transport")
 

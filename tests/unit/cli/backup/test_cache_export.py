@@ -20,7 +20,7 @@ from dss.cli.common.http import CliError, Problem, Response
 from dss.client.worker.results import result_key
 from dss.django_tasks import records
 from dss.dramatiq import DssResultBackend
-from dss.storage.cache_files import SavedValue
+from dss.server.storage.cache_files import SavedValue
 
 REVOKED, CHUNK = "celery/revoked/1", f"celery/message/{'0' * 32}/1"
 

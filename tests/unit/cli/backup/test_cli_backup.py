@@ -8,8 +8,8 @@ from fake_node import Node
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.cli.backup.group_states import StateFetcher
 from dss.cli.common.http import CliError, HttpClient
-from dss.storage.manifest import digest
-from dss.storage.payloads import encode_file
+from dss.server.storage.manifest import digest
+from dss.server.storage.payloads import encode_file
 
 GROUP = 16
 STATUS = "GET /v1/raft/status"

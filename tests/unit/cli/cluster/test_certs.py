@@ -9,8 +9,8 @@ from tls_files import subject
 
 from dss.cli.cluster.tls_summary import tls_problems
 from dss.cli.main import main
-from dss.config.variables import PEERS_EXAMPLE
-from dss.pki import authority
+from dss.server.config.variables import PEERS_EXAMPLE
+from dss.server.pki import authority
 
 EXAMPLE = str(Path(__file__).parents[4] / ".env.example")
 

@@ -10,10 +10,10 @@ from functools import partial
 import pytest
 from token_specs import token_entry
 
-from dss.api.common.auth import Guard
 from dss.cli.cluster.tokens import _add_to_file
 from dss.cli.main import main
-from dss.config.tokens import parse_tokens
+from dss.server.api.common.auth import Guard
+from dss.server.config.tokens import parse_tokens
 
 
 def test_file__gains_one_entry_per_token_and_never_the_token(tmp_path, capsys):

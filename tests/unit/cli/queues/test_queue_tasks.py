@@ -15,10 +15,10 @@ import pytest
 from queue_servers import Setting, run_with_queue_servers
 from queue_stats import counts
 
-from dss.base.celery_results import PREFIX_HEADER, result_key
 from dss.celery.envelope import Envelope, encode
 from dss.cli.main import main
 from dss.client import Client, Reject, Worker, connect
+from dss.client_common.celery_results import PREFIX_HEADER, result_key
 
 Dss = Callable[..., Awaitable[tuple[int, str, str]]]
 
@@ -67,8 +67,8 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
 @pytest.mark.parametrize("by", ["task", "message"])
 def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys, monkeypatch, by):
     monkeypatch.setattr("dss.cli.queues.tasks.NOTIFY_S", 0)
-    monkeypatch.setattr("dss.services.queues.admin.peek.SEARCH_MESSAGES_MAX", 2)
-    monkeypatch.setattr("dss.services.queues.admin.peek.SEARCH_BATCH", 2)
+    monkeypatch.setattr("dss.server.services.queues.admin.peek.SEARCH_MESSAGES_MAX", 2)
+    monkeypatch.setattr("dss.server.services.queues.admin.peek.SEARCH_BATCH", 2)
     monkeypatch.setattr("dss.cli.queues.peek.SEARCH_REQUESTS_MAX", 1)
 
     async def scenario(dss, client):
@@ -159,8 +159,8 @@ def test_failed_tasks__show_their_reason_traceback_and_worker(
 def test_long_search__stops_and_continues_until_it_has_found_each_match_once(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:
-    monkeypatch.setattr("dss.services.queues.admin.peek.SEARCH_MESSAGES_MAX", 7)
-    monkeypatch.setattr("dss.services.queues.admin.peek.SEARCH_BATCH", 3)
+    monkeypatch.setattr("dss.server.services.queues.admin.peek.SEARCH_MESSAGES_MAX", 7)
+    monkeypatch.setattr("dss.server.services.queues.admin.peek.SEARCH_BATCH", 3)
     monkeypatch.setattr("dss.cli.queues.peek.SEARCH_REQUESTS_MAX", 1)
 
     async def scenario(dss: Dss, client: Client) -> None:

@@ -16,8 +16,8 @@ from cache_cluster import Cluster, cluster
 from cache_http import http
 from waiting import run, until
 
-from dss.api.cache.near import NearCacheOps
 from dss.client import Client, connect, sync
+from dss.server.api.cache.near import NearCacheOps
 
 
 @asynccontextmanager

@@ -15,7 +15,7 @@ from waiting import run
 from dss.base import limits
 from dss.client import Cache, Conflict, Indeterminate, Invalid
 from dss.client.cache import request_ids
-from dss.core.mesi.messages import INCR
+from dss.server.core.mesi.messages import INCR
 
 
 @pytest.fixture(autouse=True)

@@ -21,7 +21,7 @@ from dss.base.errors import Conflict, Invalid, Unavailable
 from dss.client import Client, connect, sync
 from dss.client.cache import single_flight
 from dss.client.transport import stream
-from dss.core.mesi.load_leases import LoadLeaseTable
+from dss.server.core.mesi.load_leases import LoadLeaseTable
 
 
 @dataclass

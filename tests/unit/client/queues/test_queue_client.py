@@ -177,9 +177,9 @@ def test_extend__can_lengthen_or_shorten_a_lease() -> None:
 
 
 def test_conditions__select_dead_letters_and_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dss.core.queues.index.BLOCK_ROWS", 2)
-    monkeypatch.setattr("dss.core.queues.search.STEP_EFFORT", 1)
-    monkeypatch.setattr("dss.services.queues.admin.peek.STEPS_MAX", 0)
+    monkeypatch.setattr("dss.server.core.queues.index.BLOCK_ROWS", 2)
+    monkeypatch.setattr("dss.server.core.queues.search.STEP_EFFORT", 1)
+    monkeypatch.setattr("dss.server.services.queues.admin.peek.STEPS_MAX", 0)
 
     async def scenario(queue: Queue) -> None:
         await queue.send_many([*range(6), NewMessage("later", delay=LONG_S)])

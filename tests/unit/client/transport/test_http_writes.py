@@ -17,7 +17,7 @@ from dss.client.errors import describe_error, error_of, unreachable
 from dss.client.queues.queue import Queue
 from dss.client.transport import channel as channel_module
 from dss.client.transport.channel import Channel
-from dss.services.queues.types import unknown_queue
+from dss.server.services.queues.types import unknown_queue
 
 DROP = "drop the connection"
 

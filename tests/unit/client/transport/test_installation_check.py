@@ -10,10 +10,6 @@ import fake_node
 import pytest
 from waiting import run
 
-from dss.api.common.problem import result_response
-from dss.api.common.routes import Route
-from dss.api.common.stream import close_streams, evict_foreign_streams, session_handler
-from dss.api.server.app import build_app, serve
 from dss.base.errors import Unavailable
 from dss.cli.common.http import HttpClient, Problem
 from dss.client.affinity import Affinity
@@ -22,8 +18,12 @@ from dss.client.transport.discovery import Nodes
 from dss.client.transport.http import HttpTransport
 from dss.client.transport.installation import Installation
 from dss.client.transport.stream import Stream
-from dss.config.nodes import NodeConfig
-from dss.observe.metrics import Registry
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.routes import Route
+from dss.server.api.common.stream import close_streams, evict_foreign_streams, session_handler
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.config.nodes import NodeConfig
+from dss.server.observe.metrics import Registry
 
 STREAM = "/v1/queues:stream"
 each_transport = pytest.mark.parametrize("transport", ["stream", "http"])

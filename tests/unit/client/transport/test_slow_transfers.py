@@ -13,12 +13,12 @@ from cache_http import http
 from queue_servers import run_with_queue_servers
 from waiting import run
 
-from dss.api.common import stream as node_stream
 from dss.client import connect
 from dss.client.sync.connection import REQUEST_ID, BlockingConnection
 from dss.client.transport import health
 from dss.client.transport import http as http_transport
 from dss.client.transport.link import encode_request
+from dss.server.api.common import stream as node_stream
 
 pytestmark = pytest.mark.slow
 

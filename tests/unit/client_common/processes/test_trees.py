@@ -12,8 +12,8 @@ from marks import linux_only
 from process_shapes import POLITE, SHAPES, Shapes
 from waiting import wait_until
 
-from dss.processes.linux import marking, new_mark
-from dss.processes.trees import ProcessTree
+from dss.client_common.processes.linux import marking, new_mark
+from dss.client_common.processes.trees import ProcessTree
 
 pytestmark = linux_only
 

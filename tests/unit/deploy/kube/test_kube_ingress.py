@@ -7,12 +7,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from dss.api.cache import routes as cache
-from dss.api.locks import routes as locks
-from dss.api.queues import routes as queues
 from dss.deploy.crd import cluster_of_resource
 from dss.deploy.kube import ClusterRef, render_objects
 from dss.deploy.kube.ingress import COLON_ROUTES, PREFIXES
+from dss.server.api.cache import routes as cache
+from dss.server.api.locks import routes as locks
+from dss.server.api.queues import routes as queues
 
 REF = ClusterRef(name="demo", namespace="team", uid="u-1")
 TABLES = {"lock": locks.routes, "queue": queues.routes, "cache": cache.routes}

@@ -14,12 +14,12 @@ import yaml
 from kube_rendering import REF, Object, cluster, env_of, pod_of, rendered
 
 from dss.base.errors import ConfigProblem
-from dss.config.config import load_node_config
-from dss.config.variables import BY_NAME
 from dss.deploy.kube import MANAGED_KINDS, OPTIONAL_KINDS, ClusterRef, render_objects
 from dss.deploy.kube.pods import without_spreading
 from dss.deploy.model import ROLES, LockSpec
 from dss.deploy.monitoring.alerts import ALERTS
+from dss.server.config.config import load_node_config
+from dss.server.config.variables import BY_NAME
 
 ALL = {
     "ingress": {"enabled": True, "host": "dss.local"},

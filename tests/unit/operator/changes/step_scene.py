@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock
 import msgspec
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.base.store_status import PairServer, PairStatus
 from dss.deploy.kube.names import CLUSTER_LABEL, ClusterRef
 from dss.deploy.model import DSSCluster
+from dss.server.common.store_status import PairServer, PairStatus
 from dss_operator.changes.context import Findings, ReconcileContext, member_ids
 from dss_operator.clients.node_client import MemberStatus
 from dss_operator.state import Observed

@@ -10,9 +10,9 @@ from operator_lab import NS
 
 import dss
 from dss.base.levels import FEATURE_LEVEL
-from dss.config.tokens import parse_tokens
 from dss.deploy.kube.redis import get_maxmemory
 from dss.deploy.kube.trial import PROGRAM
+from dss.server.config.tokens import parse_tokens
 from dss_operator.plan.plan import decoded_secret, encoded_secret
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]

@@ -5,7 +5,7 @@ from changes_lab import scenario, serving
 from operator_lab import HOSTNAME, SCHEDULER
 
 from dss.base.errors import ConfigProblem
-from dss.storage.identity import REVERTED_NAME, DataDir
+from dss.server.storage.identity import REVERTED_NAME, DataDir
 
 CLAIMS = "persistentvolumeclaims"
 OUT_OF_SERVICE = {"ready": False, "taint": "out-of-service"}

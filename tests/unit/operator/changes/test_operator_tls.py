@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tls_lab import TlsLab, serving, user_secret
 
 from dss.deploy import kube
-from dss.pki import authority, pem
+from dss.server.pki import authority, pem
 
 ON = {"enabled": True, "caOverlap": "1m"}
 DAY_S = 86_400

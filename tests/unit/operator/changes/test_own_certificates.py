@@ -10,7 +10,7 @@ from changes_lab import scenario
 from cryptography import x509
 from tls_lab import serving
 
-from dss.pki import pem, validator
+from dss.server.pki import pem, validator
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 

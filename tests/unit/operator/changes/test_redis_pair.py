@@ -6,7 +6,7 @@ from changes_lab import NEW, PAIRED, scenario
 from pair_lab import CLAIMS, FIRST, SECOND, PairLab, host_of, serving
 from tls_lab import user_secret
 
-from dss.pki import authority
+from dss.server.pki import authority
 
 ONE, TWO = {"replicas": 1}, {"replicas": 2}
 REPLICATED = {"replicas": 2, "state": "replicated", "primary": FIRST}

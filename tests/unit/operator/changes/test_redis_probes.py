@@ -14,7 +14,7 @@ from dss.deploy.kube import ClusterRef
 from dss.deploy.kube.redis import PASSWORD_PATH, redis_stateful_set
 from dss.deploy.kube.tls import ANCHORS, BUNDLE, REDIS_TLS_PORT, TLS_PATH
 from dss.deploy.model import DSSCluster
-from dss.pki import pem
+from dss.server.pki import pem
 
 
 class Server:

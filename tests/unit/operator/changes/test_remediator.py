@@ -12,7 +12,7 @@ from fake_api import Killed
 from operator_lab import Lab
 from waiting import run
 
-from dss.api.cluster.routes import RestartReport
+from dss.server.api.cluster.routes import RestartReport
 from dss_operator.clients.node_client import NodeError
 
 

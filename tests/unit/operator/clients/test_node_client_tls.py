@@ -7,7 +7,7 @@ import pytest
 from aiohttp import web
 from waiting import run
 
-from dss.pki import authority, pem
+from dss.server.pki import authority, pem
 from dss_operator.clients.node_client import HttpNodeClient, NodeError, Trust
 
 HOST, NAME = "127.0.0.1", "demo-lock-1.demo-lock-nodes.ns.svc"

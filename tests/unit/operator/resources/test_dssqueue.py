@@ -5,7 +5,7 @@ from changes_lab import PAIRED, scenario
 from operator_lab import NS
 from resources_lab import ResourcesLab, resources_lab
 
-from dss.core.queues.commands import Rate
+from dss.server.core.queues.commands import Rate
 from dss_operator.clients.node_client import NodeError
 
 QUEUES = "dssqueues"

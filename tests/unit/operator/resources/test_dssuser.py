@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from operator_lab import NS
 from resources_lab import resources_lab
 
-from dss.config.scopes import Rule
-from dss.config.tokens import parse_tokens
+from dss.server.config.scopes import Rule
+from dss.server.config.tokens import parse_tokens
 from dss_operator.plan.plan import decoded_secret
 
 USERS = "dssusers"

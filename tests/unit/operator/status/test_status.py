@@ -10,7 +10,7 @@ import pytest
 from operator_lab import NS, Lab
 from waiting import run
 
-from dss.base.node_problems import MESSAGES
+from dss.server.common.node_problems import MESSAGES
 from dss_operator.clients.node_client import NodeError
 from dss_operator.settings import Settings
 

@@ -13,10 +13,10 @@ from cache_cluster import Cluster
 from memory_servers import RedisKeys, SqliteRows, redis_server, tampered
 from waiting import run
 
-from dss.backing_store import open_store
-from dss.backing_store.ports import BackingStore, OwnershipLost, Stored
 from dss.base.slots import slot_of
-from dss.core.mesi.messages import PUT
+from dss.server.backing_store import open_store
+from dss.server.backing_store.ports import BackingStore, OwnershipLost, Stored
+from dss.server.core.mesi.messages import PUT
 
 
 @pytest.fixture(params=["sqlite", "redis"])

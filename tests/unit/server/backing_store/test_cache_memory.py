@@ -1,4 +1,4 @@
-"""The contract of `dss.backing_store.ports`, tested against real SQLite, Redis and Valkey."""
+"""The contract of `dss.server.backing_store.ports`, tested against real SQLite, Redis and Valkey."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from unittest import mock
 import pytest
 from memory_servers import VALKEY, redis_server, run_with_memory, tampered
 
-from dss.backing_store import StoreChanged, listing, open_store, update_credentials
-from dss.backing_store.ports import BackingStore, OwnershipLost, Stored, StoreUnavailable
-from dss.backing_store.redis.store import RedisStore
-from dss.backing_store.sqlite import library as sqlite_library
-from dss.backing_store.sqlite.store import SqliteStore
 from dss.base.errors import ConfigProblem
 from dss.base.slots import SLOTS, slot_of
-from dss.config.memory_url import RedisLocation, parse_memory_url
+from dss.server.backing_store import StoreChanged, listing, open_store, update_credentials
+from dss.server.backing_store.ports import BackingStore, OwnershipLost, Stored, StoreUnavailable
+from dss.server.backing_store.redis.store import RedisStore
+from dss.server.backing_store.sqlite import library as sqlite_library
+from dss.server.backing_store.sqlite.store import SqliteStore
+from dss.server.config.memory_url import RedisLocation, parse_memory_url
 
 Scenario = Callable[[BackingStore], Awaitable[None]]
 needs_valkey = pytest.mark.skipif(not VALKEY, reason="valkey-server is not installed")
@@ -77,7 +77,7 @@ def test_flush__starts_a_batch_at_once_but_never_a_second_one(url: str) -> None:
         assert await memory.read(3, "k") == stored(begin + 3)
 
     with mock.patch(
-        "dss.backing_store.redis.store.IDLE_S", 600
+        "dss.server.backing_store.redis.store.IDLE_S", 600
     ):  # an idle connection is pinged first
         run_with_memory(url, scenario)
 

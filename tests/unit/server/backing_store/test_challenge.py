@@ -9,12 +9,12 @@ import redis
 from memory_servers import redis_server, sentinel
 from waiting import run, until
 
-from dss.backing_store import challenge, open_store
-from dss.backing_store.challenge import check_stopped
-from dss.backing_store.ports import Stored, StoreUnavailable
-from dss.backing_store.tenancy import UNMARKED, Marking, Tenancy
 from dss.base.errors import Conflict
-from dss.core.metadata.commands import InstallationId
+from dss.server.backing_store import challenge, open_store
+from dss.server.backing_store.challenge import check_stopped
+from dss.server.backing_store.ports import Stored, StoreUnavailable
+from dss.server.backing_store.tenancy import UNMARKED, Marking, Tenancy
+from dss.server.core.metadata.commands import InstallationId
 
 LIVE, DRILL = InstallationId("aaaa"), InstallationId("bbbb", is_restored=True)
 DOCUMENTED_ACL = (

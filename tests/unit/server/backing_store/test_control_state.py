@@ -8,9 +8,9 @@ import redis
 from memory_servers import redis_server, run_with_memory
 from waiting import until
 
-from dss.backing_store.ports import Stored, StoreFull, Usage
-from dss.backing_store.redis import store as redis_memory
 from dss.base import limits
+from dss.server.backing_store.ports import Stored, StoreFull, Usage
+from dss.server.backing_store.redis import store as redis_memory
 
 REVOKED = "celery/revoked/1"
 

@@ -2,8 +2,8 @@
 
 import time
 
-from dss.backing_store.tenancy import EMPTY, Tenancy
-from dss.core.metadata.commands import InstallationId
+from dss.server.backing_store.tenancy import EMPTY, Tenancy
+from dss.server.core.metadata.commands import InstallationId
 
 
 def test_id_arrives_during_a_check__the_next_request_marks_the_store():

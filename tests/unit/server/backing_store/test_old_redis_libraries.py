@@ -6,8 +6,8 @@ import pytest
 from manual import ROOT
 from packaging.requirements import Requirement
 
-from dss.backing_store import open_store
 from dss.base.errors import ConfigProblem
+from dss.server.backing_store import open_store
 
 
 @pytest.mark.parametrize(("name", "version"), [("redis", "4.5.5"), ("hiredis", "2.3.2")])

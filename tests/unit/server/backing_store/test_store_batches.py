@@ -11,10 +11,10 @@ import redis
 from memory_servers import redis_server, run_with_memory, tampered
 from waiting import run
 
-from dss.backing_store.batching import OperationQueue
-from dss.backing_store.ports import Stored, StoreUnknown
 from dss.base import limits
 from dss.base.control_keys import SCHEDULES_PREFIX
+from dss.server.backing_store.batching import OperationQueue
+from dss.server.backing_store.ports import Stored, StoreUnknown
 
 LARGE = bytes(400_000)
 

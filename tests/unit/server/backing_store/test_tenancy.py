@@ -7,10 +7,10 @@ import pytest
 from memory_servers import redis_server
 from waiting import run
 
-from dss.backing_store import open_store
-from dss.backing_store.ports import Stored, StoreUnavailable
-from dss.backing_store.tenancy import EMPTY, UNMARKED, Tenancy, parse_mark
-from dss.core.metadata.commands import InstallationId
+from dss.server.backing_store import open_store
+from dss.server.backing_store.ports import Stored, StoreUnavailable
+from dss.server.backing_store.tenancy import EMPTY, UNMARKED, Tenancy, parse_mark
+from dss.server.core.metadata.commands import InstallationId
 
 LIVE, DRILL = InstallationId("aaaa"), InstallationId("bbbb", is_restored=True)
 

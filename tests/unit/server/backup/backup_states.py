@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dss.core.locks.commands import Acquire, SessionCreate
-from dss.core.locks.machine import LockMachine
-from dss.core.metadata.commands import Partition, PutQueue, RegisterNode, Replica, SetTable
-from dss.core.metadata.machine import MetaMachine
-from dss.core.payloads import Payloads
-from dss.core.queues.commands import Configure, Message, QueueSettings, Receive, Send
-from dss.core.queues.machine import QueueMachine
-from dss.storage.manifest import Part, digest
+from dss.server.core.locks.commands import Acquire, SessionCreate
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.metadata.commands import Partition, PutQueue, RegisterNode, Replica, SetTable
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.payloads import Payloads
+from dss.server.core.queues.commands import Configure, Message, QueueSettings, Receive, Send
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.storage.manifest import Part, digest
 
 LOG_MS = 5_000
 

@@ -10,9 +10,6 @@ from backup_states import LOG_MS, SpilledStates, States
 from msgspec.structs import replace
 from s3_server import BUCKET, s3_server
 
-from dss.backup.archive import EXPORT_ATTEMPTS, create_backup, verify
-from dss.backup.locations import Folder, open_location
-from dss.backup.retention import Pruned, prune
 from dss.base.errors import (
     ConfigProblem,
     CorruptData,
@@ -21,11 +18,14 @@ from dss.base.errors import (
     StorageFailed,
     Unavailable,
 )
-from dss.core.metadata.commands import Partition, Replica
-from dss.core.metadata.machine import MetaMachine
-from dss.core.queues.commands import Message, Send, Withdraw
-from dss.storage.manifest import MANIFEST_NAME, decode_manifest, encode_manifest
-from dss.storage.payloads import decode_file
+from dss.server.backup.archive import EXPORT_ATTEMPTS, create_backup, verify
+from dss.server.backup.locations import Folder, open_location
+from dss.server.backup.retention import Pruned, prune
+from dss.server.core.metadata.commands import Partition, Replica
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.queues.commands import Message, Send, Withdraw
+from dss.server.storage.manifest import MANIFEST_NAME, decode_manifest, encode_manifest
+from dss.server.storage.payloads import decode_file
 
 
 @pytest.fixture(scope="module")

@@ -13,8 +13,6 @@ import pytest
 from backup_states import States
 from fake_node import Node, dss
 
-from dss.backup import archive
-from dss.backup.locations import Folder, open_location
 from dss.base.errors import (
     EXIT_CONFIG,
     EXIT_FAILED,
@@ -29,10 +27,12 @@ from dss.base.limits import MIB
 from dss.cli.backup import commands
 from dss.cli.common.progress import PROGRESS_EVERY_S
 from dss.cli.main import main
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.storage import files
-from dss.storage.cache_files import CACHE_SEED_NAME, SavedValue
-from dss.storage.seed import SEED_NAME
+from dss.server.backup import archive
+from dss.server.backup.locations import Folder, open_location
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.storage import files
+from dss.server.storage.cache_files import CACHE_SEED_NAME, SavedValue
+from dss.server.storage.seed import SEED_NAME
 
 MEMBERS, KEYS, STATE = (
     "GET /v1/raft/members",

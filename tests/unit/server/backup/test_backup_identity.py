@@ -9,11 +9,11 @@ import pytest
 from aws_mock import ROLE, aws_mock
 from backup_states import States
 
-from dss.backup.locations import open_location
-from dss.backup.saved_queue import SavedQueue
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, StorageFailed
 from dss.cli.kube import job
 from dss.cli.main import main as dss
+from dss.server.backup.locations import open_location
+from dss.server.backup.saved_queue import SavedQueue
 
 URL = "s3://bucket/team"
 

@@ -13,13 +13,13 @@ from fake_transport import FakeTransport
 from instant_timers import instant
 from waiting import run
 
-from dss.backing_store.ports import StoreFull
 from dss.base import limits
 from dss.base.errors import Conflict, DssError, Unavailable
-from dss.core.metadata.commands import Origin
-from dss.services.cache.backups import Importer, export
-from dss.services.cache_restore import POLL_S, RESTORE, WARN_AFTER_FAILURES, CacheRestore
-from dss.storage.cache_files import SavedValue
+from dss.server.backing_store.ports import StoreFull
+from dss.server.core.metadata.commands import Origin
+from dss.server.services.cache.backups import Importer, export
+from dss.server.services.cache_restore import POLL_S, RESTORE, WARN_AFTER_FAILURES, CacheRestore
+from dss.server.storage.cache_files import SavedValue
 
 REVOKED = "celery/revoked/1"
 

@@ -10,14 +10,14 @@ import pytest
 from aiohttp import test_utils, web
 from backup_states import SpilledStates
 
-from dss.backup.archive import create_backup
-from dss.backup.locations import Folder
 from dss.base.errors import StorageFailed
 from dss.cli.backup import commands as backup_command
 from dss.cli.kube import courier
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
-from dss.storage.seed import SEED_NAME, Seed
+from dss.server.backup.archive import create_backup
+from dss.server.backup.locations import Folder
+from dss.server.storage.seed import SEED_NAME, Seed
 
 
 class Pod:

@@ -11,25 +11,25 @@ import msgspec
 import pytest
 from backup_states import LOG_MS, SpilledStates, States
 
-from dss.backup.archive import create_backup, read_manifest
-from dss.backup.locations import Folder
-from dss.backup.restore import write_seed
 from dss.base.errors import ConfigProblem, CorruptData
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.cli.main import main
-from dss.config.config import load_node_config
-from dss.consensus.seeding import origin_at, recover_interrupted_restore
-from dss.core.locks.commands import Acquire, SessionCreate
-from dss.core.metadata.commands import Origin
-from dss.core.queues.commands import Message, Receive, Send
-from dss.core.raft.messages import Configuration, Member
-from dss.core.restoring import initial_state, machine_from
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
-from dss.storage.payloads import decode_file
-from dss.storage.seed import SEED_NAME, STAGING_NAME, Seed
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import GroupState, Wal
+from dss.server.backup.archive import create_backup, read_manifest
+from dss.server.backup.locations import Folder
+from dss.server.backup.restore import write_seed
+from dss.server.config.config import load_node_config
+from dss.server.consensus.seeding import origin_at, recover_interrupted_restore
+from dss.server.core.locks.commands import Acquire, SessionCreate
+from dss.server.core.metadata.commands import Origin
+from dss.server.core.queues.commands import Message, Receive, Send
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.core.restoring import initial_state, machine_from
+from dss.server.storage.payloads import decode_file
+from dss.server.storage.seed import SEED_NAME, STAGING_NAME, Seed
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import GroupState, Wal
 from simulation.disk import SimFiles
 
 FLOOR = 1_800_000_000_000_000

@@ -9,9 +9,9 @@ from backup_states import States
 from openssl_ca import OpensslCa
 from s3_server import BUCKET, KEY, SECRET, s3_server
 
-from dss.backup.archive import create_backup, verify
-from dss.backup.locations import open_location
 from dss.base.errors import ConfigProblem, StorageFailed
+from dss.server.backup.archive import create_backup, verify
+from dss.server.backup.locations import open_location
 
 URL = f"s3://{BUCKET}/team"
 

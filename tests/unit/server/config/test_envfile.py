@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from envfile_cases import SHELL, VALUES
 
-from dss.config.envfile import parse_env, read_env_file
+from dss.server.config.envfile import parse_env, read_env_file
 
 
 @pytest.mark.parametrize(("text", "value"), VALUES, ids=[text for text, _ in VALUES])

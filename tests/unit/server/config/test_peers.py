@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import random
 
-from dss.config.peers import parse_peers
+from dss.server.config.peers import parse_peers
 
 GOOD = (
     '[{"id": "lock-1", "host": "10.0.0.1", "port": 8000, "peer_port": 9000},\n'

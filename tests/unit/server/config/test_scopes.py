@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dss.config.scopes import ACTIONS, Rule, Scope
+from dss.server.config.scopes import ACTIONS, Rule, Scope
 
 
 def scope(*rules):

@@ -11,10 +11,10 @@ import pytest
 from config_examples import good
 
 from dss.base.errors import ConfigProblem
-from dss.config.config import check, load_node_config, parse_watched
-from dss.config.nodes import TokenSpec
-from dss.config.scopes import Rule
-from dss.config.tokens import parse_tokens
+from dss.server.config.config import check, load_node_config, parse_watched
+from dss.server.config.nodes import TokenSpec
+from dss.server.config.scopes import Rule
+from dss.server.config.tokens import parse_tokens
 
 DIGEST = sha256(b"correct horse").hexdigest()
 

@@ -5,13 +5,13 @@ from waiting import run
 
 from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
-from dss.config.nodes import NodeConfig
-from dss.consensus.bootstrap import Bootstrap
-from dss.consensus.host import Host
-from dss.consensus.members import RaftMembers
-from dss.storage.identity import DataDir
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import Wal
+from dss.server.config.nodes import NodeConfig
+from dss.server.consensus.bootstrap import Bootstrap
+from dss.server.consensus.host import Host
+from dss.server.consensus.members import RaftMembers
+from dss.server.storage.identity import DataDir
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import Wal
 from simulation.tally import Tally
 
 NAMES = ("lock-1", "lock-2", "lock-3")

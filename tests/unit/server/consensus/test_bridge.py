@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 from raft_world import GROUP, Sink, run_with_hosts
 from waiting import until
 
-from dss.consensus import bridge
-from dss.consensus.bridge import MISSED_ROUNDS_MAX, PING_INTERVAL_S, BridgeMonitor
+from dss.server.consensus import bridge
+from dss.server.consensus.bridge import MISSED_ROUNDS_MAX, PING_INTERVAL_S, BridgeMonitor
 
 
 def cut(world, *names):

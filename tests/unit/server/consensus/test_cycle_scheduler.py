@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from raft_world import GROUP, SETTINGS, Process, Sink, run_with_hosts, specs
 from waiting import run, until
 
-from dss.consensus.cycle_scheduler import LINGER_FROM_SUBMISSIONS, LINGER_ITERATIONS
-from dss.consensus.sync_policy import SyncPolicy
-from dss.core.raft.messages import AppendRequest, Configuration, Heartbeat, Member
-from dss.services.admission.control import AdmissionControl
-from dss.services.admission.flows import Flow, Job
+from dss.server.consensus.cycle_scheduler import LINGER_FROM_SUBMISSIONS, LINGER_ITERATIONS
+from dss.server.consensus.sync_policy import SyncPolicy
+from dss.server.core.raft.messages import AppendRequest, Configuration, Heartbeat, Member
+from dss.server.services.admission.control import AdmissionControl
+from dss.server.services.admission.flows import Flow, Job
 
 
 class Clients:

@@ -5,10 +5,10 @@ from unittest import mock
 import pytest
 
 from dss.base.limits import DISK_CHECK_MS, DISK_RECOVERY_MS
-from dss.consensus.disk_policy import STALLED_CHECKS, Hysteresis, is_stalled
-from dss.consensus.handover import HandoverMonitor
-from dss.consensus.handover_policy import SLOW_CHECKS, HandoverPolicy, Situation
-from dss.transport.heartbeats import DiskSample, Vitals
+from dss.server.consensus.disk_policy import STALLED_CHECKS, Hysteresis, is_stalled
+from dss.server.consensus.handover import HandoverMonitor
+from dss.server.consensus.handover_policy import SLOW_CHECKS, HandoverPolicy, Situation
+from dss.server.transport.heartbeats import DiskSample, Vitals
 
 THREE = [("b", "c")]
 

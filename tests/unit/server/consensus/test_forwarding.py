@@ -9,14 +9,14 @@ from waiting import run, until
 
 from dss.base import limits
 from dss.base.errors import NoQuorum, RemoteError
-from dss.consensus import forward_messages
-from dss.consensus import forwarder as forwarder_module
-from dss.consensus.forward_messages import Forward, ForwardResponse
-from dss.consensus.forwarder import Forwarder
-from dss.core.machine import Wake, join_items
-from dss.engine.group import NULL_SINK, Proposal
-from dss.engine.waits import UNMATCHED_WAKES_MAX, Waits
-from dss.transport.ports import Peer
+from dss.server.consensus import forward_messages
+from dss.server.consensus import forwarder as forwarder_module
+from dss.server.consensus.forward_messages import Forward, ForwardResponse
+from dss.server.consensus.forwarder import Forwarder
+from dss.server.core.machine import Wake, join_items
+from dss.server.engine.group import NULL_SINK, Proposal
+from dss.server.engine.waits import UNMATCHED_WAKES_MAX, Waits
+from dss.server.transport.ports import Peer
 from simulation.tally import Add, Tally
 
 GROUP = 1

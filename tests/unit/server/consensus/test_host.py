@@ -9,8 +9,8 @@ from raft_world import GROUP, Sink, run_with_hosts
 from waiting import until
 
 from dss.base.errors import DssError, NoQuorum
-from dss.core.raft.messages import Configuration, Member, SnapshotChunk
-from dss.storage.wal import Wal
+from dss.server.core.raft.messages import Configuration, Member, SnapshotChunk
+from dss.server.storage.wal import Wal
 from simulation.disk import SimFiles, _Inode
 from simulation.tally import Add, Tally
 
@@ -272,8 +272,8 @@ def test_reads_on_the_leader__see_what_was_acknowledged_before():
 
 
 def test_log_grows_quickly__a_spare_segment_is_prepared_before_the_timer_fires(monkeypatch):
-    monkeypatch.setattr("dss.consensus.host.RECLAIM_EVERY_S", 3_600)
-    monkeypatch.setattr("dss.consensus.host.SPARE_EVERY_BYTES", 5_000)
+    monkeypatch.setattr("dss.server.consensus.host.RECLAIM_EVERY_S", 3_600)
+    monkeypatch.setattr("dss.server.consensus.host.SPARE_EVERY_BYTES", 5_000)
 
     async def scenario(world):
         leader = world.leader

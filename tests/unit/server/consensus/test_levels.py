@@ -13,18 +13,18 @@ from waiting import until
 from dss.base.errors import ConfigProblem, DssError
 from dss.base.ids import LOCK_GROUP
 from dss.base.levels import FEATURE_LEVEL
-from dss.consensus import level_upgrader
-from dss.consensus.bootstrap import GROUPS
-from dss.consensus.level_upgrader import LevelUpgrader
-from dss.core.locks.commands import KEYED_CODEC, LOG_CODEC, Keyed, Release, SessionCreate
-from dss.core.machine import CommandCodec, join_items
-from dss.core.raft import messages as msg
-from dss.core.raft.membership import encode_level
-from dss.core.raft.messages import Configuration, Entry, Member
-from dss.engine import levels
-from dss.engine.levels import check_recovered
-from dss.storage.group_logs import GroupState
-from dss.storage.wal import Wal
+from dss.server.consensus import level_upgrader
+from dss.server.consensus.bootstrap import GROUPS
+from dss.server.consensus.level_upgrader import LevelUpgrader
+from dss.server.core.locks.commands import KEYED_CODEC, LOG_CODEC, Keyed, Release, SessionCreate
+from dss.server.core.machine import CommandCodec, join_items
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.membership import encode_level
+from dss.server.core.raft.messages import Configuration, Entry, Member
+from dss.server.engine import levels
+from dss.server.engine.levels import check_recovered
+from dss.server.storage.group_logs import GroupState
+from dss.server.storage.wal import Wal
 from simulation.tally import Add, Tally
 
 NODES = ("n1", "n2", "n3")

@@ -7,7 +7,7 @@ from raft_world import GROUP, SETTINGS, run_with_hosts
 from waiting import until
 
 from dss.base.errors import Conflict, Invalid, NotFound
-from dss.consensus.admin import RaftAdmin
+from dss.server.consensus.admin import RaftAdmin
 
 
 def admin_of(member, **flags):

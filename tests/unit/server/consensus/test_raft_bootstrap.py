@@ -11,10 +11,10 @@ from waiting import until
 
 from dss.base.errors import NoQuorum
 from dss.base.ids import LOCK_GROUP
-from dss.consensus.bootstrap import GROUPS
-from dss.core.raft.messages import Configuration, Member
-from dss.storage.identity import DataDir
-from dss.storage.wal import Wal
+from dss.server.consensus.bootstrap import GROUPS
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.storage.identity import DataDir
+from dss.server.storage.wal import Wal
 from simulation.disk import SimFiles
 from simulation.tally import Add
 

@@ -6,7 +6,7 @@ from raft_world import GROUP, run_with_hosts
 from waiting import until
 
 from dss.base.limits import PARTITION_EVENTS_MAX, RAFT_EVENTS_MAX
-from dss.consensus.events import RaftEvents
+from dss.server.consensus.events import RaftEvents
 
 
 def ticking_events(terms=None):

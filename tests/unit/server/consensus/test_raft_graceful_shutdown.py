@@ -6,9 +6,9 @@ import pytest
 from raft_world import GROUP, Process, Sink, run_with_hosts, specs
 from waiting import until
 
-from dss.consensus import graceful_shutdown
-from dss.core.raft import effects as fx
-from dss.core.raft.messages import Configuration, Member
+from dss.server.consensus import graceful_shutdown
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.messages import Configuration, Member
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from raft_world import GROUP, SETTINGS, Sink, run_with_hosts
 from waiting import until
 
 from dss.base.errors import Indeterminate
-from dss.consensus.isolation import IsolationMonitor
+from dss.server.consensus.isolation import IsolationMonitor
 
 ELECTION_S = SETTINGS.election_max_ms / 1_000
 
@@ -100,7 +100,7 @@ def test_just_started_without_contact__not_isolated_during_the_grace_period(monk
         async with watched(member) as (watch, found):
             await until(lambda: len(pinged) >= 10)
             assert (watch.refusal(), found) == (None, [])
-            monkeypatch.setattr("dss.consensus.isolation.STARTUP_GRACE_S", 0)
+            monkeypatch.setattr("dss.server.consensus.isolation.STARTUP_GRACE_S", 0)
         async with watched(member) as (watch, found):
             await until(watch.refusal)
 

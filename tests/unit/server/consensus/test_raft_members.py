@@ -11,9 +11,9 @@ from waiting import until
 
 from dss.base.errors import Conflict, DssError, Invalid, NotFound, Unavailable
 from dss.base.ids import LOCK_GROUP
-from dss.consensus.bootstrap import GROUPS
-from dss.core.raft import effects as fx
-from dss.core.raft.messages import Configuration
+from dss.server.consensus.bootstrap import GROUPS
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.messages import Configuration
 from simulation.tally import Add
 
 

@@ -3,8 +3,8 @@
 from raft_world import GROUP, run_with_hosts
 from waiting import until
 
-from dss.consensus import metrics
-from dss.observe.metrics import Registry
+from dss.server.consensus import metrics
+from dss.server.observe.metrics import Registry
 
 
 def test_has_leader__is_0_on_a_learner_whose_leader_is_silent():

@@ -6,9 +6,9 @@ import random
 from raft_world import GROUP, trio
 from waiting import until
 
-from dss.consensus.split_vote import BOOTSTRAP_PHASE, SplitVote, split_vote_settings
-from dss.core.raft.messages import Heartbeat, VoteRequest
-from dss.core.raft.settings import RaftSettings
+from dss.server.consensus.split_vote import BOOTSTRAP_PHASE, SplitVote, split_vote_settings
+from dss.server.core.raft.messages import Heartbeat, VoteRequest
+from dss.server.core.raft.settings import RaftSettings
 
 PERIOD_MS = 2_000
 

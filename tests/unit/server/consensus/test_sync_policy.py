@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dss.consensus.sync_policy import SYNC_WINDOW, THREADED_WINDOWS, SyncPolicy
+from dss.server.consensus.sync_policy import SYNC_WINDOW, THREADED_WINDOWS, SyncPolicy
 
 MS = 1_000_000
 

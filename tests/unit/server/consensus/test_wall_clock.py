@@ -8,8 +8,8 @@ import pytest
 from raft_world import Process, specs
 from waiting import run, until
 
-from dss.consensus import wall_clock
-from dss.consensus.wall_clock import WallClock
+from dss.server.consensus import wall_clock
+from dss.server.consensus.wall_clock import WallClock
 
 HOUR_MS = 3_600_000
 

@@ -1,7 +1,7 @@
 """Checks that the cores are pure: no clock, randomness, I/O or hash-dependent order.
 
 The engine must be pure too, apart from logging, because the simulator runs it unchanged. The test
-inspects the syntax trees of nodes/dss/core and nodes/dss/engine. It bans imports such as `asyncio`
+inspects the syntax trees of nodes/dss/server/core and nodes/dss/server/engine. It bans imports such as `asyncio`
 and `time` (also inside functions), iteration over sets (membership tests are fine), and `hash()`,
 which differs between processes.
 """
@@ -15,8 +15,9 @@ import pytest
 
 import dss
 
-PRODUCT = Path(dss.__file__).parent
+PRODUCT = Path(dss.__file__).parent / "server"
 PURE = sorted([*PRODUCT.glob("core/**/*.py"), *PRODUCT.glob("engine/**/*.py")])
+assert PURE, f"no state machines in {PRODUCT}"
 BANNED_IMPORTS = (
     "asyncio",
     "datetime",
@@ -183,7 +184,7 @@ def test_impure_source__is_found(source: str):
         "seen: set[int] = set()\nif x in seen: seen.add(y)\nlen(seen)",
         "for x in sorted({1, 2}): pass",
         "for x in {'a': 1}: pass",
-        "from dss.core.raft import messages",
+        "from dss.server.core.raft import messages",
         "queue.pop()",
     ],
 )

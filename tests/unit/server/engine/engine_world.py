@@ -3,15 +3,15 @@
 import random
 from collections import deque
 
-from dss.core.machine import PENDING, Wake
-from dss.core.raft.messages import (
+from dss.server.core.machine import PENDING, Wake
+from dss.server.core.raft.messages import (
     Configuration,
     Member,
 )
-from dss.core.raft.settings import RaftSettings
-from dss.engine.engine import Engine
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import Wal
+from dss.server.core.raft.settings import RaftSettings
+from dss.server.engine.engine import Engine
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import Wal
 from simulation.disk import SimFiles
 from simulation.tally import Add, Tally
 

@@ -6,15 +6,15 @@ import random
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from dss.core.locks.commands import Acquire, SessionCreate
-from dss.core.locks.machine import LockMachine
-from dss.core.raft import messages as msg
-from dss.core.raft.messages import Configuration, Member
-from dss.core.raft.settings import RaftSettings
-from dss.engine.engine import Engine
-from dss.engine.group import Proposal
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import Wal
+from dss.server.core.locks.commands import Acquire, SessionCreate
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.core.raft.settings import RaftSettings
+from dss.server.engine.engine import Engine
+from dss.server.engine.group import Proposal
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import Wal
 from simulation.disk import SimFiles
 
 GROUP = 1

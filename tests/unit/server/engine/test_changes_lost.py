@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from snapshotter_loop import GROUP, Loop
 
-from dss.core.raft.messages import (
+from dss.server.core.raft.messages import (
     NOOP,
     AppendRequest,
     AppendResponse,

@@ -6,8 +6,8 @@ import pytest
 from snapshotter_loop import Loop
 
 from dss.base.limits import MIB
-from dss.core.locks.commands import SessionCreate
-from dss.engine.disk_space import RETRY_MS
+from dss.server.core.locks.commands import SessionCreate
+from dss.server.engine.disk_space import RETRY_MS
 
 TOTAL = 100 * MIB
 LARGE = SessionCreate(session="s", name="x" * 100_000, ttl_ms=60_000)

@@ -6,8 +6,8 @@ from engine_world import CONFIGURATION, GROUP, WaitingTally, World
 from raft_world import Sink
 
 from dss.base import limits
-from dss.core.raft import effects as fx
-from dss.core.raft.messages import (
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft.messages import (
     NODE_HEARTBEAT,
     AppendRequest,
     AppendResponse,
@@ -16,8 +16,8 @@ from dss.core.raft.messages import (
     HeartbeatResponse,
     Member,
 )
-from dss.engine.group import NULL_SINK
-from dss.engine.snapshotter import SNAPSHOTS_PER_RECLAIM
+from dss.server.engine.group import NULL_SINK
+from dss.server.engine.snapshotter import SNAPSHOTS_PER_RECLAIM
 
 ALONE = Configuration((Member("a", "inc-a"),))
 
@@ -457,7 +457,7 @@ def test_follower_far_behind__gets_the_snapshot_and_the_old_file_goes():
 
 
 def test_many_quiet_groups_pin_the_log__a_few_snapshots_per_reclaim(monkeypatch):
-    monkeypatch.setattr("dss.engine.snapshotter.SMALL_BYTES", 0)
+    monkeypatch.setattr("dss.server.engine.snapshotter.SMALL_BYTES", 0)
     world = World("a", ALONE)
     node = world.elect()
     for gid in range(10, 16):

@@ -4,7 +4,7 @@ import pytest
 from engine_world import GROUP, WaitingTally, World
 from raft_world import Sink
 
-from dss.core.raft.messages import Configuration, Member
+from dss.server.core.raft.messages import Configuration, Member
 
 LEFT_AT = 62
 """An index at or after the entry that removes the node."""

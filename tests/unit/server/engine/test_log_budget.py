@@ -3,8 +3,8 @@
 from engine_world import CONFIGURATION, GROUP, WaitingTally, World
 from raft_world import Sink
 
-from dss.core.raft.messages import Configuration, Member
-from dss.engine import log_budget
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.engine import log_budget
 from simulation.tally import Add
 
 ALONE = Configuration((Member("a", "inc-a"),))

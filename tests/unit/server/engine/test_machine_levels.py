@@ -11,12 +11,12 @@ import pytest
 
 from dss.base import levels
 from dss.base.errors import CorruptData
-from dss.core.locks.commands import SessionCreate
-from dss.core.locks.machine import LockMachine
-from dss.core.metadata.commands import PutQueue
-from dss.core.metadata.machine import MetaMachine
-from dss.core.queues.commands import Configure, QueueSettings
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.locks.commands import SessionCreate
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.metadata.commands import PutQueue
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.queues.commands import Configure, QueueSettings
+from dss.server.core.queues.machine import QueueMachine
 from simulation.tally import Add, Tally
 
 MAKERS: dict[str, Callable[[], Any]] = {
@@ -88,6 +88,6 @@ def test_lock_snapshot_of_a_newer_version__is_refused_and_says_so() -> None:
 def test_levels__each_is_documented() -> None:
     assert list(levels.LEVELS) == list(range(levels.BASE_LEVEL, levels.FEATURE_LEVEL + 1))
     assert all(levels.LEVELS.values())
-    document = (Path(__file__).parents[3] / "docs/operations/upgrading.md").read_text()
+    document = (Path(__file__).parents[4] / "docs/operations/upgrading.md").read_text()
     for level, brings in levels.LEVELS.items():
         assert f"| {level} | {brings} |" in document

@@ -4,7 +4,7 @@ import pytest
 from engine_world import GROUP, World
 from raft_world import Sink
 
-from dss.core.raft import messages as msg
+from dss.server.core.raft import messages as msg
 
 
 @pytest.fixture

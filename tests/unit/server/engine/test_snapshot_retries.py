@@ -3,8 +3,8 @@
 from engine_world import World
 
 from dss.base.limits import SNAPSHOT_RETRY_BYTES
-from dss.core.raft.messages import SnapshotChunk
-from dss.engine.group import NULL_SINK
+from dss.server.core.raft.messages import SnapshotChunk
+from dss.server.engine.group import NULL_SINK
 
 
 def test_chunks_are_lost__retries_and_the_last_chunk_are_short_and_the_transfer_ends():

@@ -11,10 +11,10 @@ import pytest
 from snapshotter_loop import ALONE, GROUP, Loop
 
 from dss.base import limits
-from dss.core.locks.commands import LOG_CODEC, Acquire, SessionCreate
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import join_items
-from dss.core.queues.commands import (
+from dss.server.core.locks.commands import LOG_CODEC, Acquire, SessionCreate
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import join_items
+from dss.server.core.queues.commands import (
     AckRanges,
     Configure,
     Message,
@@ -23,12 +23,12 @@ from dss.core.queues.commands import (
     Send,
     SendBodies,
 )
-from dss.core.queues.machine import QueueMachine
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.leadership import Leadership
-from dss.core.raft.messages import Configuration, Member, SnapshotChunk
-from dss.storage.wal import Wal
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.leadership import Leadership
+from dss.server.core.raft.messages import Configuration, Member, SnapshotChunk
+from dss.server.storage.wal import Wal
 
 TWO = Configuration((Member("a", "inc"), Member("b", "inc")))
 

@@ -9,9 +9,9 @@ import pytest
 from raft_world import make_links, specs
 from waiting import until
 
-from dss.config.config import load_node_config
-from dss.node import Node
-from dss.services import watched_file
+from dss.server.config.config import load_node_config
+from dss.server.node.node import Node
+from dss.server.services import watched_file
 
 
 def mounted(folder, name, text):

@@ -8,8 +8,8 @@ from raft_world import specs
 from waiting import run, until
 
 from dss.base.ids import LOCK_GROUP
-from dss.config.nodes import NodeConfig
-from dss.node import Node
+from dss.server.config.nodes import NodeConfig
+from dss.server.node.node import Node
 
 
 def run_with_node(folder, scenario):

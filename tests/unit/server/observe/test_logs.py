@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dss.observe.logs import configure, event, log_unexpected
+from dss.server.observe.logs import configure, event, log_unexpected
 
 
 @pytest.fixture

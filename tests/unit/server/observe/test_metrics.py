@@ -9,7 +9,7 @@ import time
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dss.observe.metrics import LAG_SAMPLE_INTERVAL_S, ProcessMonitor, Registry
+from dss.server.observe.metrics import LAG_SAMPLE_INTERVAL_S, ProcessMonitor, Registry
 
 
 def samples(registry: Registry) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:

@@ -1,8 +1,8 @@
 """The ring buffer of request rates, errors and latencies."""
 
 from dss.base.limits import TRAFFIC_SAMPLES_MAX
-from dss.observe.metrics import SECONDS_BUCKETS, Histogram, Registry
-from dss.observe.traffic import Traffic, TrafficSample
+from dss.server.observe.metrics import SECONDS_BUCKETS, Histogram, Registry
+from dss.server.observe.traffic import Traffic, TrafficSample
 
 
 def route(traffic, status=200, timed=True):

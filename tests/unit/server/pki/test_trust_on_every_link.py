@@ -16,9 +16,9 @@ PROGRAM = """
 import asyncio, os, socket, ssl, threading
 from dss.cli.common.http import HttpClient
 from dss.client import connect
-from dss.backing_store.redis.tls import load_context
-from dss.pki import pem
-from dss.pki.contexts import mutual_context, server_context
+from dss.server.backing_store.redis.tls import load_context
+from dss.server.pki import pem
+from dss.server.pki.contexts import mutual_context, server_context
 from dss_operator.clients.node_client import HttpNodeClient, Trust
 
 HOST, bundle = "127.0.0.1", os.path.abspath("ca.crt")

@@ -19,8 +19,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from dss.base.errors import ConfigProblem
-from dss.pki import pem, validator
-from dss.pki.validator import Purpose, validate
+from dss.server.pki import pem, validator
+from dss.server.pki.validator import Purpose, validate
 
 HOSTS = ("demo-lock.ns.svc",)
 NODE, REDIS = Purpose(HOSTS, "lock"), Purpose(HOSTS)

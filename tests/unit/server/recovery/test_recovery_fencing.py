@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 from waiting import run
 
-from dss.core.metadata.commands import VACANT, Member, RegisterNode
-from dss.core.metadata.machine import MetaMachine
-from dss.services.installation import Installation
-from dss.storage.lineage import SavedLineage, read_lineage, write_lineage
-from dss.transport.ports import NO_LINEAGE, Lineage
+from dss.server.core.metadata.commands import VACANT, Member, RegisterNode
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.services.installation import Installation
+from dss.server.storage.lineage import SavedLineage, read_lineage, write_lineage
+from dss.server.transport.ports import NO_LINEAGE, Lineage
 
 
 def gate_of(path, role, recoveries=""):

@@ -9,23 +9,23 @@ import pytest
 
 from dss.base.ids import LOCK_GROUP, META_GROUP, partition_group
 from dss.cli.main import main
-from dss.core.locks.commands import Acquire, SessionCreate
-from dss.core.machine import join_items
-from dss.core.metadata import commands as meta
-from dss.core.queues.commands import Configure, Message, QueueSettings, Send
-from dss.core.raft.membership import encode_level
-from dss.core.raft.messages import COMMAND, LEVEL, Configuration, Entry, Member
-from dss.core.restoring import machine_from
 from dss.local.datadir import DataDir as ClusterDir
-from dss.recovery.definitions import merge_queues
-from dss.recovery.reports import QueueCopy
-from dss.recovery.survey import read_groups, replay, snapshot_of
-from dss.services.queues.replicas.reconcile import is_deleted, is_unknown
-from dss.storage.copies import finish_directory
-from dss.storage.identity import DataDir
-from dss.storage.lineage import SavedLineage, read_lineage, write_lineage
-from dss.storage.snapshots import SnapshotStore
-from dss.storage.wal import Wal
+from dss.server.core.locks.commands import Acquire, SessionCreate
+from dss.server.core.machine import join_items
+from dss.server.core.metadata import commands as meta
+from dss.server.core.queues.commands import Configure, Message, QueueSettings, Send
+from dss.server.core.raft.membership import encode_level
+from dss.server.core.raft.messages import COMMAND, LEVEL, Configuration, Entry, Member
+from dss.server.core.restoring import machine_from
+from dss.server.recovery.definitions import merge_queues
+from dss.server.recovery.reports import QueueCopy
+from dss.server.recovery.survey import read_groups, replay, snapshot_of
+from dss.server.services.queues.replicas.reconcile import is_deleted, is_unknown
+from dss.server.storage.copies import finish_directory
+from dss.server.storage.identity import DataDir
+from dss.server.storage.lineage import SavedLineage, read_lineage, write_lineage
+from dss.server.storage.snapshots import SnapshotStore
+from dss.server.storage.wal import Wal
 
 LOCKS = ["lock-1", "lock-2", "lock-3"]
 QUEUES = [f"queue-{n}" for n in range(1, 6)]

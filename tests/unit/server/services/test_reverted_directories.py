@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from dss.services import installation
-from dss.storage.lineage import LINEAGE_NAME
-from dss.transport.ports import NO_LINEAGE
+from dss.server.services import installation
+from dss.server.storage.lineage import LINEAGE_NAME
+from dss.server.transport.ports import NO_LINEAGE
 
 
 def start(path, name="node"):

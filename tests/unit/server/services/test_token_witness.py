@@ -8,10 +8,10 @@ from fake_transport import FakeTransport
 from waiting import run, until
 
 from dss.base.ids import LOCK_GROUP
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.services.installation import Installation
-from dss.services.rollback.witness import Witness
-from dss.transport.ports import Lineage, Peer
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.services.installation import Installation
+from dss.server.services.rollback.witness import Witness
+from dss.server.transport.ports import Lineage, Peer
 
 ID = "5f3a9c0e7b21d846"
 

@@ -7,7 +7,7 @@ import os
 from waiting import run, until
 
 from dss.base.errors import ConfigProblem
-from dss.services.watched_file import WatchedFile
+from dss.server.services.watched_file import WatchedFile
 
 
 def run_with_watched_file(scenario, path):

@@ -9,14 +9,14 @@ import pytest
 from wal_model import ABC, SEGMENT_BYTES, entry, plain
 
 from dss.base.errors import ConfigProblem, CorruptData
-from dss.storage import copies
-from dss.storage.cache_files import CACHE_SEED_NAME, CacheSeed
-from dss.storage.files import OsFiles
-from dss.storage.identity import REVERTED_NAME, SUPERSEDED_NAME, DataDir, write_file
-from dss.storage.lineage import SavedLineage, write_lineage
-from dss.storage.manifest import MANIFEST_NAME, Manifest, Part, encode_manifest, groups_of
-from dss.storage.seed import Seed
-from dss.storage.wal import Wal
+from dss.server.storage import copies
+from dss.server.storage.cache_files import CACHE_SEED_NAME, CacheSeed
+from dss.server.storage.files import OsFiles
+from dss.server.storage.identity import REVERTED_NAME, SUPERSEDED_NAME, DataDir, write_file
+from dss.server.storage.lineage import SavedLineage, write_lineage
+from dss.server.storage.manifest import MANIFEST_NAME, Manifest, Part, encode_manifest, groups_of
+from dss.server.storage.seed import Seed
+from dss.server.storage.wal import Wal
 
 MARKED = SavedLineage("shop", starts=(1, 3), recoveries=("a",))
 

@@ -13,9 +13,9 @@ import pytest
 from wal_model import ABC, SEGMENT_BYTES, Writer, entry, plain
 
 from dss.base.errors import CorruptData
-from dss.storage.payloads import PayloadFile, PayloadStore, file_name
-from dss.storage.segments import segment_name, segment_number
-from dss.storage.wal import Wal
+from dss.server.storage.payloads import PayloadFile, PayloadStore, file_name
+from dss.server.storage.segments import segment_name, segment_number
+from dss.server.storage.wal import Wal
 from simulation.disk import SimFiles
 
 GROUP = 16

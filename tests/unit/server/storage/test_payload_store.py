@@ -8,8 +8,14 @@ import os
 import pytest
 
 from dss.base.errors import CorruptData
-from dss.storage.files import OsFile, OsFiles
-from dss.storage.payloads import PayloadFile, PayloadStore, decode_file, encode_file, file_name
+from dss.server.storage.files import OsFile, OsFiles
+from dss.server.storage.payloads import (
+    PayloadFile,
+    PayloadStore,
+    decode_file,
+    encode_file,
+    file_name,
+)
 
 GROUP = 16
 PAYLOADS = {sequence: b"payload %d" % sequence for sequence in (3, 4, 6, 7, 9)}

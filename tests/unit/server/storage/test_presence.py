@@ -5,10 +5,10 @@ from contextlib import closing
 
 import pytest
 
-from dss.core.raft.messages import Configuration
-from dss.storage.identity import DataDir
-from dss.storage.presence import Presence
-from dss.storage.wal import Wal
+from dss.server.core.raft.messages import Configuration
+from dss.server.storage.identity import DataDir
+from dss.server.storage.presence import Presence
+from dss.server.storage.wal import Wal
 
 
 @pytest.fixture

@@ -10,11 +10,11 @@ import pytest
 from wal_model import SEGMENT_BYTES, Writer, plain, simulate
 
 from dss.base.errors import CorruptData, StorageFailed
-from dss.core.raft.messages import Entry
-from dss.storage.files import File
-from dss.storage.recovery import _Replay
-from dss.storage.segments import SparePool, segment_name
-from dss.storage.wal import Wal
+from dss.server.core.raft.messages import Entry
+from dss.server.storage.files import File
+from dss.server.storage.recovery import _Replay
+from dss.server.storage.segments import SparePool, segment_name
+from dss.server.storage.wal import Wal
 from simulation.disk import SimCrash, SimFiles
 from simulation.zoo.consensus import restart_trusts_the_page_cache
 

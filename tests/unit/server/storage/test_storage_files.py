@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from dss.storage.files import File, Files, OsFiles
+from dss.server.storage.files import File, Files, OsFiles
 from simulation.disk import SECTOR_BYTES, SimCrash, SimFiles
 
 
@@ -193,7 +193,7 @@ def test_sync_on_macos__reaches_the_drive_and_hides_no_error(
         patched.setattr(fcntl, "F_FULLFSYNC", mac.F_FULLFSYNC, raising=False)
         patched.setattr(fcntl, "fcntl", mac.fcntl)
         patched.setattr(os, "fsync", mac.fsync)
-        spec = importlib.util.find_spec("dss.storage.files")
+        spec = importlib.util.find_spec("dss.server.storage.files")
         on_mac = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(on_mac)
         directory = on_mac.OsFiles(tmp_path)

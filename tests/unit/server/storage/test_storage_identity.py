@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dss.base.errors import ConfigProblem, CorruptData
-from dss.storage.identity import DataDir
+from dss.server.storage.identity import DataDir
 
 
 def test_first_open__makes_a_private_directory_with_an_identity(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_directory_of_another_node_or_cluster__is_refused_in_one_line(
 
 def test_held_by_another_process__names_it_and_what_to_do(tmp_path: Path) -> None:
     code = (
-        "import sys; from dss.storage.identity import DataDir;"
+        "import sys; from dss.server.storage.identity import DataDir;"
         f"DataDir.open({str(tmp_path)!r}, 'c1', 'lock-1'); print('ready', flush=True);"
         "sys.stdin.read()"
     )

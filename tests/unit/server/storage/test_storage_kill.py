@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from wal_model import ABC, entry
 
-from dss.storage.files import OsFiles
-from dss.storage.wal import Wal
+from dss.server.storage.files import OsFiles
+from dss.server.storage.wal import Wal
 
 SEGMENT_BYTES = 64 * 1024
 
@@ -20,8 +20,8 @@ CHILD = """
 import sys
 sys.path.insert(0, sys.argv[2])
 from wal_model import ABC, entry
-from dss.storage.files import OsFiles
-from dss.storage.wal import Wal
+from dss.server.storage.files import OsFiles
+from dss.server.storage.wal import Wal
 wal, groups = Wal.open(OsFiles(sys.argv[1]), segment_bytes=65536)
 if not groups:
     wal.create_group(1, ABC)

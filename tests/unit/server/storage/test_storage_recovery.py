@@ -8,12 +8,12 @@ import pytest
 from wal_model import ABC, SEGMENT_BYTES, State, entries, entry, plain
 
 from dss.base.errors import CorruptData
-from dss.core.raft.messages import COMMAND, Entry
-from dss.storage import durable_mark, segments, synced_records
-from dss.storage.records import framed_bytes
-from dss.storage.segments import segment_name
-from dss.storage.synced_records import PAYLOAD_BYTES
-from dss.storage.wal import Wal
+from dss.server.core.raft.messages import COMMAND, Entry
+from dss.server.storage import durable_mark, segments, synced_records
+from dss.server.storage.records import framed_bytes
+from dss.server.storage.segments import segment_name
+from dss.server.storage.synced_records import PAYLOAD_BYTES
+from dss.server.storage.wal import Wal
 from simulation.disk import SimFiles
 
 FIRST = segment_name(1)

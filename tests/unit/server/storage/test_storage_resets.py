@@ -8,9 +8,9 @@ import pytest
 from wal_model import ABC, SEGMENT_BYTES, entries, entry
 
 from dss.base.errors import ConfigProblem, StorageFailed
-from dss.core.raft.messages import Configuration
-from dss.storage import segments
-from dss.storage.wal import GroupState, Wal
+from dss.server.core.raft.messages import Configuration
+from dss.server.storage import segments
+from dss.server.storage.wal import GroupState, Wal
 from simulation.disk import SimFiles
 
 LEFT_AT = 17

@@ -11,8 +11,8 @@ from wal_model import ABC, configuration
 
 from dss.base import limits
 from dss.base.errors import CorruptData, Invalid
-from dss.storage.files import Files, OsFiles
-from dss.storage.snapshots import SnapshotMeta, SnapshotStore
+from dss.server.storage.files import Files, OsFiles
+from dss.server.storage.snapshots import SnapshotMeta, SnapshotStore
 from simulation.disk import SimCrash, SimFiles
 
 BLOCK = limits.SNAPSHOT_BLOCK_BYTES

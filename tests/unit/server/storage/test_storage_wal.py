@@ -12,9 +12,9 @@ from wal_model import ABC, SEGMENT_BYTES, configuration, entries, entry
 
 from dss.base import limits
 from dss.base.errors import ConfigProblem, StorageFailed
-from dss.storage import records, segments
-from dss.storage.files import Files, OsFiles
-from dss.storage.wal import GroupState, Wal
+from dss.server.storage import records, segments
+from dss.server.storage.files import Files, OsFiles
+from dss.server.storage.wal import GroupState, Wal
 from simulation.disk import SimFiles
 
 

@@ -11,8 +11,8 @@ from random import Random
 from typing import Any
 
 from dss.base.errors import StorageFailed
-from dss.core.raft.messages import Configuration, Entry, Member
-from dss.storage.wal import GroupState, Wal
+from dss.server.core.raft.messages import Configuration, Entry, Member
+from dss.server.storage.wal import GroupState, Wal
 from simulation.disk import SimCrash, SimFiles
 
 SEGMENT_BYTES = 4096

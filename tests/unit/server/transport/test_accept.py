@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 
-from dss.transport.accept import ACCEPTS_PER_ITERATION, listen
+from dss.server.transport.accept import ACCEPTS_PER_ITERATION, listen
 
 
 class Echo(asyncio.Protocol):

@@ -8,8 +8,8 @@ from instant_timers import instant
 
 from dss.base.errors import Indeterminate
 from dss.base.limits import PEER_TRANSFER_MS_MAX
-from dss.transport.calls import PendingCalls
-from dss.transport.rpc import stall_timeout
+from dss.server.transport.calls import PendingCalls
+from dss.server.transport.rpc import stall_timeout
 
 
 @instant

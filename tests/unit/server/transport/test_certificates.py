@@ -14,11 +14,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from tls_files import subject, tls_config
 
 from dss.base.errors import ConfigProblem
-from dss.config.nodes import NodeSpec
 from dss.local.certificates import CertificateDirectory
-from dss.pki import authority
-from dss.pki.names import identity_problem
-from dss.transport.tls import Tls
+from dss.server.config.nodes import NodeSpec
+from dss.server.pki import authority
+from dss.server.pki.names import identity_problem
+from dss.server.transport.tls import Tls
 
 ME = NodeSpec("lock-1", "127.0.0.1", 1, 2)
 NOW = datetime.now(UTC)

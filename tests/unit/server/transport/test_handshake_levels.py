@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from raft_world import identity
 
-from dss.transport import handshake
-from dss.transport.handshake import Acceptor, Dialer, HandshakeRefused, Hello, Welcome
+from dss.server.transport import handshake
+from dss.server.transport.handshake import Acceptor, Dialer, HandshakeRefused, Hello, Welcome
 
 SECRET = b"s" * 32
 

@@ -8,7 +8,7 @@ from waiting import run, until
 
 from dss.base.errors import Indeterminate, RemoteError, Unavailable
 from dss.base.limits import NODE_HEARTBEAT_MS
-from dss.transport.heartbeats import SKEWED_HEARTBEATS_MIN, Heartbeats
+from dss.server.transport.heartbeats import SKEWED_HEARTBEATS_MIN, Heartbeats
 
 
 class Node:
@@ -67,7 +67,7 @@ def test_silent_peer__its_calls_fail_and_its_report_is_dropped():
 
 
 def test_other_role__gets_changes_at_once_and_responds_to_them(monkeypatch):
-    monkeypatch.setattr("dss.transport.heartbeats.OTHER_ROLES_S", (60, 60))
+    monkeypatch.setattr("dss.server.transport.heartbeats.OTHER_ROLES_S", (60, 60))
 
     async def scenario():
         listed = specs("a", "b")

@@ -15,12 +15,12 @@ from waiting import run, until
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, Invalid, RemoteError, Unavailable
-from dss.config.nodes import NodeSpec
-from dss.transport import dialer
-from dss.transport import link as link_module
-from dss.transport import links as links_module
-from dss.transport.links import Links
-from dss.transport.wire import Cast, decode_messages, encode_frames
+from dss.server.config.nodes import NodeSpec
+from dss.server.transport import dialer
+from dss.server.transport import link as link_module
+from dss.server.transport import links as links_module
+from dss.server.transport.links import Links
+from dss.server.transport.wire import Cast, decode_messages, encode_frames
 
 LOOPS = pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 """The event loops to test. uvloop and asyncio treat writes to a closed transport differently."""

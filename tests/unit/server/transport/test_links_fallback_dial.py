@@ -7,8 +7,8 @@ from free_ports import free_port
 from raft_world import make_links, specs
 from waiting import run, until
 
-from dss.transport import links as links_module
-from dss.transport.wire import Cast
+from dss.server.transport import links as links_module
+from dss.server.transport.wire import Cast
 
 
 async def stop(*every):

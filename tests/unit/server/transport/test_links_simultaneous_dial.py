@@ -7,8 +7,8 @@ import pytest
 from raft_world import make_links, specs
 from waiting import until
 
-from dss.transport import link as link_module
-from dss.transport.link import Link
+from dss.server.transport import link as link_module
+from dss.server.transport.link import Link
 
 STEPS = 4
 """The steps of one connection: connect, then the delivery of Hello, Welcome and Proof."""

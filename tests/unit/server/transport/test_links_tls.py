@@ -16,12 +16,12 @@ from waiting import run, until
 
 from dss.base.errors import DssError
 from dss.base.limits import PEER_HANDSHAKES_MAX
-from dss.core.raft.messages import TimeoutNow
 from dss.local.certificates import CertificateDirectory
-from dss.transport import links as links_module
-from dss.transport import renewal
-from dss.transport.links import Links
-from dss.transport.tls import Tls
+from dss.server.core.raft.messages import TimeoutNow
+from dss.server.transport import links as links_module
+from dss.server.transport import renewal
+from dss.server.transport.links import Links
+from dss.server.transport.tls import Tls
 
 NAMES = ("lock-1", "lock-2", "cache-1")
 NEW_SECRET = b"n" * 32

@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 
 from dss.base import limits
-from dss.core.raft.messages import AppendRequest, Entry, Heartbeat
-from dss.transport.multiplexer import Multiplexer
-from dss.transport.wire import Cast, Fragment, encode_frame, encode_frames, stream_of
+from dss.server.core.raft.messages import AppendRequest, Entry, Heartbeat
+from dss.server.transport.multiplexer import Multiplexer
+from dss.server.transport.wire import Cast, Fragment, encode_frame, encode_frames, stream_of
 
 
 def append(group, size, index=1):

@@ -11,8 +11,8 @@ from waiting import run, until
 
 from dss.base.errors import Conflict, RemoteError
 from dss.base.tasks import TaskSet
-from dss.transport import reachability
-from dss.transport.rpc import Method
+from dss.server.transport import reachability
+from dss.server.transport.rpc import Method
 
 LENGTHS = Method[list[str], dict[str, int]]("test.lengths", 30_000)
 RAW = Method[bytes, bytes]("test.raw", 30_000)

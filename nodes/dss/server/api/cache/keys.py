@@ -10,10 +10,10 @@ from typing import Final
 
 from aiohttp import web
 
-from dss.api.common.requests import check_utf8
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
 from dss.base.names import has_dot_segment, size_if_too_long
+from dss.server.api.common.requests import check_utf8
 
 VALUE_PATH: Final = "/v1/cache:value"
 """The route that takes the key as a query parameter, and therefore accepts any key."""

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from dss.api.cache.schemas import CURSOR_DIGEST_CHARS, ListKeys
-from dss.api.common.callers import Caller
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
-from dss.config.scopes import CACHE_READ
-from dss.services.cache import prefixes
-from dss.services.cache.service import CacheService
-from dss.services.cache.views import Keys
+from dss.server.api.cache.schemas import CURSOR_DIGEST_CHARS, ListKeys
+from dss.server.api.common.callers import Caller
+from dss.server.config.scopes import CACHE_READ
+from dss.server.services.cache import prefixes
+from dss.server.services.cache.service import CacheService
+from dss.server.services.cache.views import Keys
 
 
 async def list_keys(service: CacheService, args: ListKeys, caller: Caller) -> Keys:

@@ -21,13 +21,13 @@ from typing import Annotated
 
 import msgspec
 
-from dss.api.cache.keys import check_key
-from dss.api.cache.schemas import DEFAULT_CONTENT_TYPE
-from dss.api.common.stream import StreamConnection
-from dss.api.common.stream_dispatch import Op
 from dss.base.limits import CACHE_NEAR_KEYS_MAX
-from dss.core.mesi.messages import TAGS
-from dss.services.cache.service import CacheService
+from dss.server.api.cache.keys import check_key
+from dss.server.api.cache.schemas import DEFAULT_CONTENT_TYPE
+from dss.server.api.common.stream import StreamConnection
+from dss.server.api.common.stream_dispatch import Op
+from dss.server.core.mesi.messages import TAGS
+from dss.server.services.cache.service import CacheService
 
 
 class RenewArgs(msgspec.Struct, forbid_unknown_fields=True):

@@ -16,21 +16,21 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.cache import schemas
-from dss.api.cache.keys import check_key
-from dss.api.cache.schemas import DEFAULT_CONTENT_TYPE, check_put, check_tags, check_ttl
-from dss.api.common.audit import CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED
-from dss.api.common.callers import Caller
-from dss.api.common.problem import ErrorReply
 from dss.base import limits
 from dss.base.errors import Conflict, Invalid
-from dss.core.mesi.agent import ID_EXPIRED, ID_UNSUPPORTED
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.lines import Line
-from dss.core.mesi.messages import ANY_VERSION, RequestId
-from dss.services.cache import load_leases, operations, prefixes, tags
-from dss.services.cache.errors import require_success
-from dss.services.cache.service import CacheService
+from dss.server.api.cache import schemas
+from dss.server.api.cache.keys import check_key
+from dss.server.api.cache.schemas import DEFAULT_CONTENT_TYPE, check_put, check_tags, check_ttl
+from dss.server.api.common.audit import CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED
+from dss.server.api.common.callers import Caller
+from dss.server.api.common.problem import ErrorReply
+from dss.server.core.mesi.agent import ID_EXPIRED, ID_UNSUPPORTED
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.lines import Line
+from dss.server.core.mesi.messages import ANY_VERSION, RequestId
+from dss.server.services.cache import load_leases, operations, prefixes, tags
+from dss.server.services.cache.errors import require_success
+from dss.server.services.cache.service import CacheService
 
 Response = tuple[int, Any]
 """A status code and a response body that has not been encoded yet."""

@@ -16,26 +16,32 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from dss.api.cache import schemas
-from dss.api.cache.keys import KEY_QUERY, VALUE_PATH, read_key
-from dss.api.cache.listing import list_keys
-from dss.api.cache.operations import OPERATIONS, Response, checked_keys, is_not_modified
-from dss.api.cache.schemas import DEFAULT_CONTENT_TYPE
-from dss.api.cache.stream import stream_route
-from dss.api.common import permissions
-from dss.api.common.callers import caller_of
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import result_response
-from dss.api.common.requests import check_utf8, field_error, is_disconnected, read_body, read_json
-from dss.api.common.routes import Handler, Route
 from dss.base import limits
 from dss.base.errors import Invalid
-from dss.config.scopes import CACHE_READ, CACHE_WRITE
-from dss.services.cache import backups, load_leases, operations, tags
-from dss.services.cache.errors import require_success
-from dss.services.cache.peek import peek
-from dss.services.cache.service import CacheService
-from dss.services.cache.views import CacheStats, DeletedPage, Keys, LineView
+from dss.server.api.cache import schemas
+from dss.server.api.cache.keys import KEY_QUERY, VALUE_PATH, read_key
+from dss.server.api.cache.listing import list_keys
+from dss.server.api.cache.operations import OPERATIONS, Response, checked_keys, is_not_modified
+from dss.server.api.cache.schemas import DEFAULT_CONTENT_TYPE
+from dss.server.api.cache.stream import stream_route
+from dss.server.api.common import permissions
+from dss.server.api.common.callers import caller_of
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import (
+    check_utf8,
+    field_error,
+    is_disconnected,
+    read_body,
+    read_json,
+)
+from dss.server.api.common.routes import Handler, Route
+from dss.server.config.scopes import CACHE_READ, CACHE_WRITE
+from dss.server.services.cache import backups, load_leases, operations, tags
+from dss.server.services.cache.errors import require_success
+from dss.server.services.cache.peek import peek
+from dss.server.services.cache.service import CacheService
+from dss.server.services.cache.views import CacheStats, DeletedPage, Keys, LineView
 
 IF_MATCH: Final = "If-Match"
 IF_NONE_MATCH: Final = "If-None-Match"

@@ -14,11 +14,11 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from dss.api.cache.keys import check_key
 from dss.base import limits
 from dss.base.errors import Invalid, TooLarge
-from dss.core.mesi.messages import TAGS, WRITE_LOG
-from dss.services.cache.prefixes import PASS_CURSOR_CHARS
+from dss.server.api.cache.keys import check_key
+from dss.server.core.mesi.messages import TAGS, WRITE_LOG
+from dss.server.services.cache.prefixes import PASS_CURSOR_CHARS
 
 DEFAULT_CONTENT_TYPE: Final = "application/octet-stream"
 CONTENT_TYPE_MAX: Final = 256

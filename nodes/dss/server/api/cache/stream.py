@@ -35,10 +35,12 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
-from dss.api.cache.keys import check_key
-from dss.api.cache.listing import list_keys
-from dss.api.cache.near import NearCacheOps
-from dss.api.cache.operations import (
+from dss.base.clock import boottime_ms
+from dss.base.limits import KIB
+from dss.server.api.cache.keys import check_key
+from dss.server.api.cache.listing import list_keys
+from dss.server.api.cache.near import NearCacheOps
+from dss.server.api.cache.operations import (
     OPERATIONS,
     Operation,
     Response,
@@ -47,7 +49,7 @@ from dss.api.cache.operations import (
     render_lines,
     render_values,
 )
-from dss.api.cache.schemas import (
+from dss.server.api.cache.schemas import (
     DEFAULT_CONTENT_TYPE,
     CachedValue,
     ClaimedValue,
@@ -59,19 +61,17 @@ from dss.api.cache.schemas import (
     Version,
     WaitForKeys,
 )
-from dss.api.common import permissions
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.routes import Route
-from dss.api.common.stream import StreamConnection, session_handler
-from dss.api.common.stream_dispatch import Op, StreamDispatcher
-from dss.base.clock import boottime_ms
-from dss.base.limits import KIB
-from dss.core.mesi.effects import FOREVER_MS, CacheResult
-from dss.core.mesi.lines import Line
-from dss.core.mesi.messages import TAGS
-from dss.services.cache import operations, tags
-from dss.services.cache.errors import require_success
-from dss.services.cache.service import CacheService
+from dss.server.api.common import permissions
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.routes import Route
+from dss.server.api.common.stream import StreamConnection, session_handler
+from dss.server.api.common.stream_dispatch import Op, StreamDispatcher
+from dss.server.core.mesi.effects import FOREVER_MS, CacheResult
+from dss.server.core.mesi.lines import Line
+from dss.server.core.mesi.messages import TAGS
+from dss.server.services.cache import operations, tags
+from dss.server.services.cache.errors import require_success
+from dss.server.services.cache.service import CacheService
 
 PATH: Final = "/v1/cache:stream"
 _HIT_BYTES_MAX: Final = 8 * KIB

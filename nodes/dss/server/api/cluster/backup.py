@@ -10,13 +10,13 @@ from typing import Final
 
 from aiohttp import web
 
-from dss.api.common.requests import path_name
-from dss.api.common.routes import Route
 from dss.base.errors import Invalid, NotFound, Overloaded
 from dss.base.limits import BACKUP_IDLE_MS_MAX, BACKUP_READERS_MAX, SNAPSHOT_CHUNK_BYTES
-from dss.consensus.export import export, export_payloads
-from dss.consensus.host import Host
-from dss.storage.payloads import encode_file
+from dss.server.api.common.requests import path_name
+from dss.server.api.common.routes import Route
+from dss.server.consensus.export import export, export_payloads
+from dss.server.consensus.host import Host
+from dss.server.storage.payloads import encode_file
 
 _PARTITION: Final = "queue partition with group id"
 _BACKUP: Final = "An id that the backup chooses, under which the node holds its payload files."

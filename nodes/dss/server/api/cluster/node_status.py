@@ -15,30 +15,30 @@ import msgspec
 from aiohttp import web
 
 from dss import __version__
-from dss.api.cluster.tls_status import NodeTls
-from dss.api.common.auth import Token
-from dss.api.common.callers import caller_of
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import result_response
-from dss.api.common.requests import query_number
-from dss.api.common.routes import Route
-from dss.base import node_problems
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import LEADERLESS_SHOWN_MAX, TRAFFIC_STEP_MS
-from dss.base.store_status import StoreStatus
-from dss.config.nodes import NodeConfig
-from dss.consensus.host import Host
-from dss.engine.group import Group
-from dss.observe.metrics import Registry
-from dss.observe.resources import DiskProbe, Usage, resident_bytes
-from dss.observe.traffic import Traffic, TrafficSample
-from dss.transport.ports import Transport
+from dss.server.api.cluster.tls_status import NodeTls
+from dss.server.api.common.auth import Token
+from dss.server.api.common.callers import caller_of
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import query_number
+from dss.server.api.common.routes import Route
+from dss.server.common import node_problems
+from dss.server.common.store_status import StoreStatus
+from dss.server.config.nodes import NodeConfig
+from dss.server.consensus.host import Host
+from dss.server.engine.group import Group
+from dss.server.observe.metrics import Registry
+from dss.server.observe.resources import DiskProbe, Usage, resident_bytes
+from dss.server.observe.traffic import Traffic, TrafficSample
+from dss.server.transport.ports import Transport
 
 if TYPE_CHECKING:  # A node imports only the service of its own role.
-    from dss.services.cache.service import CacheService
-    from dss.services.cache.store_monitor import StoreMonitor
-    from dss.services.locks.service import LockService
-    from dss.services.queues.service import QueueService
+    from dss.server.services.cache.service import CacheService
+    from dss.server.services.cache.store_monitor import StoreMonitor
+    from dss.server.services.locks.service import LockService
+    from dss.server.services.queues.service import QueueService
 
 FULL_SHARE: Final = 0.93
 """A queue node reports itself as full from this share, just before it refuses its largest queue."""

@@ -7,12 +7,12 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
-from dss.api.common.callers import caller_of
-from dss.api.common.problem import result_response
-from dss.api.common.requests import path_name, read_json
-from dss.api.common.routes import Route
 from dss.base.limits import NAME_BYTES_MAX
-from dss.services.metadata.queue_nodes import Plan, QueueNodes, QueueNodeView
+from dss.server.api.common.callers import caller_of
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import path_name, read_json
+from dss.server.api.common.routes import Route
+from dss.server.services.metadata.queue_nodes import Plan, QueueNodes, QueueNodeView
 
 
 class QueueNodesView(msgspec.Struct):

@@ -8,11 +8,6 @@ from typing import Annotated, Any
 import msgspec
 from aiohttp import web
 
-from dss.api.common.callers import caller_of
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import result_response
-from dss.api.common.requests import path_name, query_number, read_json
-from dss.api.common.routes import Route
 from dss.base.errors import WrongRole
 from dss.base.levels import BASE_LEVEL
 from dss.base.limits import (
@@ -21,11 +16,16 @@ from dss.base.limits import (
     NAME_BYTES_MAX,
     RESTART_REASON_CHARS_MAX,
 )
-from dss.base.node_problems import describe
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.consensus.admin import RaftAdmin
-from dss.consensus.events import RaftEvent
-from dss.consensus.members import RaftMembers
+from dss.server.api.common.callers import caller_of
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import path_name, query_number, read_json
+from dss.server.api.common.routes import Route
+from dss.server.common.node_problems import describe
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.consensus.admin import RaftAdmin
+from dss.server.consensus.events import RaftEvent
+from dss.server.consensus.members import RaftMembers
 
 
 class NodeView(msgspec.Struct, kw_only=True, omit_defaults=True):

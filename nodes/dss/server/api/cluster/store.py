@@ -10,18 +10,18 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
-from dss.api.common.callers import caller_of
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import result_response
-from dss.api.common.requests import read_json
-from dss.api.common.routes import Route
-from dss.backing_store.ports import BackingStore
 from dss.base.errors import Conflict
 from dss.base.limits import NAME_BYTES_MAX
-from dss.base.store_status import PairStatus, StoreStatus
-from dss.core.machine import Result
-from dss.services.cache.store_monitor import StoreMonitor
-from dss.services.cache.store_owner import StoreOwner
+from dss.server.api.common.callers import caller_of
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import read_json
+from dss.server.api.common.routes import Route
+from dss.server.backing_store.ports import BackingStore
+from dss.server.common.store_status import PairStatus, StoreStatus
+from dss.server.core.machine import Result
+from dss.server.services.cache.store_monitor import StoreMonitor
+from dss.server.services.cache.store_owner import StoreOwner
 
 
 class PromoteRequest(msgspec.Struct, forbid_unknown_fields=True):

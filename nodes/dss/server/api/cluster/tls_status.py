@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from dss.api.common.plaintext import PlaintextClient, PlaintextClients
-from dss.observe.metrics import Registry
+from dss.server.api.common.plaintext import PlaintextClient, PlaintextClients
+from dss.server.observe.metrics import Registry
 
 
 class NodeTls(msgspec.Struct, kw_only=True):

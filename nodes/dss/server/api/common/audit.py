@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from dss.base.errors import DssError, Invalid, NotFound
 from dss.base.limits import AUDIT_LINES_MAX, AUDIT_NAMES_MAX, AUDIT_TEXT_CHARS_MAX, AUDIT_WINDOW_S
-from dss.core.machine import Result
-from dss.observe.logs import AUDIT_LOGGER, event
+from dss.server.core.machine import Result
+from dss.server.observe.logs import AUDIT_LOGGER, event
 
 ACCESS_DENIED: Final = "access_denied"
 CACHE_KEYS_DELETED: Final = "cache_keys_deleted"

@@ -15,14 +15,14 @@ from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from dss.api.common import audit
-from dss.api.common.permissions import Permission, Requirement
-from dss.base import node_problems
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.base.limits import NAME_BYTES_MAX
-from dss.config.nodes import TokenSpec
-from dss.config.scopes import Scope
-from dss.config.tokens import CLIENT, RANKS, VIEWER
+from dss.server.api.common import audit
+from dss.server.api.common.permissions import Permission, Requirement
+from dss.server.common import node_problems
+from dss.server.config.nodes import TokenSpec
+from dss.server.config.scopes import Scope
+from dss.server.config.tokens import CLIENT, RANKS, VIEWER
 
 SCHEME: Final = "bearer "
 GUARDED_PREFIX: Final = "/v1"

@@ -9,14 +9,14 @@ from typing import Any, Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from dss.api.common import audit
-from dss.api.common.audit import AuditLog
-from dss.api.common.auth import Token, authorize
-from dss.api.common.permissions import Permission
 from dss.base.errors import DssError
 from dss.base.limits import LABEL_CHARS_MAX
-from dss.config.scopes import Scope
-from dss.core.machine import Result
+from dss.server.api.common import audit
+from dss.server.api.common.audit import AuditLog
+from dss.server.api.common.auth import Token, authorize
+from dss.server.api.common.permissions import Permission
+from dss.server.config.scopes import Scope
+from dss.server.core.machine import Result
 
 Value = TypeVar("Value")
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.config.scopes import (
+from dss.server.config.scopes import (
     CACHE_READ,
     CACHE_WRITE,
     LOCK_ACQUIRE,

@@ -13,11 +13,11 @@ from itertools import islice
 import msgspec
 from aiohttp import hdrs, web
 
-from dss.api.common.problem import problem_response
 from dss.base.client_identity import parse_identity
 from dss.base.errors import DssError
 from dss.base.limits import LABEL_CHARS_MAX, PLAINTEXT_CLIENT_MS, PLAINTEXT_CLIENTS_MAX
-from dss.transport.tls import Tls
+from dss.server.api.common.problem import problem_response
+from dss.server.transport.tls import Tls
 
 _Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from dss.config.tokens import ADMIN, CLIENT, VIEWER
+from dss.server.config.tokens import ADMIN, CLIENT, VIEWER
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

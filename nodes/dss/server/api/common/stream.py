@@ -34,10 +34,6 @@ from weakref import WeakSet
 import msgspec
 from aiohttp import web
 
-from dss.api.common.callers import Caller, caller_of
-from dss.api.common.routes import Handler
-from dss.api.common.stream_admission import Request, StreamFlow
-from dss.api.common.websocket_handshake import upgrade
 from dss.base.client_identity import parse_identity
 from dss.base.compact_encoding import (
     COMPACT_ENCODING,
@@ -56,11 +52,15 @@ from dss.base.limits import (
 )
 from dss.base.overload import BACKLOG_OP
 from dss.base.websocket import GOING_AWAY, INVALID_DATA, Pongs, WebSocketConnection
-from dss.core.machine import DECODE_ERRORS
-from dss.observe.logs import log_unexpected
-from dss.observe.metrics import Registry
-from dss.observe.traffic import ERROR_STATUS_MIN, StreamMetrics
-from dss.services.admission.control import AdmissionControl
+from dss.server.api.common.callers import Caller, caller_of
+from dss.server.api.common.routes import Handler
+from dss.server.api.common.stream_admission import Request, StreamFlow
+from dss.server.api.common.websocket_handshake import upgrade
+from dss.server.core.machine import DECODE_ERRORS
+from dss.server.observe.logs import log_unexpected
+from dss.server.observe.metrics import Registry
+from dss.server.observe.traffic import ERROR_STATUS_MIN, StreamMetrics
+from dss.server.services.admission.control import AdmissionControl
 
 
 class StreamSession(Protocol):

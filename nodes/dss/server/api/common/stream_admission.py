@@ -15,10 +15,10 @@ from dss.base.errors import Invalid, Overloaded
 from dss.base.limits import KIB, SMALL_REQUEST_BYTES, STREAM_IN_FLIGHT_MAX
 from dss.base.overload import ABANDONED_REASON, BACKLOG_OP, CANCEL_OP, URGENT_OPS
 from dss.base.websocket import WebSocketConnection
-from dss.core.machine import DECODE_ERRORS
-from dss.services.admission.control import IN_FLIGHT, AdmissionControl
-from dss.services.admission.flows import Flow, Job
-from dss.services.admission.memory import LIGHT_BYTES
+from dss.server.core.machine import DECODE_ERRORS
+from dss.server.services.admission.control import IN_FLIGHT, AdmissionControl
+from dss.server.services.admission.flows import Flow, Job
+from dss.server.services.admission.memory import LIGHT_BYTES
 
 Request = tuple[int, str, msgspec.Raw]
 """A request's id, operation and encoded arguments."""

@@ -16,15 +16,15 @@ from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
-from dss.api.common.permissions import Permission
-from dss.api.common.problem import add_home_url
-from dss.api.common.requests import field_error
-from dss.api.common.stream import StreamConnection
-from dss.api.common.stream_admission import Request
 from dss.base.errors import DssError, Forbidden, Invalid, Unauthenticated
 from dss.base.limits import SMALL_RESPONSE_BYTES
-from dss.core.machine import DECODE_ERRORS
-from dss.observe.logs import log_unexpected
+from dss.server.api.common.permissions import Permission
+from dss.server.api.common.problem import add_home_url
+from dss.server.api.common.requests import field_error
+from dss.server.api.common.stream import StreamConnection
+from dss.server.api.common.stream_admission import Request
+from dss.server.core.machine import DECODE_ERRORS
+from dss.server.observe.logs import log_unexpected
 
 Value = TypeVar("Value")
 OpHandler = Callable[[int, Any, int], bool]

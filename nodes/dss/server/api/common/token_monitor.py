@@ -6,12 +6,12 @@ import asyncio
 import logging
 from typing import Final
 
-from dss.api.common.auth import NO_TOKENS, Guard
 from dss.base.limits import SETTING_FILE_POLL_S
-from dss.config.config import parse_watched
-from dss.config.tokens import is_empty_list
-from dss.observe.metrics import Registry
-from dss.services.watched_file import WatchedFile
+from dss.server.api.common.auth import NO_TOKENS, Guard
+from dss.server.config.config import parse_watched
+from dss.server.config.tokens import is_empty_list
+from dss.server.observe.metrics import Registry
+from dss.server.services.watched_file import WatchedFile
 
 EXPIRY_POLL_S: Final = 0.5
 """How often a node looks for expired tokens. A timer would miss a step of the wall clock."""

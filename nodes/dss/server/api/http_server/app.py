@@ -20,22 +20,6 @@ import msgspec
 from aiohttp import web
 from aiohttp.hdrs import AUTHORIZATION
 
-from dss.api.cache.keys import unsafe_path_error
-from dss.api.cluster.routes import ClusterLookup, ClusterView, node_url
-from dss.api.common import permissions
-from dss.api.common.audit import AuditLog
-from dss.api.common.auth import GUARDED_PREFIX, Guard, Token, authorize, check_origin
-from dss.api.common.callers import AUDIT_LOG, TOKEN, caller_of
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.plaintext import PlaintextClients
-from dss.api.common.problem import CLUSTER, add_home_url, problem_response, result_response
-from dss.api.common.routes import CLIENT_PREFIXES, Handler, Route
-from dss.api.common.stream import ADMISSION, INSTALLATION_ID, STREAM_METRICS, drain_streams
-from dss.api.server import console, console_proxy
-from dss.api.server.connections import Site
-from dss.api.server.disk_watchdog import DISK_HEADER
-from dss.api.server.hosts import HostAllowlist
-from dss.api.server.http_admission import admitted
 from dss.base.errors import (
     DssError,
     Forbidden,
@@ -48,15 +32,31 @@ from dss.base.errors import (
 from dss.base.installation import INSTALLATION_HEADER, WrongInstallation, differ
 from dss.base.limits import BODY_BYTES_MAX
 from dss.base.names import has_dot_segment
-from dss.config.nodes import NodeConfig
-from dss.consensus.disk_monitor import DiskMonitor
-from dss.observe.logs import log_unexpected
-from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
-from dss.observe.metrics import Histogram, Registry
-from dss.observe.resources import Resources
-from dss.observe.traffic import Traffic
-from dss.services.admission.control import AdmissionControl
-from dss.transport.tls import Tls
+from dss.server.api.cache.keys import unsafe_path_error
+from dss.server.api.cluster.routes import ClusterLookup, ClusterView, node_url
+from dss.server.api.common import permissions
+from dss.server.api.common.audit import AuditLog
+from dss.server.api.common.auth import GUARDED_PREFIX, Guard, Token, authorize, check_origin
+from dss.server.api.common.callers import AUDIT_LOG, TOKEN, caller_of
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.plaintext import PlaintextClients
+from dss.server.api.common.problem import CLUSTER, add_home_url, problem_response, result_response
+from dss.server.api.common.routes import CLIENT_PREFIXES, Handler, Route
+from dss.server.api.common.stream import ADMISSION, INSTALLATION_ID, STREAM_METRICS, drain_streams
+from dss.server.api.http_server import console, console_proxy
+from dss.server.api.http_server.connections import Site
+from dss.server.api.http_server.disk_watchdog import DISK_HEADER
+from dss.server.api.http_server.hosts import HostAllowlist
+from dss.server.api.http_server.http_admission import admitted
+from dss.server.config.nodes import NodeConfig
+from dss.server.consensus.disk_monitor import DiskMonitor
+from dss.server.observe.logs import log_unexpected
+from dss.server.observe.metrics import CONTENT_TYPE as METRICS_TYPE
+from dss.server.observe.metrics import Histogram, Registry
+from dss.server.observe.resources import Resources
+from dss.server.observe.traffic import Traffic
+from dss.server.services.admission.control import AdmissionControl
+from dss.server.transport.tls import Tls
 
 SHUTDOWN_S: Final = 2.0
 """How long open requests may take to finish at shutdown. It is short, so that long polls do not
@@ -305,7 +305,7 @@ def _add_console(
 
 def _openapi() -> Any:
     """Import the OpenAPI generator on first use, so that it does not slow a node's startup."""
-    from dss.api.server import openapi
+    from dss.server.api.http_server import openapi
 
     return openapi
 

@@ -28,9 +28,6 @@ from typing import Any, Final
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from dss.api.common.plaintext import PlaintextClients
-from dss.api.common.problem import problem_response
-from dss.api.server.http_screen import Screen
 from dss.base.errors import DssError
 from dss.base.limits import (
     CONNECTION_BYTES,
@@ -41,9 +38,12 @@ from dss.base.limits import (
     KIB,
     TLS_CONNECTION_BYTES,
 )
-from dss.observe.logs import event
-from dss.observe.resources import Resources
-from dss.transport.accept import (
+from dss.server.api.common.plaintext import PlaintextClients
+from dss.server.api.common.problem import problem_response
+from dss.server.api.http_server.http_screen import Screen
+from dss.server.observe.logs import event
+from dss.server.observe.resources import Resources
+from dss.server.transport.accept import (
     ACCEPT_RETRY_S,
     EVICTION_DELAY_S,
     EVICTION_GRACE_S,

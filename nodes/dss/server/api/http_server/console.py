@@ -1,4 +1,4 @@
-"""Serves the web console's static files (dss/console/) at `/ui/`.
+"""Serves the web console's static files (dss/server/console/) at `/ui/`.
 
 All URLs are relative, so the console also works behind a proxy that adds a path prefix.
 """

@@ -16,12 +16,12 @@ import msgspec
 from aiohttp import hdrs, web
 from yarl import URL
 
-from dss.api.cluster.routes import ClusterLookup
-from dss.api.common.requests import read_body
 from dss.base.errors import Indeterminate, Invalid, NotFound, Overloaded, Unavailable
 from dss.base.limits import CONSOLE_READ_MS_MAX, CONSOLE_REQUESTS_MAX, KIB, SWEEP_WAIT_MS
 from dss.base.trust import describe_tls_error
-from dss.transport.tls import Tls
+from dss.server.api.cluster.routes import ClusterLookup
+from dss.server.api.common.requests import read_body
+from dss.server.transport.tls import Tls
 
 PATH: Final = r"/ui/api/{kind:nodes|roles}/{target}/v1/{rest:[\s\S]*}"
 METHODS: Final = ("GET", "POST", "PUT", "PATCH", "DELETE")

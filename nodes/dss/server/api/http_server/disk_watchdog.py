@@ -22,18 +22,18 @@ from typing import Final
 
 import msgspec
 
-from dss.api.common.problem import PROBLEM_TYPE, problem_response
-from dss.api.server.connections import Site
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import DISK_CHECK_MS, DISK_EXIT_MS, DISK_STALL_MS, KIB
-from dss.base.node_problems import DISK_STALLED, MESSAGES
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.consensus.disk_monitor import DiskMonitor
-from dss.consensus.disk_policy import faster_peers, has_quorum
-from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
-from dss.transport.accept import TLS_HANDSHAKE_RECORD
-from dss.transport.heartbeats import DiskSample
-from dss.transport.tls import Tls
+from dss.server.api.common.problem import PROBLEM_TYPE, problem_response
+from dss.server.api.http_server.connections import Site
+from dss.server.common.node_problems import DISK_STALLED, MESSAGES
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.consensus.disk_monitor import DiskMonitor
+from dss.server.consensus.disk_policy import faster_peers, has_quorum
+from dss.server.observe.metrics import CONTENT_TYPE as METRICS_TYPE
+from dss.server.transport.accept import TLS_HANDSHAKE_RECORD
+from dss.server.transport.heartbeats import DiskSample
+from dss.server.transport.tls import Tls
 
 log = logging.getLogger("dss.node")
 

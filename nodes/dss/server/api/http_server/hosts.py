@@ -21,7 +21,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from dss.base.errors import Forbidden
-from dss.config.nodes import NodeSpec
+from dss.server.config.nodes import NodeSpec
 
 ALL: Final = "*"
 _PRIVATE_SUFFIXES: Final = (".local", ".internal", ".home.arpa", ".lan", ".svc", ".localhost")

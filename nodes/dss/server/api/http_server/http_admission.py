@@ -6,15 +6,15 @@ import asyncio
 
 from aiohttp import web
 
-from dss.api.common.problem import problem_response
-from dss.api.common.requests import read_body, unread_body
-from dss.api.common.routes import CLIENT_PREFIXES, Handler, Route
-from dss.api.server.http_screen import URGENT_PATH
 from dss.base.errors import Overloaded
 from dss.base.overload import ABANDONED_REASON
-from dss.services.admission.control import AdmissionControl
-from dss.services.admission.flows import Flow, Job
-from dss.services.admission.memory import LIGHT_BYTES
+from dss.server.api.common.problem import problem_response
+from dss.server.api.common.requests import read_body, unread_body
+from dss.server.api.common.routes import CLIENT_PREFIXES, Handler, Route
+from dss.server.api.http_server.http_screen import URGENT_PATH
+from dss.server.services.admission.control import AdmissionControl
+from dss.server.services.admission.flows import Flow, Job
+from dss.server.services.admission.memory import LIGHT_BYTES
 
 
 class _Exchange(Flow):

@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from dss.api.common.problem import problem_response
 from dss.base.limits import SMALL_REQUEST_BYTES
 from dss.base.overload import SHED_REASON
-from dss.services.admission.control import AdmissionControl
+from dss.server.api.common.problem import problem_response
+from dss.server.services.admission.control import AdmissionControl
 
 URGENT_PATH: Final = re.compile(
     r"/v1/(sessions/.*|cache:stats|\w+:(stream|events)|(locks|queues)/[^/]+/"

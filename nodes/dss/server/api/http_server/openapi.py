@@ -18,15 +18,15 @@ from typing import Any, Final
 import msgspec
 
 from dss import __version__
-from dss.api.common.auth import GUARDED_PREFIX
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import JSON_TYPE, PROBLEM_TYPE
-from dss.api.common.routes import Route
-from dss.api.server.http_admission import is_controlled
-from dss.api.server.reference import cache, cluster, locks, queues, workers
-from dss.api.server.reference.catalog import routes_by_role
-from dss.api.server.reference.json_schemas import Schema, body_schemas, parameter_schema
-from dss.api.server.reference.model import (
+from dss.server.api.common.auth import GUARDED_PREFIX
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.problem import JSON_TYPE, PROBLEM_TYPE
+from dss.server.api.common.routes import Route
+from dss.server.api.http_server.http_admission import is_controlled
+from dss.server.api.http_server.reference import cache, cluster, locks, queues, workers
+from dss.server.api.http_server.reference.catalog import routes_by_role
+from dss.server.api.http_server.reference.json_schemas import Schema, body_schemas, parameter_schema
+from dss.server.api.http_server.reference.model import (
     ADMIN_NOTE,
     ERRORS,
     INTRODUCTION,
@@ -34,13 +34,13 @@ from dss.api.server.reference.model import (
     OperationDoc,
     Reply,
 )
-from dss.api.server.reference.signatures import (
+from dss.server.api.http_server.reference.signatures import (
     ANY_MEDIA_TYPE,
     RESPONSE_HEADERS,
     SIGNATURES,
     Signature,
 )
-from dss.config.tokens import VIEWER
+from dss.server.config.tokens import VIEWER
 
 OPERATIONS: Final = (
     locks.OPERATIONS
@@ -108,7 +108,7 @@ def docs_page(node_routes: Sequence[Route], *, tokens: bool = False) -> bytes:
     """Return the HTML of the `/docs` page. The arguments are those of `document`."""
     # Escape "<", so that no text in the document can close the script element that holds it.
     embedded = document(node_routes, tokens=tokens).replace(b"<", rb"\u003c")
-    page = files("dss.api.server").joinpath("docs.html").read_bytes()
+    page = files("dss.server.api.http_server").joinpath("docs.html").read_bytes()
     return page.replace(_DOCUMENT_PLACEHOLDER, embedded)
 
 

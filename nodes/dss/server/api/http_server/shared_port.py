@@ -16,16 +16,16 @@ import msgspec
 from aiohttp import hdrs, web
 from yarl import URL
 
-from dss.api.common.plaintext import PlaintextClients
-from dss.api.common.problem import problem_response
-from dss.api.server import app as web_app
-from dss.api.server.connections import Site
 from dss.base.errors import Unavailable
 from dss.base.limits import BODY_BYTES_MAX
-from dss.config.nodes import NodeConfig
-from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
-from dss.observe.metrics import Registry, scrape_nodes
-from dss.observe.resources import Resources
+from dss.server.api.common.plaintext import PlaintextClients
+from dss.server.api.common.problem import problem_response
+from dss.server.api.http_server import app as web_app
+from dss.server.api.http_server.connections import Site
+from dss.server.config.nodes import NodeConfig
+from dss.server.observe.metrics import CONTENT_TYPE as METRICS_TYPE
+from dss.server.observe.metrics import Registry, scrape_nodes
+from dss.server.observe.resources import Resources
 
 NODE_PREFIX: Final = "/nodes/"
 _STARTING: Final = "the node is starting"

@@ -16,14 +16,14 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from dss.api.common import permissions
-from dss.api.common.callers import caller_of
-from dss.api.common.routes import Route
 from dss.base.errors import Invalid, NoQuorum, Overloaded
 from dss.base.limits import EVENTS_COMMENT_S, NAME_BYTES_MAX
-from dss.config.scopes import LOCK_READ
-from dss.core.locks.commands import FollowEvents
-from dss.services.locks.events import RETRY_MS, LockEvents
+from dss.server.api.common import permissions
+from dss.server.api.common.callers import caller_of
+from dss.server.api.common.routes import Route
+from dss.server.config.scopes import LOCK_READ
+from dss.server.core.locks.commands import FollowEvents
+from dss.server.services.locks.events import RETRY_MS, LockEvents
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 _HEADERS: Final = {

@@ -14,24 +14,24 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from dss.api.common import permissions
-from dss.api.common.callers import caller_of
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import result_response
-from dss.api.common.requests import is_disconnected, path_name, read_json
-from dss.api.common.routes import Route
-from dss.api.common.stream import session_handler
-from dss.api.locks import events as lock_events
-from dss.api.locks import schemas
-from dss.api.locks import scopes as lock_scopes
-from dss.api.locks.schemas import read_command
-from dss.api.locks.stream import LockStream
 from dss.base.client_identity import PROCESS_HEADER, parse_identity
 from dss.base.errors import DssError, Invalid, Unavailable
 from dss.base.limits import LABEL_CHARS_MAX
-from dss.config.scopes import LOCK_ACQUIRE, LOCK_BREAK, LOCK_READ
-from dss.config.tokens import ADMIN
-from dss.core.locks.commands import (
+from dss.server.api.common import permissions
+from dss.server.api.common.callers import caller_of
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import is_disconnected, path_name, read_json
+from dss.server.api.common.routes import Route
+from dss.server.api.common.stream import session_handler
+from dss.server.api.locks import events as lock_events
+from dss.server.api.locks import schemas
+from dss.server.api.locks import scopes as lock_scopes
+from dss.server.api.locks.schemas import read_command
+from dss.server.api.locks.stream import LockStream
+from dss.server.config.scopes import LOCK_ACQUIRE, LOCK_BREAK, LOCK_READ
+from dss.server.config.tokens import ADMIN
+from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,
     Break,
@@ -52,8 +52,8 @@ from dss.core.locks.commands import (
     VerifyToken,
     Write,
 )
-from dss.services.locks.disconnects import Waiting
-from dss.services.locks.service import LockService
+from dss.server.services.locks.disconnects import Waiting
+from dss.server.services.locks.service import LockService
 
 KEY_HEADER: Final = "Idempotency-Key"
 KEY_HEADERS: Final = {

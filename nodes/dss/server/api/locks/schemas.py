@@ -7,8 +7,9 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from dss.api.common.requests import field_error, path_name, read_json
-from dss.api.locks.items import (
+from dss.base.limits import WAITERS_SHOWN_MAX
+from dss.server.api.common.requests import field_error, path_name, read_json
+from dss.server.api.locks.items import (
     BrokenHold,
     HeldLock,
     LockHolder,
@@ -16,8 +17,7 @@ from dss.api.locks.items import (
     ReservedPosition,
     SessionLock,
 )
-from dss.base.limits import WAITERS_SHOWN_MAX
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,
     Cancel,

@@ -6,12 +6,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dss.api.common.callers import Caller
-from dss.config.scopes import LOCK_READ
-from dss.core.locks.commands import ExplainLock, FollowEvents, ListLocks, ListWaits
-from dss.core.locks.rejections import format_lock_names
-from dss.core.machine import Result
-from dss.services.locks.redaction import redact_result
+from dss.server.api.common.callers import Caller
+from dss.server.config.scopes import LOCK_READ
+from dss.server.core.locks.commands import ExplainLock, FollowEvents, ListLocks, ListWaits
+from dss.server.core.locks.rejections import format_lock_names
+from dss.server.core.machine import Result
+from dss.server.services.locks.redaction import redact_result
 
 
 def restrict(command: Any, caller: Caller) -> Any:

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.common import permissions
-from dss.api.common.stream import StreamConnection
-from dss.api.common.stream_admission import Request
-from dss.api.locks import scopes as lock_scopes
 from dss.base.errors import Forbidden, Unauthenticated
-from dss.core.locks.commands import CLIENT_CODEC
-from dss.services.locks.disconnects import Waiting
-from dss.services.locks.service import LockService
+from dss.server.api.common import permissions
+from dss.server.api.common.stream import StreamConnection
+from dss.server.api.common.stream_admission import Request
+from dss.server.api.locks import scopes as lock_scopes
+from dss.server.core.locks.commands import CLIENT_CODEC
+from dss.server.services.locks.disconnects import Waiting
+from dss.server.services.locks.service import LockService
 
 HINT_EVERY_MESSAGES: Final = 64
 """How often a node checks whether a connection needs a leader hint. Clients with little traffic

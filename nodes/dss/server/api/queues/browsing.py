@@ -8,9 +8,6 @@ from typing import Annotated, Any, ClassVar, Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from dss.api.queues.schemas import ReceivedMessage
-from dss.api.queues.waiting import Waiting, explain
-from dss.api.queues.workers import RunningTask
 from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
@@ -22,18 +19,21 @@ from dss.base.limits import (
     PARTITIONS_MAX,
     SEARCH_CHARS_MAX,
 )
-from dss.core.machine import Result
-from dss.core.queues.commands import Key, Name, Reason
-from dss.core.queues.failures import pattern_of
-from dss.core.queues.receipts import message_id, parse_id
-from dss.core.queues.records import key_hash
-from dss.core.queues.reports import FailureReport
-from dss.core.queues.search import EVERYTHING, Filter
-from dss.services.queues.admin import peek
-from dss.services.queues.admin.dead_letters import Group
-from dss.services.queues.admin.management import Selection
-from dss.services.queues.admin.tasks import TaskView
-from dss.services.queues.service import QueueService
+from dss.server.api.queues.schemas import ReceivedMessage
+from dss.server.api.queues.waiting import Waiting, explain
+from dss.server.api.queues.workers import RunningTask
+from dss.server.core.machine import Result
+from dss.server.core.queues.commands import Key, Name, Reason
+from dss.server.core.queues.failures import pattern_of
+from dss.server.core.queues.receipts import message_id, parse_id
+from dss.server.core.queues.records import key_hash
+from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.search import EVERYTHING, Filter
+from dss.server.services.queues.admin import peek
+from dss.server.services.queues.admin.dead_letters import Group
+from dss.server.services.queues.admin.management import Selection
+from dss.server.services.queues.admin.tasks import TaskView
+from dss.server.services.queues.service import QueueService
 
 Id = Annotated[str, msgspec.Meta(max_length=64)]
 Ids = Annotated[list[Id], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]

@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from dss.api.queues import schemas as queue_schemas
-from dss.core.machine import Result
-from dss.services.queues.types import DONE, Leased, Outcome, SentRange
+from dss.server.api.queues import schemas as queue_schemas
+from dss.server.core.machine import Result
+from dss.server.services.queues.types import DONE, Leased, Outcome, SentRange
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 

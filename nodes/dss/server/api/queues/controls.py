@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from dss.api.queues.browsing import BodyRenderer, Count
-from dss.core.machine import Result
-from dss.core.queues.commands import (
+from dss.server.api.queues.browsing import BodyRenderer, Count
+from dss.server.core.machine import Result
+from dss.server.core.queues.commands import (
     ChangeKey,
     FlowLimit,
     Key,
@@ -19,9 +19,9 @@ from dss.core.queues.commands import (
     Rate,
     Resume,
 )
-from dss.services.queues.admin.controls import submit_control
-from dss.services.queues.admin.key_stats import KeyOverride
-from dss.services.queues.service import QueueService
+from dss.server.services.queues.admin.controls import submit_control
+from dss.server.services.queues.admin.key_stats import KeyOverride
+from dss.server.services.queues.service import QueueService
 
 
 class PauseRequest(msgspec.Struct, forbid_unknown_fields=True):

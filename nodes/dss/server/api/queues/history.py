@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 from aiohttp import web
 
-from dss.api.common.problem import result_response
-from dss.api.common.requests import path_name
-from dss.api.common.routes import Route
-from dss.config.scopes import QUEUE_DESCRIBE
-from dss.services.queues.admin.history import QueueSample
-from dss.services.queues.service import QueueService
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import path_name
+from dss.server.api.common.routes import Route
+from dss.server.config.scopes import QUEUE_DESCRIBE
+from dss.server.services.queues.admin.history import QueueSample
+from dss.server.services.queues.service import QueueService
 
 
 class QueueHistory(msgspec.Struct):

@@ -7,12 +7,12 @@ from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
-from dss.api.common.callers import Caller
-from dss.api.queues.schemas import QueueStats
 from dss.base.errors import Invalid
 from dss.base.limits import LIST_ITEMS_MAX, NAME_BYTES_MAX
-from dss.config.scopes import QUEUE_DESCRIBE
-from dss.services.queues.service import QueueService
+from dss.server.api.common.callers import Caller
+from dss.server.api.queues.schemas import QueueStats
+from dss.server.config.scopes import QUEUE_DESCRIBE
+from dss.server.services.queues.service import QueueService
 
 _Text = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
 

@@ -14,11 +14,13 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.common.audit import MESSAGES_WITHDRAWN, QUEUE_PAUSED
-from dss.api.common.callers import Caller
-from dss.api.queues import browsing, controls
-from dss.api.queues.browsing import BodyRenderer, Count, Id, Ids
-from dss.api.queues.schemas import (
+from dss.base.errors import Invalid
+from dss.base.heartbeats import Interruption
+from dss.server.api.common.audit import MESSAGES_WITHDRAWN, QUEUE_PAUSED
+from dss.server.api.common.callers import Caller
+from dss.server.api.queues import browsing, controls
+from dss.server.api.queues.browsing import BodyRenderer, Count, Id, Ids
+from dss.server.api.queues.schemas import (
     AckRequest,
     ExtendRequest,
     NackRequest,
@@ -30,14 +32,12 @@ from dss.api.queues.schemas import (
     render_detail,
     render_settled,
 )
-from dss.base.errors import Invalid
-from dss.base.heartbeats import Interruption
-from dss.core.machine import Result
-from dss.services.queues.receive.consumers import Consumer
-from dss.services.queues.receive.settlements import Settlements
-from dss.services.queues.registry import PRESERVED_SETTINGS
-from dss.services.queues.service import QueueService
-from dss.services.queues.types import Outcome
+from dss.server.core.machine import Result
+from dss.server.services.queues.receive.consumers import Consumer
+from dss.server.services.queues.receive.settlements import Settlements
+from dss.server.services.queues.registry import PRESERVED_SETTINGS
+from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.types import Outcome
 
 
 class NoArgs(msgspec.Struct, forbid_unknown_fields=True):

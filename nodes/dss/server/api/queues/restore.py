@@ -7,12 +7,12 @@ import asyncio
 import msgspec
 from aiohttp import web
 
-from dss.api.common.problem import result_response
-from dss.api.common.requests import BodyTimeout, field_error, path_name, read_body
-from dss.api.common.routes import Route
 from dss.base.limits import BODY_BYTES_MAX, BODY_MS_MAX, RESTORE_BODY_BYTES_MAX
-from dss.services.queues.admin.restore import RestoreRequest, RestoreStatus
-from dss.services.queues.service import QueueService
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import BodyTimeout, field_error, path_name, read_body
+from dss.server.api.common.routes import Route
+from dss.server.services.queues.admin.restore import RestoreRequest, RestoreStatus
+from dss.server.services.queues.service import QueueService
 
 
 def restore_route(service: QueueService) -> Route:

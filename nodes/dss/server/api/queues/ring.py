@@ -15,13 +15,13 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import result_response
-from dss.api.common.requests import read_query, reject_cursor
-from dss.api.common.routes import Route
-from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES, fraction, node_points
-from dss.services.queues.replicas.placement import PartitionView
-from dss.services.queues.service import QueueService
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import read_query, reject_cursor
+from dss.server.api.common.routes import Route
+from dss.server.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES, fraction, node_points
+from dss.server.services.queues.replicas.placement import PartitionView
+from dss.server.services.queues.service import QueueService
 
 _QUERY: Final = {
     "detail": "`true` to ask all leaders instead of giving this node's view, and to add the "

@@ -15,15 +15,17 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from dss.api.common import permissions
-from dss.api.common.callers import caller_of
-from dss.api.common.problem import result_response
-from dss.api.common.requests import is_disconnected, path_name, read_json, read_query
-from dss.api.common.routes import Handler, Route
-from dss.api.queues import controls, workers
-from dss.api.queues import operations as queue_operations
-from dss.api.queues import ring as queue_ring
-from dss.api.queues.browsing import (
+from dss.base.client_identity import PROCESS_HEADER, parse_identity
+from dss.base.heartbeats import Heartbeat, Interruption, Interruptions
+from dss.server.api.common import permissions
+from dss.server.api.common.callers import caller_of
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import is_disconnected, path_name, read_json, read_query
+from dss.server.api.common.routes import Handler, Route
+from dss.server.api.queues import controls, workers
+from dss.server.api.queues import operations as queue_operations
+from dss.server.api.queues import ring as queue_ring
+from dss.server.api.queues.browsing import (
     Count,
     DeadPage,
     DeadReasons,
@@ -31,9 +33,9 @@ from dss.api.queues.browsing import (
     PeekedMessages,
     RedriveRequest,
 )
-from dss.api.queues.history import history_route
-from dss.api.queues.listing import ListRequest, QueuePage, list_queues
-from dss.api.queues.operations import (
+from dss.server.api.queues.history import history_route
+from dss.server.api.queues.listing import ListRequest, QueuePage, list_queues
+from dss.server.api.queues.operations import (
     OPERATIONS,
     SETTLEMENTS,
     NoArgs,
@@ -41,8 +43,8 @@ from dss.api.queues.operations import (
     WithdrawRequest,
     note_settlement,
 )
-from dss.api.queues.restore import restore_route
-from dss.api.queues.schemas import (
+from dss.server.api.queues.restore import restore_route
+from dss.server.api.queues.schemas import (
     BatchResults,
     QueueDetail,
     QueueStats,
@@ -57,11 +59,9 @@ from dss.api.queues.schemas import (
     render_sent,
     render_settled,
 )
-from dss.api.queues.stream import stream_route
-from dss.api.queues.stream_schemas import SettingsArgs
-from dss.base.client_identity import PROCESS_HEADER, parse_identity
-from dss.base.heartbeats import Heartbeat, Interruption, Interruptions
-from dss.config.scopes import (
+from dss.server.api.queues.stream import stream_route
+from dss.server.api.queues.stream_schemas import SettingsArgs
+from dss.server.config.scopes import (
     QUEUE_CREATE,
     QUEUE_DESCRIBE,
     QUEUE_MANAGE,
@@ -69,11 +69,11 @@ from dss.config.scopes import (
     QUEUE_RECEIVE,
     QUEUE_SEND,
 )
-from dss.core.queues.commands import QueueSettings
-from dss.services.queues.admin.busiest_keys import BusyKeys
-from dss.services.queues.admin.key_stats import KeyStats
-from dss.services.queues.receive.consumers import Client, ConsumerList
-from dss.services.queues.service import QueueService
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.services.queues.admin.busiest_keys import BusyKeys
+from dss.server.services.queues.admin.key_stats import KeyStats
+from dss.server.services.queues.receive.consumers import Client, ConsumerList
+from dss.server.services.queues.service import QueueService
 
 _LIST_QUERY: Final = {
     "prefix": "List only the queues whose names start with this text",

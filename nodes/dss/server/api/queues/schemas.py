@@ -14,7 +14,6 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-from dss.api.common.requests import field_error
 from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
@@ -24,9 +23,10 @@ from dss.base.limits import (
     VISIBILITY_MS_MAX,
     WAIT_MS_MAX,
 )
-from dss.core.machine import Result
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import (
+from dss.server.api.common.requests import field_error
+from dss.server.core.machine import Result
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import (
     BatchSize,
     DedupId,
     Key,
@@ -42,10 +42,10 @@ from dss.core.queues.commands import (
     TtlMs,
     VisibilityMs,
 )
-from dss.core.queues.receipts import message_id, receipt
-from dss.core.queues.records import DEAD_HEADERS
-from dss.core.queues.reports import FailureReport
-from dss.services.queues.types import Leased, Outcome
+from dss.server.core.queues.receipts import message_id, receipt
+from dss.server.core.queues.records import DEAD_HEADERS
+from dss.server.core.queues.reports import FailureReport
+from dss.server.services.queues.types import Leased, Outcome
 
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
 Receipt = Annotated[str, msgspec.Meta(max_length=64)]

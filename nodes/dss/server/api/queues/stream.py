@@ -31,18 +31,20 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.common import permissions
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.requests import check_name, field_error
-from dss.api.common.routes import Route
-from dss.api.common.stream import StreamConnection, session_handler
-from dss.api.common.stream_dispatch import Op, StreamDispatcher
-from dss.api.queues import compact as queue_compact
-from dss.api.queues import operations as queue_operations
-from dss.api.queues.listing import ListRequest, list_queues
-from dss.api.queues.operations import OPERATIONS, SETTLEMENTS, note_settlement
-from dss.api.queues.schemas import BatchResults, parse_receipts, render_settled
-from dss.api.queues.stream_schemas import (
+from dss.base.errors import Invalid, TooLarge
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, SMALL_RESPONSE_BYTES
+from dss.server.api.common import permissions
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.requests import check_name, field_error
+from dss.server.api.common.routes import Route
+from dss.server.api.common.stream import StreamConnection, session_handler
+from dss.server.api.common.stream_dispatch import Op, StreamDispatcher
+from dss.server.api.queues import compact as queue_compact
+from dss.server.api.queues import operations as queue_operations
+from dss.server.api.queues.listing import ListRequest, list_queues
+from dss.server.api.queues.operations import OPERATIONS, SETTLEMENTS, note_settlement
+from dss.server.api.queues.schemas import BatchResults, parse_receipts, render_settled
+from dss.server.api.queues.stream_schemas import (
     SETTLEMENT_ARGS,
     CancelArgs,
     HeartbeatArgs,
@@ -53,14 +55,12 @@ from dss.api.queues.stream_schemas import (
     render_received,
     render_stream_body,
 )
-from dss.api.queues.stream_sends import SendBatches, SendRequest
-from dss.api.queues.stream_settlements import BatchKey, SettlementBatches
-from dss.base.errors import Invalid, TooLarge
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, SMALL_RESPONSE_BYTES
-from dss.core.machine import Result
-from dss.services.queues.receive.consumers import Client
-from dss.services.queues.service import QueueService
-from dss.services.queues.types import Leased, Outcome
+from dss.server.api.queues.stream_sends import SendBatches, SendRequest
+from dss.server.api.queues.stream_settlements import BatchKey, SettlementBatches
+from dss.server.core.machine import Result
+from dss.server.services.queues.receive.consumers import Client
+from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.types import Leased, Outcome
 
 PATH: Final = "/v1/queues:stream"
 HINT_INTERVAL_S: Final = 1.0

@@ -10,19 +10,19 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from dss.api.queues.operations import SETTLEMENTS
-from dss.api.queues.schemas import (
+from dss.base.errors import Invalid
+from dss.base.heartbeats import Heartbeat
+from dss.base.limits import BATCH_ITEMS_MAX
+from dss.server.api.queues.operations import SETTLEMENTS
+from dss.server.api.queues.schemas import (
     MessageFields,
     ReceiveRequest,
     mixed_batch_error,
     with_options,
 )
-from dss.base.errors import Invalid
-from dss.base.heartbeats import Heartbeat
-from dss.base.limits import BATCH_ITEMS_MAX
-from dss.core.queues.commands import Message
-from dss.core.queues.receipts import message_id, receipt
-from dss.services.queues.types import AnyMessage, Leased
+from dss.server.core.queues.commands import Message
+from dss.server.core.queues.receipts import message_id, receipt
+from dss.server.services.queues.types import AnyMessage, Leased
 
 _Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode

@@ -12,14 +12,14 @@ from typing import Final
 
 import msgspec
 
-from dss.api.common.requests import check_name
-from dss.api.common.stream_dispatch import StreamDispatcher
-from dss.api.queues import compact as queue_compact
-from dss.api.queues import schemas as queue_schemas
 from dss.base.errors import Conflict, Invalid, Overloaded, RemoteError
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
-from dss.services.queues.service import QueueService
-from dss.services.queues.types import AnyMessage, Outcome
+from dss.server.api.common.requests import check_name
+from dss.server.api.common.stream_dispatch import StreamDispatcher
+from dss.server.api.queues import compact as queue_compact
+from dss.server.api.queues import schemas as queue_schemas
+from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.types import AnyMessage, Outcome
 
 _REFUSALS: Final = (Overloaded.status, Conflict.status, Invalid.status)
 """The statuses of a batch that is too large, or has an option that needs a higher feature level."""

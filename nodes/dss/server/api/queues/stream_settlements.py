@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.queues.operations import SETTLEMENTS
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.tasks import TaskSet
-from dss.services.queues.service import QueueService
-from dss.services.queues.types import Outcome
+from dss.server.api.queues.operations import SETTLEMENTS
+from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.types import Outcome
 
 BatchKey = tuple[str, str, tuple[Any, ...]]
 """The op, queue and options that all requests of a batch have in common."""

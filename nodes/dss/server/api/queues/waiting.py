@@ -7,12 +7,12 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.queues.workers import running_task, worker_view
 from dss.base.heartbeats import SNOOZED_HEADER
-from dss.core.queues.receipts import message_id
-from dss.services.queues.admin.peek import PeekedItem
-from dss.services.queues.receive.workers import WorkerRecord, WorkerRecords
-from dss.services.queues.service import QueueService
+from dss.server.api.queues.workers import running_task, worker_view
+from dss.server.core.queues.receipts import message_id
+from dss.server.services.queues.admin.peek import PeekedItem
+from dss.server.services.queues.receive.workers import WorkerRecord, WorkerRecords
+from dss.server.services.queues.service import QueueService
 
 TIMEOUT_MS: Final = 400
 """How long a peek waits for a node's workers, so that a frozen node delays it little."""

@@ -9,17 +9,17 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from dss.api.common.callers import caller_of
-from dss.api.common.permissions import for_route
-from dss.api.common.problem import result_response
-from dss.api.common.requests import check_name, read_query
-from dss.api.common.routes import Route
 from dss.base.heartbeats import RunningAttempt
 from dss.base.limits import LIST_ITEMS_MAX
-from dss.config.scopes import QUEUE_DESCRIBE, QUEUE_PEEK
-from dss.services.queues.admin.finished import FinishedTasks
-from dss.services.queues.receive.workers import WorkerRecord
-from dss.services.queues.service import QueueService
+from dss.server.api.common.callers import caller_of
+from dss.server.api.common.permissions import for_route
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import check_name, read_query
+from dss.server.api.common.routes import Route
+from dss.server.config.scopes import QUEUE_DESCRIBE, QUEUE_PEEK
+from dss.server.services.queues.admin.finished import FinishedTasks
+from dss.server.services.queues.receive.workers import WorkerRecord
+from dss.server.services.queues.service import QueueService
 
 
 class QueueFilter(msgspec.Struct, forbid_unknown_fields=True):

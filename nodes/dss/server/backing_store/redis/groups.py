@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from dss.backing_store import batching
-from dss.backing_store.batching import Operation, retention_ms
-from dss.backing_store.ledger import Stamp
-from dss.backing_store.redis.scripts import CONTROL, MESSAGE_CHUNK, RESERVE
 from dss.base import limits
 from dss.base.control_keys import is_control_key, is_message_chunk
+from dss.server.backing_store import batching
+from dss.server.backing_store.batching import Operation, retention_ms
+from dss.server.backing_store.ledger import Stamp
+from dss.server.backing_store.redis.scripts import CONTROL, MESSAGE_CHUNK, RESERVE
 
 OPERATIONS_MAX: Final = 64
 """Redis serves no other client during a script."""

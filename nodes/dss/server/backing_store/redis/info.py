@@ -6,7 +6,7 @@ from typing import Final
 
 from redis.exceptions import ResponseError
 
-from dss.backing_store.redis.pipeline import Command, Pipeline
+from dss.server.backing_store.redis.pipeline import Command, Pipeline
 
 _SCRIPT: Final = """#!lua flags=no-writes
 local info, lines = redis.call('INFO') .. redis.call('INFO', 'commandstats'), {}

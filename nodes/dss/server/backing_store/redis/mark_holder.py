@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from redis.exceptions import ResponseError
 
-from dss.backing_store.ports import StoreUnavailable
-from dss.backing_store.redis.marks import Marks
-from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Pipeline
-from dss.backing_store.redis.server import RedisServer
-from dss.backing_store.tenancy import Marking
+from dss.server.backing_store.ports import StoreUnavailable
+from dss.server.backing_store.redis.marks import Marks
+from dss.server.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Pipeline
+from dss.server.backing_store.redis.server import RedisServer
+from dss.server.backing_store.tenancy import Marking
 
 
 class RedisMarkHolder:

@@ -7,9 +7,9 @@ from typing import Final
 
 from redis.exceptions import RedisError, ResponseError
 
-from dss.backing_store.redis.pipeline import Pipeline
-from dss.backing_store.tenancy import Marking, Tenancy, parse_marking, stored_form
 from dss.base.slots import SLOTS
+from dss.server.backing_store.redis.pipeline import Pipeline
+from dss.server.backing_store.tenancy import Marking, Tenancy, parse_marking, stored_form
 
 _SAMPLED_SLOTS: Final = range(0, SLOTS, SLOTS // 16)
 """A store counts as used if one of these hash slots has an owner."""

@@ -36,8 +36,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.backing_store import batching
 from dss.base import limits
+from dss.server.backing_store import batching
 
 CONTROL: Final = "control "
 """The prefix of the names of the scripts that write and delete control state."""

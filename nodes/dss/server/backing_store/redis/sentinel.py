@@ -11,10 +11,10 @@ from typing import Final
 from redis.asyncio import Connection
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
-from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Pipeline
-from dss.backing_store.redis.server import Address, RedisServer
 from dss.base.tasks import TaskSet
-from dss.config.memory_url import Credentials, RedisLocation
+from dss.server.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Pipeline
+from dss.server.backing_store.redis.server import Address, RedisServer
+from dss.server.config.memory_url import Credentials, RedisLocation
 
 POLL_S: Final = 0.25
 """How often each Sentinel is queried. After a planned failover, the old primary accepts writes for

@@ -15,8 +15,8 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError
 
-from dss.backing_store.redis.tls import TlsConnection, load_context
-from dss.config.memory_url import Credentials, RedisLocation
+from dss.server.backing_store.redis.tls import TlsConnection, load_context
+from dss.server.config.memory_url import Credentials, RedisLocation
 
 Address = tuple[str, int]
 LOOKUP_WAIT_S: Final = 0.2

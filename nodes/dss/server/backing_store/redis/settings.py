@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from dss.backing_store.ports import Usage
+from dss.server.backing_store.ports import Usage
 
 CHECKED_SETTINGS: Final = (
     "appendonly",

@@ -31,38 +31,51 @@ from redis.exceptions import (
     ResponseError,
 )
 
-from dss.backing_store import batching, listing
-from dss.backing_store.batching import Operation, OperationQueue, unix_ms
-from dss.backing_store.listing import SCANNED_KEYS_MAX, ScannedLine
-from dss.backing_store.ports import KeyPage, MarkHolder, Owner, Stored, StoreFull, StoreUnavailable
-from dss.backing_store.redis.groups import Group, group_operations
-from dss.backing_store.redis.info import brief_info
-from dss.backing_store.redis.mark_holder import RedisMarkHolder
-from dss.backing_store.redis.marks import Marks
-from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, OnReplies, Pipeline
-from dss.backing_store.redis.scripts import (
-    CONTROL,
-    RESERVE,
-    SCRIPTS,
-    SWAP_MARK,
-    without_flags,
-)
-from dss.backing_store.redis.sentinel import SentinelServer
-from dss.backing_store.redis.server import RedisServer
-from dss.backing_store.redis.settings import (
-    CHECKED_SETTINGS,
-    USAGE_FIELDS,
-    parse_info,
-    usage_of,
-    warnings_of,
-)
 from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Invalid
 from dss.base.slots import SLOTS
 from dss.base.tasks import TaskSet
-from dss.config.memory_url import Credentials, RedisLocation
+from dss.server.backing_store import batching, listing
+from dss.server.backing_store.batching import Operation, OperationQueue, unix_ms
+from dss.server.backing_store.listing import SCANNED_KEYS_MAX, ScannedLine
+from dss.server.backing_store.ports import (
+    KeyPage,
+    MarkHolder,
+    Owner,
+    Stored,
+    StoreFull,
+    StoreUnavailable,
+)
+from dss.server.backing_store.redis.groups import Group, group_operations
+from dss.server.backing_store.redis.info import brief_info
+from dss.server.backing_store.redis.mark_holder import RedisMarkHolder
+from dss.server.backing_store.redis.marks import Marks
+from dss.server.backing_store.redis.pipeline import (
+    FAILURES,
+    TIMED_OUT,
+    Command,
+    OnReplies,
+    Pipeline,
+)
+from dss.server.backing_store.redis.scripts import (
+    CONTROL,
+    RESERVE,
+    SCRIPTS,
+    SWAP_MARK,
+    without_flags,
+)
+from dss.server.backing_store.redis.sentinel import SentinelServer
+from dss.server.backing_store.redis.server import RedisServer
+from dss.server.backing_store.redis.settings import (
+    CHECKED_SETTINGS,
+    USAGE_FIELDS,
+    parse_info,
+    usage_of,
+    warnings_of,
+)
+from dss.server.config.memory_url import Credentials, RedisLocation
 
 RECONNECT_BACKOFF_MS: Final = 200
 """The delay before reconnecting. While Redis is down, queued operations fail at this interval."""

@@ -25,9 +25,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from dss.backing_store.sqlite import wal_file
-from dss.backing_store.tenancy import OLDER
 from dss.base.errors import ConfigProblem
+from dss.server.backing_store.sqlite import wal_file
+from dss.server.backing_store.tenancy import OLDER
 
 RECORD_NAME: Final = "last-write"
 ACQUISITIONS_KEPT: Final = 8

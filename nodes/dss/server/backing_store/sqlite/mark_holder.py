@@ -9,9 +9,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import TypeVar
 
-from dss.backing_store.ports import StoreUnavailable
-from dss.backing_store.sqlite import tables
-from dss.backing_store.tenancy import Marking
+from dss.server.backing_store.ports import StoreUnavailable
+from dss.server.backing_store.sqlite import tables
+from dss.server.backing_store.tenancy import Marking
 
 _Result = TypeVar("_Result")
 

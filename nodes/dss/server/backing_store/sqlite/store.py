@@ -21,15 +21,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from dss.backing_store import batching
-from dss.backing_store.batching import Operation, OperationQueue
-from dss.backing_store.ports import MarkHolder, StoreFull, Usage
-from dss.backing_store.sqlite import last_write, tables, wal_file
-from dss.backing_store.sqlite import library as sqlite_library
-from dss.backing_store.sqlite.mark_holder import SqliteMarkHolder
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
+from dss.server.backing_store import batching
+from dss.server.backing_store.batching import Operation, OperationQueue
+from dss.server.backing_store.ports import MarkHolder, StoreFull, Usage
+from dss.server.backing_store.sqlite import last_write, tables, wal_file
+from dss.server.backing_store.sqlite import library as sqlite_library
+from dss.server.backing_store.sqlite.mark_holder import SqliteMarkHolder
 
 SWEEP_EVERY_S: Final = 1.0
 STOP_TIMEOUT_S: Final = 5.0

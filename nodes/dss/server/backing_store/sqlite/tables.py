@@ -24,15 +24,15 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
-from dss.backing_store import batching, listing
-from dss.backing_store.batching import Operation
-from dss.backing_store.ledger import NO_RENEWAL, Stamp
-from dss.backing_store.listing import KeyQuery, ScannedLine
-from dss.backing_store.ports import KeyPage, Owner, Stored
-from dss.backing_store.tenancy import Marking, Tenancy, parse_marking, stored_form
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
+from dss.server.backing_store import batching, listing
+from dss.server.backing_store.batching import Operation
+from dss.server.backing_store.ledger import NO_RENEWAL, Stamp
+from dss.server.backing_store.listing import KeyQuery, ScannedLine
+from dss.server.backing_store.ports import KeyPage, Owner, Stored
+from dss.server.backing_store.tenancy import Marking, Tenancy, parse_marking, stored_form
 
 SCHEMA_VERSION: Final = 1
 SWEEP_ROWS_MAX: Final = 2 * limits.MEMORY_BATCH_OPS_MAX

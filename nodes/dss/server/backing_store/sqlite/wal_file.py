@@ -25,9 +25,9 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from dss.backing_store.batching import unix_ms
-from dss.base.file_times import advance_times
 from dss.base.slots import slot_of
+from dss.server.backing_store.batching import unix_ms
+from dss.server.common.file_times import advance_times
 
 log = logging.getLogger("dss.cache")
 

@@ -1,4 +1,4 @@
-// Requests to the cluster, which the serving node forwards (api/server/console_proxy.py).
+// Requests to the cluster, which the serving node forwards (api/http_server/console_proxy.py).
 
 import { useEffect, useState } from "./preact.js";
 

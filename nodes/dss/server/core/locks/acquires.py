@@ -7,14 +7,14 @@ waiting for the lock, the new request supersedes the old one.
 from __future__ import annotations
 
 from dss.base.limits import LOCKS_MAX, SESSION_HOLDS_MAX
-from dss.core.locks import rejections
-from dss.core.locks.commands import Acquire, AcquireMany, Confirm, Downgrade, Upgrade
-from dss.core.locks.deduplication import LockDeduplication
-from dss.core.locks.history import Hold
-from dss.core.locks.rejections import session_expired
-from dss.core.locks.state import Lock, Session
-from dss.core.locks.waiters import Waiter
-from dss.core.machine import Result
+from dss.server.core.locks import rejections
+from dss.server.core.locks.commands import Acquire, AcquireMany, Confirm, Downgrade, Upgrade
+from dss.server.core.locks.deduplication import LockDeduplication
+from dss.server.core.locks.history import Hold
+from dss.server.core.locks.rejections import session_expired
+from dss.server.core.locks.state import Lock, Session
+from dss.server.core.locks.waiters import Waiter
+from dss.server.core.machine import Result
 
 
 class LockAcquires(LockDeduplication):

@@ -36,7 +36,7 @@ from dss.base.limits import (
     WAITERS_SHOWN_MAX,
 )
 from dss.base.names import has_dot_segment, size_if_too_long
-from dss.core.machine import CommandCodec
+from dss.server.core.machine import CommandCodec
 
 SessionId = Annotated[str, Meta(min_length=1, max_length=LABEL_CHARS_MAX)]
 NewSessionId = Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]

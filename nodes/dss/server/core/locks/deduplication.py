@@ -19,8 +19,8 @@ from dss.base.limits import (
     SESSION_RESULTS_BYTES_MAX,
     WAITER_REQUESTS_MAX,
 )
-from dss.core.locks import rejections
-from dss.core.locks.commands import (
+from dss.server.core.locks import rejections
+from dss.server.core.locks.commands import (
     KEYED_CODEC,
     Acquire,
     AcquireMany,
@@ -29,12 +29,12 @@ from dss.core.locks.commands import (
     Release,
     Upgrade,
 )
-from dss.core.locks.rejections import problem
-from dss.core.locks.sizes import size_of, size_of_pending_result
-from dss.core.locks.state import Session
-from dss.core.locks.wait_queues import NO_KEY, RETRYABLE_STATUSES, LockWaitQueues
-from dss.core.locks.waiters import Waiter
-from dss.core.machine import PENDING, Result, Wake
+from dss.server.core.locks.rejections import problem
+from dss.server.core.locks.sizes import size_of, size_of_pending_result
+from dss.server.core.locks.state import Session
+from dss.server.core.locks.wait_queues import NO_KEY, RETRYABLE_STATUSES, LockWaitQueues
+from dss.server.core.locks.waiters import Waiter
+from dss.server.core.machine import PENDING, Result, Wake
 
 SequencedCommand = TypeVar("SequencedCommand", Acquire, AcquireMany, Release, Upgrade, Downgrade)
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from dss.base.limits import EVENTS_MAX
-from dss.core.locks.history import Hold
+from dss.server.core.locks.history import Hold
 
 WAITING: Final = "waiting"
 GAVE_UP: Final = "gave_up"

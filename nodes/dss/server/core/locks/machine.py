@@ -38,8 +38,8 @@ from dss.base.limits import (
     SAVED_POSITION_TTL_MS,
     SESSIONS_MAX,
 )
-from dss.core.locks import rejections, snapshots, views
-from dss.core.locks.commands import (
+from dss.server.core.locks import rejections, snapshots, views
+from dss.server.core.locks.commands import (
     LOG_CODEC,
     Acquire,
     AcquireMany,
@@ -58,12 +58,12 @@ from dss.core.locks.commands import (
     Upgrade,
     Withdraw,
 )
-from dss.core.locks.history import BROKEN, ENDED, EXPIRED, RELEASED
-from dss.core.locks.rejections import OK, problem, session_expired
-from dss.core.locks.revocations import LockRevocations
-from dss.core.locks.state import Expiring, Session
-from dss.core.locks.waiters import Reservation, Waiter
-from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
+from dss.server.core.locks.history import BROKEN, ENDED, EXPIRED, RELEASED
+from dss.server.core.locks.rejections import OK, problem, session_expired
+from dss.server.core.locks.revocations import LockRevocations
+from dss.server.core.locks.state import Expiring, Session
+from dss.server.core.locks.waiters import Reservation, Waiter
+from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 HOLDS_PER_EXPIRY: Final = 4
 """The weight of a session's locks in a batch of session expiries, which is limited to

@@ -26,10 +26,10 @@ from dss.base.limits import (
     WAITS_BYTES_MAX,
 )
 from dss.base.session_ids import short_id
-from dss.core.locks.history import Hold
-from dss.core.locks.state import Lock, LockState
-from dss.core.locks.waiters import Waiter
-from dss.core.machine import Result
+from dss.server.core.locks.history import Hold
+from dss.server.core.locks.state import Lock, LockState
+from dss.server.core.locks.waiters import Waiter
+from dss.server.core.machine import Result
 
 OK: Final[Result] = (200, {})
 

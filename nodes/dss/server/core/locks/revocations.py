@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from dss.base.levels import HOLDERS_LEVEL
 from dss.base.limits import SESSION_REVOKED_MAX
-from dss.core.locks import rejections
-from dss.core.locks.acquires import LockAcquires
-from dss.core.locks.commands import Break, Cancel, ExpireGrants, ExpireWaits, Withdraw
-from dss.core.locks.history import BROKEN, UNCONFIRMED, Hold
-from dss.core.locks.journal import LAPSED, NOT_RENEWED
-from dss.core.locks.rejections import OK, problem, session_expired
-from dss.core.locks.state import Lock
-from dss.core.locks.waiters import Reservation, Waiter
-from dss.core.machine import Result, Wake
+from dss.server.core.locks import rejections
+from dss.server.core.locks.acquires import LockAcquires
+from dss.server.core.locks.commands import Break, Cancel, ExpireGrants, ExpireWaits, Withdraw
+from dss.server.core.locks.history import BROKEN, UNCONFIRMED, Hold
+from dss.server.core.locks.journal import LAPSED, NOT_RENEWED
+from dss.server.core.locks.rejections import OK, problem, session_expired
+from dss.server.core.locks.state import Lock
+from dss.server.core.locks.waiters import Reservation, Waiter
+from dss.server.core.machine import Result, Wake
 
 
 class LockRevocations(LockAcquires):

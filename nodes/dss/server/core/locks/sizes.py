@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from dss.base.limits import RESULT_BYTES, RESULT_ITEM_BYTES, WAITER_BYTES, WAITER_ITEM_BYTES
-from dss.core.locks.history import Hold
-from dss.core.machine import Result
+from dss.server.core.locks.history import Hold
+from dss.server.core.machine import Result
 
 
 def size_of(result: Result) -> int:

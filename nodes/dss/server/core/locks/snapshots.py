@@ -22,12 +22,12 @@ import msgspec
 from dss.base.errors import CorruptData
 from dss.base.levels import BASE_LEVEL, HOLDERS_LEVEL
 from dss.base.limits import SNAPSHOT_PIECE_ROWS
-from dss.core.locks.history import Hold
-from dss.core.locks.idempotency_keys import KeyEntry, KeyRow
-from dss.core.locks.sizes import hold_text_bytes, size_of, size_of_pending_result
-from dss.core.locks.state import Lock, LockState, Session
-from dss.core.locks.waiters import Reservation, Waiter
-from dss.core.machine import SnapshotData, array_header, swap_state
+from dss.server.core.locks.history import Hold
+from dss.server.core.locks.idempotency_keys import KeyEntry, KeyRow
+from dss.server.core.locks.sizes import hold_text_bytes, size_of, size_of_pending_result
+from dss.server.core.locks.state import Lock, LockState, Session
+from dss.server.core.locks.waiters import Reservation, Waiter
+from dss.server.core.machine import SnapshotData, array_header, swap_state
 
 SNAPSHOT_VERSION: Final = 3
 _VERSION_WITHOUT_LEVEL: Final = 2

@@ -12,11 +12,11 @@ import msgspec
 from dss.base.levels import BASE_LEVEL, TIMERS_LEVEL
 from dss.base.limits import SESSION_GRACE_MS
 from dss.base.session_ids import short_id
-from dss.core.locks.history import History, Hold
-from dss.core.locks.idempotency_keys import IdempotencyKeys
-from dss.core.locks.journal import Journal
-from dss.core.locks.sizes import hold_text_bytes, size_of_waiter
-from dss.core.locks.waiters import Reservation, Waiter, queue_index, queue_key
+from dss.server.core.locks.history import History, Hold
+from dss.server.core.locks.idempotency_keys import IdempotencyKeys
+from dss.server.core.locks.journal import Journal
+from dss.server.core.locks.sizes import hold_text_bytes, size_of_waiter
+from dss.server.core.locks.waiters import Reservation, Waiter, queue_index, queue_key
 
 
 class Lock(msgspec.Struct, eq=False, gc=False):
@@ -137,7 +137,7 @@ class LockState:
         """The estimated memory of the state and of its encoded snapshot.
 
         No command's result depends on it. It omits the history and the events, which are small.
-        tests/unit/core/locks/test_lock_memory.py compares it with what CPython allocates.
+        tests/unit/server/core/locks/test_lock_memory.py compares it with what CPython allocates.
         """
         holds = 370 * len(self.locks_by_name) + 370 * self.held + 3 * self.text_bytes
         results = 5 * (self.results_bytes + self.keys.bytes)

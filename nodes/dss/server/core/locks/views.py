@@ -20,11 +20,11 @@ from dss.base.limits import (
     WAIT_EDGES_STEPS_MAX,
     WAITERS_SHOWN_MAX,
 )
-from dss.core.locks.commands import EVERY_NAME
-from dss.core.locks.rejections import format_duration, format_lock_names, ordinal
-from dss.core.locks.state import Lock, LockState, format_label
-from dss.core.locks.wait_graph import Agent, blockers
-from dss.core.locks.waiters import Waiter, queue_index
+from dss.server.core.locks.commands import EVERY_NAME
+from dss.server.core.locks.rejections import format_duration, format_lock_names, ordinal
+from dss.server.core.locks.state import Lock, LockState, format_label
+from dss.server.core.locks.wait_graph import Agent, blockers
+from dss.server.core.locks.waiters import Waiter, queue_index
 
 
 def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:

@@ -27,9 +27,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from dss.base.limits import DEADLOCK_EDGES_MAX
-from dss.core.locks.history import Hold
-from dss.core.locks.state import Lock, LockState, Session, is_compatible
-from dss.core.locks.waiters import Waiter, queue_index
+from dss.server.core.locks.history import Hold
+from dss.server.core.locks.state import Lock, LockState, Session, is_compatible
+from dss.server.core.locks.waiters import Waiter, queue_index
 
 HOLDS_PER_EDGE: Final = 8
 """For the deadlock search's work budget, scanning this many of a session's held locks counts as

@@ -25,14 +25,14 @@ from dss.base.limits import (
     WAITERS_PER_LOCK_MAX,
     WAITS_BYTES_MAX,
 )
-from dss.core.locks import rejections
-from dss.core.locks.history import UPGRADED, Hold
-from dss.core.locks.journal import GAVE_UP, WAITING
-from dss.core.locks.sizes import hold_text_bytes, size_of
-from dss.core.locks.state import Lock, LockState, Session, is_compatible
-from dss.core.locks.wait_graph import find_deadlock, is_waited_for, precheck_cost
-from dss.core.locks.waiters import Reservation, Waiter, queue_index, queue_key, rank
-from dss.core.machine import PENDING, Result, Wake
+from dss.server.core.locks import rejections
+from dss.server.core.locks.history import UPGRADED, Hold
+from dss.server.core.locks.journal import GAVE_UP, WAITING
+from dss.server.core.locks.sizes import hold_text_bytes, size_of
+from dss.server.core.locks.state import Lock, LockState, Session, is_compatible
+from dss.server.core.locks.wait_graph import find_deadlock, is_waited_for, precheck_cost
+from dss.server.core.locks.waiters import Reservation, Waiter, queue_index, queue_key, rank
+from dss.server.core.machine import PENDING, Result, Wake
 
 NO_KEY: Final = ""
 RETRYABLE_STATUSES: Final = (429, 503)

@@ -38,9 +38,9 @@ from sys import intern
 from typing import Any, Final
 
 from dss.base import limits
-from dss.core.mesi.combining import RequestBatch
-from dss.core.mesi.conditions import unsupported_by_legacy
-from dss.core.mesi.effects import (
+from dss.server.core.mesi.combining import RequestBatch
+from dss.server.core.mesi.conditions import unsupported_by_legacy
+from dss.server.core.mesi.effects import (
     FOREVER_MS,
     CacheResult,
     Effect,
@@ -51,11 +51,18 @@ from dss.core.mesi.effects import (
     Send,
     Write,
 )
-from dss.core.mesi.eviction import Link, Sieve
-from dss.core.mesi.failure_detector import FailureDetector
-from dss.core.mesi.leases import Leases, less_margin_ms
-from dss.core.mesi.lines import NO_LEASE, Counters, Lease, Line, ParkedRequest, PendingRequest
-from dss.core.mesi.messages import (
+from dss.server.core.mesi.eviction import Link, Sieve
+from dss.server.core.mesi.failure_detector import FailureDetector
+from dss.server.core.mesi.leases import Leases, less_margin_ms
+from dss.server.core.mesi.lines import (
+    NO_LEASE,
+    Counters,
+    Lease,
+    Line,
+    ParkedRequest,
+    PendingRequest,
+)
+from dss.server.core.mesi.messages import (
     PUT,
     CacheMessage,
     Downgrade,
@@ -73,8 +80,8 @@ from dss.core.mesi.messages import (
     Request,
     describe_key,
 )
-from dss.core.mesi.routes import Routes
-from dss.core.mesi.states import (
+from dss.server.core.mesi.routes import Routes
+from dss.server.core.mesi.states import (
     EXCLUSIVE,
     I_M,
     I_S,

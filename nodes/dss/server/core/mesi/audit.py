@@ -16,10 +16,10 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import Effect, Send
-from dss.core.mesi.messages import AuditReply, AuditRequest, Invalidate
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.directory import Directory
+from dss.server.core.mesi.effects import Effect, Send
+from dss.server.core.mesi.messages import AuditReply, AuditRequest, Invalidate
 
 AUDIT_MS: Final = 10_000
 COPIES_MAX: Final = 100

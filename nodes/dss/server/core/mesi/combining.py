@@ -15,9 +15,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dss.base import limits
-from dss.core.mesi.conditions import INTEGER_MAX
-from dss.core.mesi.effects import CacheResult, Read, Write
-from dss.core.mesi.messages import ANY_VERSION, INCR, PUT, Grant, RequestId
+from dss.server.core.mesi.conditions import INTEGER_MAX
+from dss.server.core.mesi.effects import CacheResult, Read, Write
+from dss.server.core.mesi.messages import ANY_VERSION, INCR, PUT, Grant, RequestId
 
 
 class RequestBatch:

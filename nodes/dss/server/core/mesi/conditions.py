@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.core.mesi.effects import Write
-from dss.core.mesi.messages import ANY_VERSION, TAGS, TOUCH, GetExclusive, Record
+from dss.server.core.mesi.effects import Write
+from dss.server.core.mesi.messages import ANY_VERSION, TAGS, TOUCH, GetExclusive, Record
 
 INTEGER_MAX: Final = 2**63 - 1
 

@@ -11,7 +11,7 @@ from collections.abc import Hashable
 from heapq import heappop, heappush
 from typing import Final, Generic, TypeVar
 
-from dss.core.mesi.effects import FOREVER_MS
+from dss.server.core.mesi.effects import FOREVER_MS
 
 STEP_MS: Final = 16
 

@@ -56,9 +56,14 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from dss.base import limits
-from dss.core.mesi.agent import BUSY_KEY, ID_EXPIRED, LOAD_LEASE_ENDED, RETRY_AFTER_MS
-from dss.core.mesi.conditions import condition_text, conditions_hold, counter_type, increment_error
-from dss.core.mesi.effects import (
+from dss.server.core.mesi.agent import BUSY_KEY, ID_EXPIRED, LOAD_LEASE_ENDED, RETRY_AFTER_MS
+from dss.server.core.mesi.conditions import (
+    condition_text,
+    conditions_hold,
+    counter_type,
+    increment_error,
+)
+from dss.server.core.mesi.effects import (
     FOREVER_MS,
     DeleteStore,
     Effect,
@@ -73,10 +78,10 @@ from dss.core.mesi.effects import (
     StoreWritten,
     WriteStore,
 )
-from dss.core.mesi.entries import DedupWindow, Entry, Txn
-from dss.core.mesi.leases import PeerLeases
-from dss.core.mesi.load_leases import LoadLeaseTable
-from dss.core.mesi.messages import (
+from dss.server.core.mesi.entries import DedupWindow, Entry, Txn
+from dss.server.core.mesi.leases import PeerLeases
+from dss.server.core.mesi.load_leases import LoadLeaseTable
+from dss.server.core.mesi.messages import (
     DELETE,
     INCR,
     PUT,
@@ -101,7 +106,7 @@ from dss.core.mesi.messages import (
     Request,
     describe_key,
 )
-from dss.core.mesi.request_ids import (
+from dss.server.core.mesi.request_ids import (
     FINAL_REFUSAL,
     REFUSED,
     UNKNOWN,
@@ -110,7 +115,7 @@ from dss.core.mesi.request_ids import (
     with_log,
     without_log,
 )
-from dss.core.mesi.states import (
+from dss.server.core.mesi.states import (
     EXCLUSIVE,
     EXPIRING,
     FETCHING,

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dss.core.mesi.messages import CacheMessage, Record, RequestId
+from dss.server.core.mesi.messages import CacheMessage, Record, RequestId
 
 # --- events -------------------------------------------------------------------------------
 

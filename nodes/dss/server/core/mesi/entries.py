@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections import deque
 
-from dss.core.mesi.effects import FOREVER_MS
-from dss.core.mesi.messages import CacheMessage, GetLoadLease, Record, Request
-from dss.core.mesi.request_ids import Outcomes, WriteLog
-from dss.core.mesi.states import Phase, State
+from dss.server.core.mesi.effects import FOREVER_MS
+from dss.server.core.mesi.messages import CacheMessage, GetLoadLease, Record, Request
+from dss.server.core.mesi.request_ids import Outcomes, WriteLog
+from dss.server.core.mesi.states import Phase, State
 
 
 class DedupWindow:

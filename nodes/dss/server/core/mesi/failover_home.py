@@ -17,9 +17,9 @@ peer numbers all its requests from one sequence.
 
 from __future__ import annotations
 
-from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import SlotsAcquired, StoreFailed, StoreRead, StoreWritten
-from dss.core.mesi.states import State
+from dss.server.core.mesi.directory import Directory
+from dss.server.core.mesi.effects import SlotsAcquired, StoreFailed, StoreRead, StoreWritten
+from dss.server.core.mesi.states import State
 
 
 class FailoverHome(Directory):

@@ -13,8 +13,8 @@ because abandoning a write makes its outcome unknown.
 
 from __future__ import annotations
 
-from dss.core.mesi.effects import FOREVER_MS
-from dss.core.mesi.lines import PendingRequest
+from dss.server.core.mesi.effects import FOREVER_MS
+from dss.server.core.mesi.lines import PendingRequest
 
 
 class FailureDetector:

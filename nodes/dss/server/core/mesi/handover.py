@@ -44,9 +44,9 @@ from collections.abc import Callable, Iterable
 from enum import IntEnum
 
 from dss.base import limits
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import (
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.directory import Directory
+from dss.server.core.mesi.effects import (
     FOREVER_MS,
     AcquireSlots,
     Effect,
@@ -58,8 +58,8 @@ from dss.core.mesi.effects import (
     SlotsTakenOver,
     TakeOverSlots,
 )
-from dss.core.mesi.failover_home import FailoverHome
-from dss.core.mesi.messages import (
+from dss.server.core.mesi.failover_home import FailoverHome
+from dss.server.core.mesi.messages import (
     FailoverStarted,
     HandoverAck,
     HandoverMessage,
@@ -68,7 +68,7 @@ from dss.core.mesi.messages import (
     Leaving,
     Serving,
 )
-from dss.core.mesi.owners import SlotOwner
+from dss.server.core.mesi.owners import SlotOwner
 
 
 class Stage(IntEnum):

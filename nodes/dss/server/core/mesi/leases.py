@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from dss.core.mesi.effects import FOREVER_MS
-from dss.core.mesi.lines import Counters, Lease
+from dss.server.core.mesi.effects import FOREVER_MS
+from dss.server.core.mesi.lines import Counters, Lease
 
 DRIFT_PPM: Final = 1_000
 CLOCK_GRAIN_MS: Final = 2

@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
-from dss.core.mesi.combining import RequestBatch
-from dss.core.mesi.effects import FOREVER_MS
-from dss.core.mesi.eviction import Link
-from dss.core.mesi.messages import Request
-from dss.core.mesi.states import State
+from dss.server.core.mesi.combining import RequestBatch
+from dss.server.core.mesi.effects import FOREVER_MS
+from dss.server.core.mesi.eviction import Link
+from dss.server.core.mesi.messages import Request
+from dss.server.core.mesi.states import State
 
 
 class Lease:

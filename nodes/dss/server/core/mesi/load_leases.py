@@ -24,11 +24,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dss.base import limits
-from dss.core.mesi.agent import RETRY_AFTER_MS
-from dss.core.mesi.deadlines import Deadlines
-from dss.core.mesi.entries import DedupWindow, Entry, LoadLease, Waiter
-from dss.core.mesi.messages import GetLoadLease, LoadLeaseReply
-from dss.core.mesi.watches import WatchTable
+from dss.server.core.mesi.agent import RETRY_AFTER_MS
+from dss.server.core.mesi.deadlines import Deadlines
+from dss.server.core.mesi.entries import DedupWindow, Entry, LoadLease, Waiter
+from dss.server.core.mesi.messages import GetLoadLease, LoadLeaseReply
+from dss.server.core.mesi.watches import WatchTable
 
 OVERDUE_MS = 600_000
 """How long a client may still store its loaded value after its load lease has timed out. It equals

@@ -21,9 +21,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dss.base import limits
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.deadlines import Deadlines
-from dss.core.mesi.effects import (
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.deadlines import Deadlines
+from dss.server.core.mesi.effects import (
     CacheResult,
     Read,
     ReadOrLoad,
@@ -32,7 +32,7 @@ from dss.core.mesi.effects import (
     Send,
     Watch,
 )
-from dss.core.mesi.messages import EndLoadLease, GetLoadLease, LoadLeaseReply, describe_key
+from dss.server.core.mesi.messages import EndLoadLease, GetLoadLease, LoadLeaseReply, describe_key
 
 REFRESH_SUPPRESS_MS = 100
 """After a node learns that a client is reloading a value that is about to expire, it does not

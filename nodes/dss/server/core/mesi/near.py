@@ -31,8 +31,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from dss.base import limits
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.effects import (
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.effects import (
     FOREVER_MS,
     Event,
     InvalidateNearCopy,
@@ -42,9 +42,9 @@ from dss.core.mesi.effects import (
     Receive,
     Write,
 )
-from dss.core.mesi.leases import with_margin_ms
-from dss.core.mesi.lines import Lease, Line
-from dss.core.mesi.messages import HomeFailed, Invalidate, Leaving
+from dss.server.core.mesi.leases import with_margin_ms
+from dss.server.core.mesi.lines import Lease, Line
+from dss.server.core.mesi.messages import HomeFailed, Invalidate, Leaving
 
 Scope = tuple[str, str]
 """The near-cache copies that an invalidation covers: one key as ("key", key), all keys of one home

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, get_args
 
 from dss.base import limits
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.audit import Audit
-from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import (
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.audit import Audit
+from dss.server.core.mesi.directory import Directory
+from dss.server.core.mesi.effects import (
     CacheResult,
     Effect,
     Event,
@@ -41,9 +41,9 @@ from dss.core.mesi.effects import (
     Watch,
     Write,
 )
-from dss.core.mesi.handover import Handover
-from dss.core.mesi.load_requests import LoadRequester
-from dss.core.mesi.messages import (
+from dss.server.core.mesi.handover import Handover
+from dss.server.core.mesi.load_requests import LoadRequester
+from dss.server.core.mesi.messages import (
     AuditMessage,
     AuditReply,
     AuditRequest,
@@ -68,10 +68,10 @@ from dss.core.mesi.messages import (
     Serving,
     TakeoverMessage,
 )
-from dss.core.mesi.near import NearTracker
-from dss.core.mesi.ownership import OwnershipLease
-from dss.core.mesi.peers import Peers
-from dss.core.mesi.takeover import FAILOVER_WAIT_LEASES, TakeoverMonitor
+from dss.server.core.mesi.near import NearTracker
+from dss.server.core.mesi.ownership import OwnershipLease
+from dss.server.core.mesi.peers import Peers
+from dss.server.core.mesi.takeover import FAILOVER_WAIT_LEASES, TakeoverMonitor
 
 _TO_AGENT = frozenset((Grant, Refuse, Invalidate, Downgrade, LeaseGrant))
 _HANDOVER = frozenset(get_args(HandoverMessage))

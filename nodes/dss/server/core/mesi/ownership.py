@@ -40,11 +40,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dss.base import limits
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import FOREVER_MS, Effect, Heartbeat, HeartbeatResult, LinkUp, Send
-from dss.core.mesi.leases import less_margin_ms
-from dss.core.mesi.messages import OwnershipCheck
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.directory import Directory
+from dss.server.core.mesi.effects import (
+    FOREVER_MS,
+    Effect,
+    Heartbeat,
+    HeartbeatResult,
+    LinkUp,
+    Send,
+)
+from dss.server.core.mesi.leases import less_margin_ms
+from dss.server.core.mesi.messages import OwnershipCheck
 
 NEVER_MS = -FOREVER_MS
 

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dss.base import limits
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.effects import FOREVER_MS, LinkUp, StoreOutage
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.effects import FOREVER_MS, LinkUp, StoreOutage
 
 
 @dataclass(slots=True)

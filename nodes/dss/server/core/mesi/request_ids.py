@@ -41,7 +41,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dss.base import limits
-from dss.core.mesi.messages import TAGS, WRITE_LOG, Record, RequestId
+from dss.server.core.mesi.messages import TAGS, WRITE_LOG, Record, RequestId
 
 FINAL_REFUSAL: Final = "precondition_recorded"
 """The internal code of a 412 that is recorded as a request's outcome. The service must not repeat

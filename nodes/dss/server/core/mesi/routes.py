@@ -6,8 +6,8 @@ without effect (`Refuse.should_retry`), and the requester sends it again.
 
 from __future__ import annotations
 
-from dss.core.mesi.effects import LinkUp
-from dss.core.mesi.owners import UNKNOWN_BOOT
+from dss.server.core.mesi.effects import LinkUp
+from dss.server.core.mesi.owners import UNKNOWN_BOOT
 
 
 class Routes:

@@ -37,8 +37,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dss.base import limits
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.effects import (
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.effects import (
     FOREVER_MS,
     LeasesRecorded,
     LinkUp,
@@ -48,18 +48,18 @@ from dss.core.mesi.effects import (
     SlotsAcquired,
     SlotsTakenOver,
 )
-from dss.core.mesi.handover import Handover, Stage
-from dss.core.mesi.leases import with_margin_ms
-from dss.core.mesi.messages import (
+from dss.server.core.mesi.handover import Handover, Stage
+from dss.server.core.mesi.leases import with_margin_ms
+from dss.server.core.mesi.messages import (
     FailoverStarted,
     HomeFailed,
     HomeFailedAck,
     OwnershipAck,
     OwnershipCheck,
 )
-from dss.core.mesi.owners import UNKNOWN_BOOT, SlotOwner
-from dss.core.mesi.ownership import NEVER_MS
-from dss.core.mesi.peers import Peers
+from dss.server.core.mesi.owners import UNKNOWN_BOOT, SlotOwner
+from dss.server.core.mesi.ownership import NEVER_MS
+from dss.server.core.mesi.peers import Peers
 
 FAILOVER_WAIT_LEASES: Final = 4
 """For how many lease periods requests wait for another node to take over a failed node's keys."""

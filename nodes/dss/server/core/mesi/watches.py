@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dss.base import limits
-from dss.core.mesi.deadlines import Deadlines
-from dss.core.mesi.entries import Waiter
+from dss.server.core.mesi.deadlines import Deadlines
+from dss.server.core.mesi.entries import Waiter
 
 
 class WatchTable:

@@ -13,8 +13,8 @@ from dss.base.limits import (
     NODES_PER_ROLE_MAX,
     PARTITIONS_MAX,
 )
-from dss.core.machine import CommandCodec
-from dss.core.queues.commands import QueueSettings
+from dss.server.core.machine import CommandCodec
+from dss.server.core.queues.commands import QueueSettings
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 NodeName = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]

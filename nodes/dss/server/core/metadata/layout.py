@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
-from dss.core.metadata.commands import Partition, QueueEntry
+from dss.server.core.metadata.commands import Partition, QueueEntry
 
 
 def choose_layout(

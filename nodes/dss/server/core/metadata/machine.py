@@ -18,8 +18,8 @@ import msgspec
 
 from dss.base.levels import BASE_LEVEL, INSTALLATION_LEVEL, KEY_CONTROL_LEVEL
 from dss.base.limits import QUEUES_MAX
-from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
-from dss.core.metadata.commands import (
+from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake
+from dss.server.core.metadata.commands import (
     LOST_DISKS_MAX,
     MEMBERS_MAX,
     VACANT,
@@ -49,9 +49,9 @@ from dss.core.metadata.commands import (
     merge_settings,
     meta_codec,
 )
-from dss.core.metadata.layout import choose_layout
-from dss.core.queues.commands import QueueSettings
-from dss.core.queues.flow import settings_problem
+from dss.server.core.metadata.layout import choose_layout
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.core.queues.flow import settings_problem
 
 _state_encoder = msgspec.msgpack.Encoder()
 _state_decoder = msgspec.msgpack.Decoder(State)

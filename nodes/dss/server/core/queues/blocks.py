@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from dss.base.limits import MESSAGE_PRIORITY_MAX
-from dss.core.queues.records import READY, Record
+from dss.server.core.queues.records import READY, Record
 
 if TYPE_CHECKING:
     Column: TypeAlias = array[int]

@@ -12,9 +12,9 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 from dss.base.limits import FLOW_LIMIT_MAX, RATE_PERIOD_MS_MAX
-from dss.core.queues.commands import Rate
-from dss.core.queues.sizes import shrunk
-from dss.core.queues.timers import NEVER_MS
+from dss.server.core.queues.commands import Rate
+from dss.server.core.queues.sizes import shrunk
+from dss.server.core.queues.timers import NEVER_MS
 
 TOKEN: Final = RATE_PERIOD_MS_MAX
 """One token in the meter's units. They are fine enough that rounding never adds a token."""

@@ -49,8 +49,8 @@ from dss.base.limits import (
     VISIBILITY_MS_DEFAULT,
     VISIBILITY_MS_MAX,
 )
-from dss.core.machine import CommandCodec
-from dss.core.queues.reports import FailureReport
+from dss.server.core.machine import CommandCodec
+from dss.server.core.queues.reports import FailureReport
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 Body = Annotated[bytes, msgspec.Meta(max_length=BODY_BYTES_MAX)]

@@ -5,14 +5,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dss.base.limits import KEY_OVERRIDES_MAX, KEY_PAUSES_MAX
-from dss.core.machine import Result
-from dss.core.queues.commands import ChangeKey, Pause, Resume
-from dss.core.queues.fairness import FairKeys
-from dss.core.queues.flow import not_fair
-from dss.core.queues.overrides import DEFAULTS, Override
-from dss.core.queues.partition import DONE, Partition, problem, unknown_queue
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import key_hash
+from dss.server.core.machine import Result
+from dss.server.core.queues.commands import ChangeKey, Pause, Resume
+from dss.server.core.queues.fairness import FairKeys
+from dss.server.core.queues.flow import not_fair
+from dss.server.core.queues.overrides import DEFAULTS, Override
+from dss.server.core.queues.partition import DONE, Partition, problem, unknown_queue
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import key_hash
 
 
 class Controls(Partition):

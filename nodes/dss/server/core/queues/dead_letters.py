@@ -18,14 +18,14 @@ from msgspec.structs import replace
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL, QUEUES_LEVEL, RETRY_REASONS_LEVEL
 from dss.base.limits import SWEEP_ITEMS_MAX
-from dss.core.machine import Result
-from dss.core.queues.blocks import DUE, FAILURE
-from dss.core.queues.commands import BulkResult, DropDead, Redrive
-from dss.core.queues.flow import limited_target
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import (
+from dss.server.core.machine import Result
+from dss.server.core.queues.blocks import DUE, FAILURE
+from dss.server.core.queues.commands import BulkResult, DropDead, Redrive
+from dss.server.core.queues.flow import limited_target
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import (
     CAUSES,
     DEAD,
     DEAD_HEADERS,
@@ -37,8 +37,8 @@ from dss.core.queues.records import (
     Origin,
     Record,
 )
-from dss.core.queues.reports import FailureReport
-from dss.core.queues.sizes import headers_size
+from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.sizes import headers_size
 
 TTL_REASON: Final = "expired after a failed attempt"
 

@@ -17,8 +17,8 @@ from typing import Final
 import msgspec
 
 from dss.base.slots import point
-from dss.core.machine import array_header
-from dss.core.queues.sizes import DEDUP_BUCKET_BYTES, DEDUP_ID_BYTES, Totals, shrunk
+from dss.server.core.machine import array_header
+from dss.server.core.queues.sizes import DEDUP_BUCKET_BYTES, DEDUP_ID_BYTES, Totals, shrunk
 
 DedupEntry = tuple[str, int, int]
 """(`dedup_id`, the sequence number of the message that used it, that message's send time)."""

@@ -11,9 +11,9 @@ import msgspec
 
 from dss.base.heartbeats import UNKNOWN_TASK, task_hash
 from dss.base.slots import point
-from dss.core.queues.records import CAUSES, DEAD_HEADERS, NO_FAILURE, Failure, Origin
-from dss.core.queues.reports import FailureReport
-from dss.core.queues.sizes import failure_memory, report_memory, shrunk
+from dss.server.core.queues.records import CAUSES, DEAD_HEADERS, NO_FAILURE, Failure, Origin
+from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.sizes import failure_memory, report_memory, shrunk
 
 _encode = msgspec.msgpack.Encoder().encode
 

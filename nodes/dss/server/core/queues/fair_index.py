@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from dss.core.queues.blocks import (
+from dss.server.core.queues.blocks import (
     DUE,
     FAILURE,
     KEY,
@@ -29,12 +29,12 @@ from dss.core.queues.blocks import (
     Lease,
     PackedBlock,
 )
-from dss.core.queues.fairness import NO_KEY, FairKeys
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.records import LEASED
-from dss.core.queues.refunds import Refunds
-from dss.core.queues.sizes import Totals
-from dss.core.queues.timers import Timers
+from dss.server.core.queues.fairness import NO_KEY, FairKeys
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.records import LEASED
+from dss.server.core.queues.refunds import Refunds
+from dss.server.core.queues.sizes import Totals
+from dss.server.core.queues.timers import Timers
 
 BLOCK_FACTOR: Final = 2
 """A fair queue has larger blocks, so that more of a command's rows share one. A queue that

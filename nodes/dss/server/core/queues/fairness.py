@@ -21,16 +21,16 @@ from itertools import chain, compress, groupby, islice
 from typing import Final
 
 from dss.base.limits import DUE_ITEMS_MAX
-from dss.core.queues import sizes
-from dss.core.queues.blocks import READY_CODE, TRIM_ROWS, Column
-from dss.core.queues.buckets import UNLIMITED, KeyBuckets
-from dss.core.queues.commands import QueueSettings
-from dss.core.queues.keys import CHUNK_ITEMS, insert_sorted, remove_sorted
-from dss.core.queues.overrides import Override, Overrides
-from dss.core.queues.records import LEASED
-from dss.core.queues.refunds import Refunds
-from dss.core.queues.timers import NEVER_MS
-from dss.core.queues.turns import Turns
+from dss.server.core.queues import sizes
+from dss.server.core.queues.blocks import READY_CODE, TRIM_ROWS, Column
+from dss.server.core.queues.buckets import UNLIMITED, KeyBuckets
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.core.queues.keys import CHUNK_ITEMS, insert_sorted, remove_sorted
+from dss.server.core.queues.overrides import Override, Overrides
+from dss.server.core.queues.records import LEASED
+from dss.server.core.queues.refunds import Refunds
+from dss.server.core.queues.timers import NEVER_MS
+from dss.server.core.queues.turns import Turns
 
 NO_KEY: Final = 0
 """The group of the messages without a key, which is exempt from the key limits."""

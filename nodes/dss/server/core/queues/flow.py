@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dss.core.queues.buckets import TOKEN, UNLIMITED, Meter
-from dss.core.queues.commands import QueueSettings
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.records import LEASED
-from dss.core.queues.turns import Turns
+from dss.server.core.queues.buckets import TOKEN, UNLIMITED, Meter
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.records import LEASED
+from dss.server.core.queues.turns import Turns
 
 
 class Flow:

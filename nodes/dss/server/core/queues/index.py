@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from dss.core.queues import sizes
-from dss.core.queues.blocks import (
+from dss.server.core.queues import sizes
+from dss.server.core.queues.blocks import (
     CODES,
     DUE,
     EXPIRES,
@@ -39,11 +39,11 @@ from dss.core.queues.blocks import (
     PackedBlock,
     state_code,
 )
-from dss.core.queues.failures import Failures
-from dss.core.queues.fairness import FairKeys
-from dss.core.queues.records import COUNTED, LEASED, Failure, Record
-from dss.core.queues.sizes import Totals
-from dss.core.queues.timers import Timers
+from dss.server.core.queues.failures import Failures
+from dss.server.core.queues.fairness import FairKeys
+from dss.server.core.queues.records import COUNTED, LEASED, Failure, Record
+from dss.server.core.queues.sizes import Totals
+from dss.server.core.queues.timers import Timers
 
 BLOCK_ROWS: Final = 512
 """The most rows in a block. Changing one row moves and, at the next snapshot, compresses this many.

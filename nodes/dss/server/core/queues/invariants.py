@@ -6,13 +6,13 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise, product
 
-from dss.core.payloads import PayloadBuffer
-from dss.core.queues.blocks import CODES, DUE, SEQUENCE, VISIBLE_AT, state_code
-from dss.core.queues.commands import decode_payload
-from dss.core.queues.fair_index import BLOCK_FACTOR
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import (
+from dss.server.core.payloads import PayloadBuffer
+from dss.server.core.queues.blocks import CODES, DUE, SEQUENCE, VISIBLE_AT, state_code
+from dss.server.core.queues.commands import decode_payload
+from dss.server.core.queues.fair_index import BLOCK_FACTOR
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import (
     BEHIND,
     DEAD,
     DELAYED,
@@ -24,7 +24,7 @@ from dss.core.queues.records import (
     key_hash,
     with_dead_headers,
 )
-from dss.core.queues.sizes import metadata_size
+from dss.server.core.queues.sizes import metadata_size
 
 
 def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:

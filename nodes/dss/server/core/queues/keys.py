@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from operator import itemgetter
 from typing import Final
 
-from dss.core.queues.blocks import Column
-from dss.core.queues.sizes import BLOCKED_BYTES, BLOCKED_KEY_BYTES, KEY_BYTES, Totals, shrunk
+from dss.server.core.queues.blocks import Column
+from dss.server.core.queues.sizes import BLOCKED_BYTES, BLOCKED_KEY_BYTES, KEY_BYTES, Totals, shrunk
 
 CHUNK_ITEMS: Final = 4_096
 """A key's blocked messages are split into arrays of this size, so that a removal moves little."""

@@ -12,12 +12,12 @@ import msgspec
 
 from dss.base.levels import BASE_LEVEL, QUEUES_LEVEL
 from dss.base.limits import SNAPSHOT_PIECE_BYTES, SNAPSHOT_PIECE_ROWS
-from dss.core.machine import array_header
-from dss.core.payloads import PayloadBuffer, Payloads
-from dss.core.queues.commands import Message, QueueSettings, decode_payload, encode_payloads
-from dss.core.queues.dedup import DedupEntry
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import (
+from dss.server.core.machine import array_header
+from dss.server.core.payloads import PayloadBuffer, Payloads
+from dss.server.core.queues.commands import Message, QueueSettings, decode_payload, encode_payloads
+from dss.server.core.queues.dedup import DedupEntry
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import (
     DEAD,
     LEASED,
     UNKNOWN_MS,
@@ -28,7 +28,7 @@ from dss.core.queues.records import (
     key_hash,
     with_dead_headers,
 )
-from dss.core.queues.sizes import metadata_size
+from dss.server.core.queues.sizes import metadata_size
 
 _OLD_COUNTERS: Final = 7
 """The number of `Counters` fields in snapshot formats 1 and 2."""

@@ -29,11 +29,11 @@ import msgspec
 
 from dss.base.levels import INSTALLATION_LEVEL, KEY_CONTROL_LEVEL, PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
 from dss.base.limits import EXPIRY_RETRY_MS, KIB, MIB, QUEUES_MAX
-from dss.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
-from dss.core.payloads import LivePayloads, PayloadBuffer, Payloads
-from dss.core.queues import legacy_snapshots, sizes, snapshots, views
-from dss.core.queues.blocks import ROW_OVERHEAD_BYTES, SENT, SEQUENCE, Deadline
-from dss.core.queues.commands import (
+from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
+from dss.server.core.payloads import LivePayloads, PayloadBuffer, Payloads
+from dss.server.core.queues import legacy_snapshots, sizes, snapshots, views
+from dss.server.core.queues.blocks import ROW_OVERHEAD_BYTES, SENT, SEQUENCE, Deadline
+from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
@@ -62,18 +62,18 @@ from dss.core.queues.commands import (
     Withdraw,
     queue_codec,
 )
-from dss.core.queues.controls import Controls
-from dss.core.queues.fair_index import FairIndex
-from dss.core.queues.invariants import check_queue
-from dss.core.queues.partition import DONE, problem, unknown_queue
-from dss.core.queues.queue import Queue
-from dss.core.queues.receives import Receives
-from dss.core.queues.records import DELAYED, LEASED, Counters, Record
-from dss.core.queues.restores import Restores
-from dss.core.queues.sends import DEDUP_SWEEP_IDS
-from dss.core.queues.settlements import Settlements
-from dss.core.queues.timers import NEVER_MS
-from dss.core.queues.unique import unique_hash
+from dss.server.core.queues.controls import Controls
+from dss.server.core.queues.fair_index import FairIndex
+from dss.server.core.queues.invariants import check_queue
+from dss.server.core.queues.partition import DONE, problem, unknown_queue
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.receives import Receives
+from dss.server.core.queues.records import DELAYED, LEASED, Counters, Record
+from dss.server.core.queues.restores import Restores
+from dss.server.core.queues.sends import DEDUP_SWEEP_IDS
+from dss.server.core.queues.settlements import Settlements
+from dss.server.core.queues.timers import NEVER_MS
+from dss.server.core.queues.unique import unique_hash
 
 SNAPSHOT_BUFFER_BYTES: Final = MIB
 """About the most buffered payloads that a snapshot holds, because a spill precedes it."""

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from dss.core.queues.buckets import UNLIMITED, Meter, MeterState, pack
-from dss.core.queues.commands import KeySettings
-from dss.core.queues.records import key_hash
-from dss.core.queues.timers import NEVER_MS
+from dss.server.core.queues.buckets import UNLIMITED, Meter, MeterState, pack
+from dss.server.core.queues.commands import KeySettings
+from dss.server.core.queues.records import key_hash
+from dss.server.core.queues.timers import NEVER_MS
 
 DEFAULTS: Final = KeySettings()
 

@@ -10,16 +10,16 @@ from typing import Any, Final
 
 from dss.base.levels import BASE_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX, FAIR_INDEX_ROWS_MAX
-from dss.core.machine import Result
-from dss.core.payloads import PayloadBuffer
-from dss.core.queues.blocks import KEY, SEQUENCE
-from dss.core.queues.commands import Delivered, QueueSettings, Settled
-from dss.core.queues.fair_index import FairIndex
-from dss.core.queues.index import Span
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
-from dss.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
-from dss.core.queues.timers import NEVER_MS, Timers
+from dss.server.core.machine import Result
+from dss.server.core.payloads import PayloadBuffer
+from dss.server.core.queues.blocks import KEY, SEQUENCE
+from dss.server.core.queues.commands import Delivered, QueueSettings, Settled
+from dss.server.core.queues.fair_index import FairIndex
+from dss.server.core.queues.index import Span
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
+from dss.server.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
+from dss.server.core.queues.timers import NEVER_MS, Timers
 
 DONE: Final[Result] = (200, Settled())
 ROW_EFFORT: Final = 10

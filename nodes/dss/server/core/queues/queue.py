@@ -11,21 +11,21 @@ from typing import Final
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.base.limits import QUEUES_MAX
-from dss.core.queues import sizes
-from dss.core.queues.blocks import KEY, SEQUENCE
-from dss.core.queues.commands import QueueSettings
-from dss.core.queues.dedup import DedupIds
-from dss.core.queues.fair_index import FairIndex
-from dss.core.queues.fairness import FairKeys
-from dss.core.queues.flow import Flow
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.keys import KeyOrder
-from dss.core.queues.ready_clock import ReadyClock
-from dss.core.queues.records import BEHIND, Counters
-from dss.core.queues.refunds import Refunds
-from dss.core.queues.sizes import Totals
-from dss.core.queues.timers import Timers
-from dss.core.queues.unique import UniqueIds
+from dss.server.core.queues import sizes
+from dss.server.core.queues.blocks import KEY, SEQUENCE
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.core.queues.dedup import DedupIds
+from dss.server.core.queues.fair_index import FairIndex
+from dss.server.core.queues.fairness import FairKeys
+from dss.server.core.queues.flow import Flow
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.keys import KeyOrder
+from dss.server.core.queues.ready_clock import ReadyClock
+from dss.server.core.queues.records import BEHIND, Counters
+from dss.server.core.queues.refunds import Refunds
+from dss.server.core.queues.sizes import Totals
+from dss.server.core.queues.timers import Timers
+from dss.server.core.queues.unique import UniqueIds
 
 _NO_TOTALS: Final = Totals()
 _NO_COUNTERS: Final = Counters()

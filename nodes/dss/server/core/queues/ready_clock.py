@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.core.queues.index import MessageIndex
+from dss.server.core.queues.index import MessageIndex
 
 CHECKPOINT_MS: Final = 5_000
 """The least time between checkpoints, because a checkpoint searches the index from its end."""

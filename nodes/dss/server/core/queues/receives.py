@@ -12,10 +12,10 @@ import msgspec
 
 from dss.base.levels import KEY_CONTROL_LEVEL, PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, QUEUES_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX
-from dss.core.machine import Result
-from dss.core.queues import blocks
-from dss.core.queues.blocks import Lease
-from dss.core.queues.commands import (
+from dss.server.core.machine import Result
+from dss.server.core.queues import blocks
+from dss.server.core.queues.blocks import Lease
+from dss.server.core.queues.commands import (
     DeadHeaders,
     Delivered,
     Message,
@@ -23,14 +23,14 @@ from dss.core.queues.commands import (
     Receive,
     decode_payload,
 )
-from dss.core.queues.dead_letters import DeadLetters
-from dss.core.queues.fair_index import FairIndex, Rows
-from dss.core.queues.index import Span
-from dss.core.queues.partition import ROW_EFFORT, unknown_queue
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import COUNTED, PROVISIONAL, with_dead_headers
-from dss.core.queues.refunds import WHOLE_QUEUE
-from dss.core.queues.timers import NEVER_MS
+from dss.server.core.queues.dead_letters import DeadLetters
+from dss.server.core.queues.fair_index import FairIndex, Rows
+from dss.server.core.queues.index import Span
+from dss.server.core.queues.partition import ROW_EFFORT, unknown_queue
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import COUNTED, PROVISIONAL, with_dead_headers
+from dss.server.core.queues.refunds import WHOLE_QUEUE
+from dss.server.core.queues.timers import NEVER_MS
 
 ABANDONED_MAX: Final = 1_000
 """The maximum number of timed-out or cancelled receive commands that a node tracks, in order to

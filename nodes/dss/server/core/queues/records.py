@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 
 from dss.base.slots import point
-from dss.core.queues.commands import DeadHeaders, Message
-from dss.core.queues.reports import FailureReport
+from dss.server.core.queues.commands import DeadHeaders, Message
+from dss.server.core.queues.reports import FailureReport
 
 READY: Final = 0
 LEASED: Final = 1

@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from dss.base.limits import REFUNDABLE_LEASES_MAX
-from dss.core.queues.buckets import TOKEN
-from dss.core.queues.sizes import REFUND_BYTES, Totals, shrunk
+from dss.server.core.queues.buckets import TOKEN
+from dss.server.core.queues.sizes import REFUND_BYTES, Totals, shrunk
 
 WHOLE_QUEUE: Final = 0
 """Identifies the bucket of the whole queue. No key has this hash."""

@@ -11,12 +11,12 @@ from itertools import groupby
 from operator import attrgetter
 
 from dss.base.limits import QUEUE_RESTORES_MAX
-from dss.core.machine import Result
-from dss.core.queues import blocks
-from dss.core.queues.commands import Restore, Restored, RestoredMessage, encode_payloads
-from dss.core.queues.partition import ROW_EFFORT
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import (
+from dss.server.core.machine import Result
+from dss.server.core.queues import blocks
+from dss.server.core.queues.commands import Restore, Restored, RestoredMessage, encode_payloads
+from dss.server.core.queues.partition import ROW_EFFORT
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import (
     DEAD,
     NO_FAILURE,
     UNKNOWN_MS,
@@ -25,8 +25,8 @@ from dss.core.queues.records import (
     dead_headers_of,
     key_hash,
 )
-from dss.core.queues.sends import Sends
-from dss.core.queues.sizes import metadata_size
+from dss.server.core.queues.sends import Sends
+from dss.server.core.queues.sizes import metadata_size
 
 
 class Restores(Sends):

@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from dss.core.queues.blocks import CODES, FAILURE, KEY, READY_CODE, Block
-from dss.core.queues.failures import Failures
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import DELAYED, NO_FAILURE, READY, STATES, Record
+from dss.server.core.queues.blocks import CODES, FAILURE, KEY, READY_CODE, Block
+from dss.server.core.queues.failures import Failures
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import DELAYED, NO_FAILURE, READY, STATES, Record
 
 STEP_EFFORT: Final = 1_000
 """The work of one step, in units of one comparison of a failure or of a block's states. That is

@@ -14,10 +14,10 @@ from dss.base.limits import (
     PARTITION_MESSAGES_MAX,
     SWEEP_ITEMS_MAX,
 )
-from dss.core.machine import Result
-from dss.core.queues import blocks, views
-from dss.core.queues.blocks import state_code
-from dss.core.queues.commands import (
+from dss.server.core.machine import Result
+from dss.server.core.queues import blocks, views
+from dss.server.core.queues.blocks import state_code
+from dss.server.core.queues.commands import (
     BulkResult,
     Message,
     MessageWithOptions,
@@ -33,12 +33,19 @@ from dss.core.queues.commands import (
     Withdrawn,
     encode_payloads,
 )
-from dss.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import DEAD_HEADERS, LEASED, Failure, Record, dead_headers_of, key_hash
-from dss.core.queues.sizes import metadata_size
-from dss.core.queues.timers import NEVER_MS
-from dss.core.queues.unique import unique_hash
+from dss.server.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import (
+    DEAD_HEADERS,
+    LEASED,
+    Failure,
+    Record,
+    dead_headers_of,
+    key_hash,
+)
+from dss.server.core.queues.sizes import metadata_size
+from dss.server.core.queues.timers import NEVER_MS
+from dss.server.core.queues.unique import unique_hash
 
 DEDUP_SWEEP_IDS: Final = 5_000
 """About how many expired deduplication ids one log entry removes."""

@@ -31,9 +31,9 @@ from dss.base.limits import (
     RETRY_FAILURES_MAX,
     TOKEN_FLOOR_MAX,
 )
-from dss.core.machine import Result
-from dss.core.queues.blocks import RECEIPT, SEQUENCE
-from dss.core.queues.commands import (
+from dss.server.core.machine import Result
+from dss.server.core.queues.blocks import RECEIPT, SEQUENCE
+from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
@@ -49,13 +49,13 @@ from dss.core.queues.commands import (
     SetClock,
     Settled,
 )
-from dss.core.queues.dead_letters import DeadLetters
-from dss.core.queues.fair_index import FairIndex
-from dss.core.queues.index import Span
-from dss.core.queues.partition import DONE, ROW_EFFORT, unknown_queue
-from dss.core.queues.queue import Queue
-from dss.core.queues.receipts import ReceiptRange
-from dss.core.queues.records import (
+from dss.server.core.queues.dead_letters import DeadLetters
+from dss.server.core.queues.fair_index import FairIndex
+from dss.server.core.queues.index import Span
+from dss.server.core.queues.partition import DONE, ROW_EFFORT, unknown_queue
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.receipts import ReceiptRange
+from dss.server.core.queues.records import (
     BEHIND,
     COUNTED,
     DELAYED,
@@ -68,7 +68,7 @@ from dss.core.queues.records import (
     REJECTED,
     Record,
 )
-from dss.core.queues.reports import FailureReport
+from dss.server.core.queues.reports import FailureReport
 
 INTERRUPTED_REASON: Final = "interrupted too many times"
 

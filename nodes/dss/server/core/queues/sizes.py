@@ -1,7 +1,7 @@
 """Sizes of messages, and estimates of a partition's memory for admission control.
 
 The estimates are not replicated state. No command's result depends on them, so the formulas may
-change between releases. tests/unit/core/queues/test_queue_memory.py compares the estimates with
+change between releases. tests/unit/server/core/queues/test_queue_memory.py compares the estimates with
 what CPython allocates.
 """
 
@@ -14,8 +14,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from dss.core.payloads import BUFFER_ENTRY_BYTES
-from dss.core.queues.commands import (
+from dss.server.core.payloads import BUFFER_ENTRY_BYTES
+from dss.server.core.queues.commands import (
     DeadHeaders,
     Message,
     MessageWithOptions,
@@ -25,8 +25,8 @@ from dss.core.queues.commands import (
     SendBodies,
     SendWithOptions,
 )
-from dss.core.queues.records import Failure
-from dss.core.queues.reports import FailureReport
+from dss.server.core.queues.records import Failure
+from dss.server.core.queues.reports import FailureReport
 
 QUEUE_BYTES: Final = 192
 """The memory of a queue in each partition."""

@@ -14,21 +14,27 @@ from typing import Final
 import msgspec
 
 from dss.base.levels import KEY_CONTROL_LEVEL, TIMERS_LEVEL
-from dss.core.machine import SnapshotData, array_header
-from dss.core.payloads import PayloadBuffer, Payloads
-from dss.core.queues import legacy_snapshots
-from dss.core.queues.blocks import METADATA_SIZE, ROW_OVERHEAD_BYTES, SEQUENCE, SIZE, PackedBlock
-from dss.core.queues.buckets import MeterState, pack
-from dss.core.queues.commands import QueueSettings
-from dss.core.queues.dedup import decode_chunk
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.legacy_snapshots import array_pieces, begin_array
-from dss.core.queues.overrides import SavedOverride
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import Counters, Failure
-from dss.core.queues.refunds import SavedCredit
-from dss.core.queues.reports import FailureReport
-from dss.core.queues.turns import SavedTurn, Turns
+from dss.server.core.machine import SnapshotData, array_header
+from dss.server.core.payloads import PayloadBuffer, Payloads
+from dss.server.core.queues import legacy_snapshots
+from dss.server.core.queues.blocks import (
+    METADATA_SIZE,
+    ROW_OVERHEAD_BYTES,
+    SEQUENCE,
+    SIZE,
+    PackedBlock,
+)
+from dss.server.core.queues.buckets import MeterState, pack
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.core.queues.dedup import decode_chunk
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.legacy_snapshots import array_pieces, begin_array
+from dss.server.core.queues.overrides import SavedOverride
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import Counters, Failure
+from dss.server.core.queues.refunds import SavedCredit
+from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.turns import SavedTurn, Turns
 
 FORMAT: Final = 4
 """The newest snapshot format. All formats from 1 up to this one can be read."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import Final, NamedTuple
 
-from dss.core.queues.blocks import DUE, SEQUENCE, VISIBLE_AT, Block, Deadline
+from dss.server.core.queues.blocks import DUE, SEQUENCE, VISIBLE_AT, Block, Deadline
 
 _Entry = tuple[tuple[Deadline, int], Block, str]
 """((lower bound, tie-breaker), block, queue name). It is stale unless its first item is in

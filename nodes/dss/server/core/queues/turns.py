@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from dss.core.queues.keys import insert_sorted, remove_sorted
+from dss.server.core.queues.keys import insert_sorted, remove_sorted
 
 STEP: Final = 2
 """The virtual time of a delivery. A new key starts half a step ahead of the clock. It thus precedes

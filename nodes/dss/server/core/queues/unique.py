@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 
-from dss.core.queues.sizes import UNIQUE_ID_BYTES, Totals, shrunk
+from dss.server.core.queues.sizes import UNIQUE_ID_BYTES, Totals, shrunk
 
 
 def unique_hash(unique_id: str) -> bytes:

@@ -7,9 +7,9 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final
 
-from dss.core.queues.blocks import DUE, SEQUENCE, Deadline
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import BEHIND, DELAYED, LEASED, Counters
+from dss.server.core.queues.blocks import DUE, SEQUENCE, Deadline
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, Counters
 
 HELD: Final = ("ready", "leased", "delayed", "behind")
 """The message states that count towards `max_length`."""

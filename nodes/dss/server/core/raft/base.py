@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from dss.base.limits import TRACE_LINES_MAX
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.log import RaftLog, SnapshotMeta
-from dss.core.raft.membership import Membership
-from dss.core.raft.messages import Configuration, Entry, Member
-from dss.core.raft.settings import RaftSettings, RandomSource
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.log import RaftLog, SnapshotMeta
+from dss.server.core.raft.membership import Membership
+from dss.server.core.raft.messages import Configuration, Entry, Member
+from dss.server.core.raft.settings import RaftSettings, RandomSource
 
 if TYPE_CHECKING:
-    from dss.core.raft.leadership import Leadership
+    from dss.server.core.raft.leadership import Leadership
 
 FOLLOWER: Final = "follower"
 PRE_CANDIDATE: Final = "pre_candidate"

@@ -21,7 +21,7 @@ from __future__ import annotations
 import msgspec
 
 from dss.base.levels import BASE_LEVEL
-from dss.core.raft.messages import Configuration, Entry, Member, RaftMessage, SnapshotChunk
+from dss.server.core.raft.messages import Configuration, Entry, Member, RaftMessage, SnapshotChunk
 
 # --- events -------------------------------------------------------------------------------
 

@@ -5,9 +5,9 @@ Source: Raft thesis (Ongaro 2014) §3.4, §3.6.1, §3.10, §4.2.3, §9.6.
 
 from __future__ import annotations
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.base import (
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.base import (
     CANDIDATE,
     FOLLOWER,
     LEADER,
@@ -16,7 +16,7 @@ from dss.core.raft.base import (
     PRE_CANDIDATE,
     RaftBase,
 )
-from dss.core.raft.leadership import Leadership
+from dss.server.core.raft.leadership import Leadership
 
 
 class Elections(RaftBase):

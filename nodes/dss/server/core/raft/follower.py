@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.base import PRE_CANDIDATE
-from dss.core.raft.elections import Elections
-from dss.core.raft.log import SnapshotMeta
-from dss.core.raft.messages import Entry
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.base import PRE_CANDIDATE
+from dss.server.core.raft.elections import Elections
+from dss.server.core.raft.log import SnapshotMeta
+from dss.server.core.raft.messages import Entry
 
 
 class EntriesLost(AssertionError):

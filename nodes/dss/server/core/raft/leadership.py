@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from dss.core.raft import effects as fx
-from dss.core.raft import membership as members
-from dss.core.raft import messages as msg
-from dss.core.raft.messages import Configuration, Entry
-from dss.core.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
-from dss.core.raft.reads import ReadRounds
-from dss.core.raft.replication import Replication
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import membership as members
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.messages import Configuration, Entry
+from dss.server.core.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
+from dss.server.core.raft.reads import ReadRounds
+from dss.server.core.raft.replication import Replication
 
 if TYPE_CHECKING:
-    from dss.core.raft.base import RaftBase
+    from dss.server.core.raft.base import RaftBase
 
 
 class Leadership(Replication):

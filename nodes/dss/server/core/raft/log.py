@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from dss.core.raft.messages import Entry
+from dss.server.core.raft.messages import Entry
 
 ENTRY_OVERHEAD_BYTES: Final = 24
 """The approximate size of an entry on the wire, excluding its payload."""

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from dss.core.raft.messages import CONFIGURATION, LEVEL, Configuration, Entry, Member
+from dss.server.core.raft.messages import CONFIGURATION, LEVEL, Configuration, Entry, Member
 
 _decoder = msgspec.msgpack.Decoder(Configuration)
 _level_decoder = msgspec.msgpack.Decoder(tuple[int])

@@ -19,12 +19,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from dss.base import limits
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.base import CANDIDATE, FOLLOWER, LEADER, LEARNER, NEVER_MS, PRE_CANDIDATE
-from dss.core.raft.follower import Follower
-from dss.core.raft.log import SnapshotMeta
-from dss.core.raft.messages import Entry
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.base import CANDIDATE, FOLLOWER, LEADER, LEARNER, NEVER_MS, PRE_CANDIDATE
+from dss.server.core.raft.follower import Follower
+from dss.server.core.raft.log import SnapshotMeta
+from dss.server.core.raft.messages import Entry
 
 __all__ = ["NEVER_MS", "Raft"]
 

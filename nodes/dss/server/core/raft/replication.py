@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.messages import Entry
-from dss.core.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
-from dss.core.raft.thrift import ThriftyPolicy
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.messages import Entry
+from dss.server.core.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
+from dss.server.core.raft.thrift import ThriftyPolicy
 
 if TYPE_CHECKING:
-    from dss.core.raft.base import RaftBase
+    from dss.server.core.raft.base import RaftBase
 
 SharedRequests = dict[tuple[int, int], msg.AppendRequest]
 

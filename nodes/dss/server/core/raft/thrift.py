@@ -24,12 +24,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from dss.core.raft.progress import REPLICATE, Progress
+from dss.server.core.raft.progress import REPLICATE, Progress
 
 if TYPE_CHECKING:
-    from dss.core.raft.base import RaftBase
-    from dss.core.raft.log import RaftLog
-    from dss.core.raft.settings import RaftSettings
+    from dss.server.core.raft.base import RaftBase
+    from dss.server.core.raft.log import RaftLog
+    from dss.server.core.raft.settings import RaftSettings
 
 NEVER_MS: Final = 2**62
 RESELECT_MS: Final = 2_000

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from dss.core.raft.messages import Configuration, Member
+from dss.server.core.raft.messages import Configuration, Member
 
 ADD: Final = "add"
 REMOVE: Final = "remove"

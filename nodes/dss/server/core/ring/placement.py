@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from dss.base.slots import point
-from dss.core.ring.ring import Ring, load_max
+from dss.server.core.ring.ring import Ring, load_max
 
 Table = tuple[tuple[str, ...], ...]
 """For each partition, the node ids of its replicas. The first is the preferred leader."""

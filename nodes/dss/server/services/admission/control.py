@@ -32,11 +32,11 @@ from dss.base.limits import (
     SMALL_REQUEST_BYTES,
 )
 from dss.base.overload import ABANDONED_REASON, MEMORY_REASON, SHED_REASON
-from dss.observe.metrics import Registry
-from dss.services.admission.flows import Flow, Job
-from dss.services.admission.memory import TransferMemory
-from dss.services.admission.overload import CALM_INTERVALS, INTERVAL_S, OverloadDetector
-from dss.services.admission.writes import WriteWindow
+from dss.server.observe.metrics import Registry
+from dss.server.services.admission.flows import Flow, Job
+from dss.server.services.admission.memory import TransferMemory
+from dss.server.services.admission.overload import CALM_INTERVALS, INTERVAL_S, OverloadDetector
+from dss.server.services.admission.writes import WriteWindow
 
 TARGET_S: Final = SHED_WAIT_MS / 1_000
 TICK_S: Final = 0.01

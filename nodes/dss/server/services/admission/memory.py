@@ -27,8 +27,8 @@ from dss.base.limits import (
     UNREAD_BYTES_MAX,
 )
 from dss.base.overload import MEMORY_REASON
-from dss.services.admission.flows import OVERHEAD_BYTES, Flow, Job
-from dss.services.admission.overload import INTERVAL_S
+from dss.server.services.admission.flows import OVERHEAD_BYTES, Flow, Job
+from dss.server.services.admission.overload import INTERVAL_S
 
 LIGHT_BYTES: Final = 64 * KIB
 """Any connection may have this much in an upload, in small requests, or in responses."""

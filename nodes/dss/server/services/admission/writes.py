@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 
 from dss.base.errors import Overloaded
-from dss.services.admission.memory import LIGHT_BYTES, TransferMemory
+from dss.server.services.admission.memory import LIGHT_BYTES, TransferMemory
 
 
 class WriteWindow:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from dss.transport.ports import CacheList, Transport
+from dss.server.transport.ports import CacheList, Transport
 
 POLL_INTERVAL_S: Final = 0.02
 """How often a node checks a condition that it waits for during startup or shutdown."""

@@ -13,8 +13,12 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from dss.backing_store.batching import unix_ms
-from dss.backing_store.ports import (
+from dss.base import limits
+from dss.base.errors import DssError, Unavailable
+from dss.base.slots import SLOTS
+from dss.base.tasks import TaskSet
+from dss.server.backing_store.batching import unix_ms
+from dss.server.backing_store.ports import (
     BackingStore,
     Owner,
     OwnershipLost,
@@ -22,11 +26,7 @@ from dss.backing_store.ports import (
     StoreUnavailable,
     StoreUnknown,
 )
-from dss.base import limits
-from dss.base.errors import DssError, Unavailable
-from dss.base.slots import SLOTS
-from dss.base.tasks import TaskSet
-from dss.core.mesi.effects import (
+from dss.server.core.mesi.effects import (
     AcquireSlots,
     DeleteStore,
     Event,
@@ -44,9 +44,9 @@ from dss.core.mesi.effects import (
     TakeOverSlots,
     WriteStore,
 )
-from dss.core.mesi.messages import Record
-from dss.core.mesi.owners import SlotOwner
-from dss.core.ring.ring import Ring
+from dss.server.core.mesi.messages import Record
+from dss.server.core.mesi.owners import SlotOwner
+from dss.server.core.ring.ring import Ring
 
 log = logging.getLogger("dss.cache")
 

@@ -7,18 +7,18 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
-from dss.backing_store.ports import StoreFull
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Overloaded
 from dss.base.tasks import TaskSet
-from dss.core.mesi.messages import ANY_VERSION, PUT
-from dss.services.cache import operations, tags
-from dss.services.cache.errors import require_success
-from dss.services.cache.service import CacheService
-from dss.services.cache_restore import RESTORE
-from dss.storage.cache_files import SavedValue, decode_values
-from dss.transport.ports import Peer, Transport
+from dss.server.backing_store.ports import StoreFull
+from dss.server.core.mesi.messages import ANY_VERSION, PUT
+from dss.server.services.cache import operations, tags
+from dss.server.services.cache.errors import require_success
+from dss.server.services.cache.service import CacheService
+from dss.server.services.cache_restore import RESTORE
+from dss.server.storage.cache_files import SavedValue, decode_values
+from dss.server.transport.ports import Peer, Transport
 
 log = logging.getLogger("dss.cache")
 

@@ -7,21 +7,21 @@ import heapq
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from dss.backing_store.ports import KeyPage, ListedKey, Stored
 from dss.base import limits
 from dss.base.errors import DssError, Unavailable
 from dss.base.slots import slot_of
-from dss.core.mesi.effects import (
+from dss.server.backing_store.ports import KeyPage, ListedKey, Stored
+from dss.server.core.mesi.effects import (
     FOREVER_MS,
     CacheResult,
 )
-from dss.core.mesi.node import CacheNode
-from dss.core.mesi.request_ids import split_log
-from dss.core.mesi.states import Phase
-from dss.services.cache.process import CacheProcess, result_at
-from dss.services.cache.views import CacheStats, HomeView, LineView
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.mesi.node import CacheNode
+from dss.server.core.mesi.request_ids import split_log
+from dss.server.core.mesi.states import Phase
+from dss.server.services.cache.process import CacheProcess, result_at
+from dss.server.services.cache.views import CacheStats, HomeView, LineView
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 LINE: Final = Method[bytes, HomeView]("cache.line", 1_000)
 PEEK: Final = Method[bytes, Stored | None]("cache.peek", 3_000)

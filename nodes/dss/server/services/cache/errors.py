@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dss.base.errors import DssError, NotFound, RemoteError
-from dss.core.mesi.effects import CacheResult
+from dss.server.core.mesi.effects import CacheResult
 
 
 class UnreachedTag(CacheResult, frozen=True, gc=False):

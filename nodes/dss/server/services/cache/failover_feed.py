@@ -8,12 +8,12 @@ from typing import Final
 
 from dss.base.errors import DssError
 from dss.base.levels import CACHE_LEASES_LEVEL
-from dss.base.node_problems import STORE_UNREACHABLE
 from dss.base.tasks import BackgroundService
-from dss.core.mesi.effects import LeasesRecorded, StoreOutage
-from dss.services.cache.process import CacheProcess
-from dss.services.metadata.calls import CACHE_LEASES
-from dss.transport.ports import Transport
+from dss.server.common.node_problems import STORE_UNREACHABLE
+from dss.server.core.mesi.effects import LeasesRecorded, StoreOutage
+from dss.server.services.cache.process import CacheProcess
+from dss.server.services.metadata.calls import CACHE_LEASES
+from dss.server.transport.ports import Transport
 
 POLL_INTERVAL_S: Final = 0.25
 

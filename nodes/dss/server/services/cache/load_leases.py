@@ -18,11 +18,11 @@ from collections.abc import Sequence
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import DELETE
-from dss.services.cache import tags
-from dss.services.cache.errors import served_elsewhere, to_error
-from dss.services.cache.service import CacheService
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.messages import DELETE
+from dss.server.services.cache import tags
+from dss.server.services.cache.errors import served_elsewhere, to_error
+from dss.server.services.cache.service import CacheService
 
 
 async def get_or_acquire(

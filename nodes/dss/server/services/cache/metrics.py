@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import get_args
 
-from dss.base.store_status import PairState
-from dss.observe.metrics import Registry
-from dss.services.cache.service import CacheService
-from dss.services.cache.store_monitor import StoreMonitor
+from dss.server.common.store_status import PairState
+from dss.server.observe.metrics import Registry
+from dss.server.services.cache.service import CacheService
+from dss.server.services.cache.store_monitor import StoreMonitor
 
 
 def register(registry: Registry, service: CacheService) -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from dss.core.mesi.effects import InvalidateNearCopy
-from dss.core.mesi.lines import Line
-from dss.core.mesi.near import NearTracker
+from dss.server.core.mesi.effects import InvalidateNearCopy
+from dss.server.core.mesi.lines import Line
+from dss.server.core.mesi.near import NearTracker
 
 Notify = Callable[[int, str | None], None]
 """`notify(number, key)` pushes an invalidation of `key`, or of all keys if `key` is None. The

@@ -22,12 +22,12 @@ from msgspec.structs import replace
 
 from dss.base import limits
 from dss.base.errors import DssError, Indeterminate, TooLarge
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH, RequestId
-from dss.core.mesi.request_ids import FINAL_REFUSAL
-from dss.services.cache import load_leases, tags
-from dss.services.cache.errors import served_elsewhere, to_error
-from dss.services.cache.service import CacheService
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH, RequestId
+from dss.server.core.mesi.request_ids import FINAL_REFUSAL
+from dss.server.services.cache import load_leases, tags
+from dss.server.services.cache.errors import served_elsewhere, to_error
+from dss.server.services.cache.service import CacheService
 
 RETRY_AFTER_MS: Final = 100
 

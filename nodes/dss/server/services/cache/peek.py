@@ -5,11 +5,11 @@ A peek bypasses the coherence protocol, so it may miss a write that is in progre
 
 from __future__ import annotations
 
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import TAG_KEY_PREFIX
-from dss.services.cache import tags
-from dss.services.cache.errors import served_elsewhere
-from dss.services.cache.service import CacheService
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.messages import TAG_KEY_PREFIX
+from dss.server.services.cache import tags
+from dss.server.services.cache.errors import served_elsewhere
+from dss.server.services.cache.service import CacheService
 
 
 async def peek(service: CacheService, key: str, states: tags.States) -> CacheResult:

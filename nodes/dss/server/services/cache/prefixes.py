@@ -18,15 +18,15 @@ from __future__ import annotations
 import zlib
 from typing import Final
 
-from dss.backing_store.ports import KeyPage
 from dss.base import limits
 from dss.base.control_keys import is_needed_by_tasks
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import DELETE, TAG_KEY_PREFIX
-from dss.services.cache import tags
-from dss.services.cache.errors import served_elsewhere, to_error
-from dss.services.cache.service import CacheService
-from dss.services.cache.views import DeletedPage, Keys
+from dss.server.backing_store.ports import KeyPage
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.messages import DELETE, TAG_KEY_PREFIX
+from dss.server.services.cache import tags
+from dss.server.services.cache.errors import served_elsewhere, to_error
+from dss.server.services.cache.service import CacheService
+from dss.server.services.cache.views import DeletedPage, Keys
 
 COPIES_CURSOR_PREFIX: Final = f"{TAG_KEY_PREFIX}\0"
 """The prefix of a `delete_prefix` cursor whose scan of the backing store has finished. The

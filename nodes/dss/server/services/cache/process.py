@@ -20,14 +20,14 @@ from typing import Final
 
 import msgspec
 
-from dss.backing_store.ports import BackingStore
 from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
 from dss.base.slots import slot_of
 from dss.base.tasks import TaskSet
-from dss.config.nodes import NodeConfig
-from dss.core.mesi.effects import (
+from dss.server.backing_store.ports import BackingStore
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.mesi.effects import (
     FOREVER_MS,
     CacheResult,
     Effect,
@@ -43,16 +43,16 @@ from dss.core.mesi.effects import (
     StoreWritten,
     Tick,
 )
-from dss.core.mesi.handover import Stage
-from dss.core.mesi.lines import Line
-from dss.core.mesi.messages import CacheMessage
-from dss.core.mesi.node import CacheNode
-from dss.core.ring.ring import Ring
-from dss.services.cache.agreement import POLL_INTERVAL_S, PeerListAgreement, make_peer_list
-from dss.services.cache.backing_store import SLOT_REFRESH_INTERVAL_S, BackingStoreDriver
-from dss.services.cache.near import NearStreams
-from dss.services.cache.waits import KeyWaits
-from dss.transport.ports import CacheList, Peer, Transport
+from dss.server.core.mesi.handover import Stage
+from dss.server.core.mesi.lines import Line
+from dss.server.core.mesi.messages import CacheMessage
+from dss.server.core.mesi.node import CacheNode
+from dss.server.core.ring.ring import Ring
+from dss.server.services.cache.agreement import POLL_INTERVAL_S, PeerListAgreement, make_peer_list
+from dss.server.services.cache.backing_store import SLOT_REFRESH_INTERVAL_S, BackingStoreDriver
+from dss.server.services.cache.near import NearStreams
+from dss.server.services.cache.waits import KeyWaits
+from dss.server.transport.ports import CacheList, Peer, Transport
 
 log = logging.getLogger("dss.cache")
 

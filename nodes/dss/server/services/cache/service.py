@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from dss.base import limits
-from dss.core.mesi.effects import (
+from dss.server.core.mesi.effects import (
     CacheResult,
     Read,
     ReadOrLoad,
@@ -22,11 +22,11 @@ from dss.core.mesi.effects import (
     Watch,
     Write,
 )
-from dss.core.mesi.lines import Line
-from dss.core.mesi.messages import DELETE, RequestId
-from dss.services.cache.diagnostics import Diagnostics
-from dss.services.cache.process import CacheProcess, result_at
-from dss.services.cache.views import HomeNode, Homes
+from dss.server.core.mesi.lines import Line
+from dss.server.core.mesi.messages import DELETE, RequestId
+from dss.server.services.cache.diagnostics import Diagnostics
+from dss.server.services.cache.process import CacheProcess, result_at
+from dss.server.services.cache.views import HomeNode, Homes
 
 
 class UnreachedHome(msgspec.Struct, frozen=True):

@@ -12,9 +12,9 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from dss.backing_store.ports import BackingStore, Owner, Usage
 from dss.base.errors import Unavailable
-from dss.base.node_problems import (
+from dss.server.backing_store.ports import BackingStore, Owner, Usage
+from dss.server.common.node_problems import (
     MESSAGES,
     STORE_ALONE,
     STORE_DATA_LOST,
@@ -22,7 +22,7 @@ from dss.base.node_problems import (
     STORE_FULL,
     STORE_UNREACHABLE,
 )
-from dss.base.store_status import PairStatus, StoreStatus
+from dss.server.common.store_status import PairStatus, StoreStatus
 
 log = logging.getLogger("dss.cache")
 

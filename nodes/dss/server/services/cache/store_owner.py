@@ -9,17 +9,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from dss.backing_store.challenge import check_stopped
-from dss.backing_store.tenancy import EMPTY, OLDER, UNMARKED
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import BackgroundService
-from dss.config.nodes import NodeConfig
-from dss.core.metadata.commands import InstallationId
-from dss.services.cache.process import CacheProcess
-from dss.services.installation import Installation
-from dss.services.metadata.calls import INSTALLATION
-from dss.transport.ports import Peer, Transport
+from dss.server.backing_store.challenge import check_stopped
+from dss.server.backing_store.tenancy import EMPTY, OLDER, UNMARKED
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.metadata.commands import InstallationId
+from dss.server.services.cache.process import CacheProcess
+from dss.server.services.installation import Installation
+from dss.server.services.metadata.calls import INSTALLATION
+from dss.server.transport.ports import Peer, Transport
 
 log = logging.getLogger("dss.cache")
 

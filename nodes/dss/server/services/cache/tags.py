@@ -30,10 +30,10 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import Conflict, Invalid
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION, DELETE, PUT, TAG_KEY_PREFIX, TAGS
-from dss.services.cache.errors import UnreachedTag, to_error
-from dss.services.cache.service import CacheService
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.messages import ANY_VERSION, DELETE, PUT, TAG_KEY_PREFIX, TAGS
+from dss.server.services.cache.errors import UnreachedTag, to_error
+from dss.server.services.cache.service import CacheService
 
 INVALIDATED: Final = CacheResult(0, 404, "not_found", "no such key")
 """The result that replaces a value with an invalidated tag. Callers compare it by identity."""

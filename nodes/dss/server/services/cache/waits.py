@@ -19,7 +19,7 @@ from typing import Final
 from dss.base import limits
 from dss.base.errors import DssError, Overloaded, Unavailable
 from dss.base.tasks import TaskSet
-from dss.observe.logs import log_unexpected
+from dss.server.observe.logs import log_unexpected
 
 log = logging.getLogger("dss.cache")
 

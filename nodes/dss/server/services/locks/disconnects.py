@@ -17,9 +17,9 @@ from dss.base.errors import DssError
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import RECONNECT_GRACE_MS
 from dss.base.tasks import TaskSet
-from dss.core.locks.commands import Acquire, AcquireMany, Cancel, Release, Upgrade
-from dss.core.machine import Result
-from dss.engine.ports import Consensus
+from dss.server.core.locks.commands import Acquire, AcquireMany, Cancel, Release, Upgrade
+from dss.server.core.machine import Result
+from dss.server.engine.ports import Consensus
 
 Waiting = Acquire | AcquireMany | Upgrade
 """The commands that may wait for a lock."""

@@ -14,13 +14,13 @@ from dss.base.errors import NoQuorum, Overloaded
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import EVENT_STREAMS_MAX, SESSIONS_MAX, STREAM_WATCHES_MAX
 from dss.base.session_ids import displayed_owner
-from dss.core.locks.commands import EVERY_NAME
-from dss.core.locks.history import Hold
-from dss.core.locks.journal import WAITING, JournalEvent, Loss
-from dss.core.locks.machine import LockMachine
-from dss.core.locks.state import format_label
-from dss.engine.ports import Consensus
-from dss.services.locks.reads import lock_machine
+from dss.server.core.locks.commands import EVERY_NAME
+from dss.server.core.locks.history import Hold
+from dss.server.core.locks.journal import WAITING, JournalEvent, Loss
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.locks.state import format_label
+from dss.server.engine.ports import Consensus
+from dss.server.services.locks.reads import lock_machine
 
 EVENTS_PER_BATCH: Final = 500
 """The maximum number of events scanned at once, so a lagging client cannot block the event loop."""

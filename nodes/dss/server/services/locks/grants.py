@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from dss.core.locks import commands as c
-from dss.core.machine import Result
-from dss.engine.ports import Admission
-from dss.services.rollback.check import RollbackCheck
+from dss.server.core.locks import commands as c
+from dss.server.core.machine import Result
+from dss.server.engine.ports import Admission
+from dss.server.services.rollback.check import RollbackCheck
 
 _GRANTING: Final = frozenset((c.Acquire, c.AcquireMany, c.Upgrade))
 _PASSING_ON: Final = frozenset((c.Release, c.Downgrade, c.Cancel, c.Break, c.SessionEnd))

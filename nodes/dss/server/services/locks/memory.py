@@ -18,12 +18,12 @@ import msgspec
 from dss.base.errors import DssError
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import KIB
-from dss.core.locks.commands import KEYED_CODEC, Acquire, AcquireMany, Keyed, SessionCreate
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import Result
-from dss.engine.ports import Consensus
-from dss.observe.resources import Resources, Usage
-from dss.services.locks.reads import lock_machine
+from dss.server.core.locks.commands import KEYED_CODEC, Acquire, AcquireMany, Keyed, SessionCreate
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import Result
+from dss.server.engine.ports import Consensus
+from dss.server.observe.resources import Resources, Usage
+from dss.server.services.locks.reads import lock_machine
 
 log = logging.getLogger("dss.locks")
 

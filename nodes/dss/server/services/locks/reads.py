@@ -17,7 +17,7 @@ from dss.base.levels import CHECKED_CURSORS_LEVEL
 from dss.base.limits import FORWARDED_READ_RETRY_MS
 from dss.base.session_ids import short_id
 from dss.base.tasks import TaskSet
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     CLIENT_CODEC,
     EVERY_NAME,
     READ_OPS,
@@ -30,15 +30,15 @@ from dss.core.locks.commands import (
     VerifyToken,
     WatchSession,
 )
-from dss.core.locks.machine import LockMachine
-from dss.core.locks.rejections import session_expired
-from dss.core.locks.views import explain, list_in_steps, wait_edges
-from dss.core.machine import Result, join_items
-from dss.engine.ports import Consensus
-from dss.services.locks.cursors import decode_cursor, encode_cursor
-from dss.services.locks.redaction import redact_lock
-from dss.transport.ports import Peer, Transport
-from dss.transport.rpc import Method
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.locks.rejections import session_expired
+from dss.server.core.locks.views import explain, list_in_steps, wait_edges
+from dss.server.core.machine import Result, join_items
+from dss.server.engine.ports import Consensus
+from dss.server.services.locks.cursors import decode_cursor, encode_cursor
+from dss.server.services.locks.redaction import redact_lock
+from dss.server.transport.ports import Peer, Transport
+from dss.server.transport.rpc import Method
 
 READ: Final = Method[bytes, list[Result]]("locks.read")
 """The request holds the reads in the clients' encoding. The caller sets the timeout."""

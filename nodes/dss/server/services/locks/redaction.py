@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from dss.base.session_ids import displayed_owner, short_id
-from dss.core.machine import Result
+from dss.server.core.machine import Result
 
 
 def redact_lock(lock: dict[str, Any]) -> None:

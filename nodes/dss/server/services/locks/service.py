@@ -21,7 +21,7 @@ from dss.base.ids import LOCK_GROUP
 from dss.base.levels import HOLDERS_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.tasks import TaskSet
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     CLIENT_CODEC,
     KEYED_CODEC,
     LOCAL_OPS,
@@ -37,15 +37,15 @@ from dss.core.locks.commands import (
     Withdraw,
     Write,
 )
-from dss.core.machine import Result, join_items, strip_array_header
-from dss.engine.ports import Consensus, Sink
-from dss.observe.logs import event
-from dss.observe.metrics import Registry
-from dss.services.locks.disconnects import DisconnectCleanup, Waiting
-from dss.services.locks.events import LockEvents, Watcher
-from dss.services.locks.reads import LockReads, lock_machine
-from dss.services.locks.subscriptions import Subscriber, Subscriptions
-from dss.transport.ports import Transport
+from dss.server.core.machine import Result, join_items, strip_array_header
+from dss.server.engine.ports import Consensus, Sink
+from dss.server.observe.logs import event
+from dss.server.observe.metrics import Registry
+from dss.server.services.locks.disconnects import DisconnectCleanup, Waiting
+from dss.server.services.locks.events import LockEvents, Watcher
+from dss.server.services.locks.reads import LockReads, lock_machine
+from dss.server.services.locks.subscriptions import Subscriber, Subscriptions
+from dss.server.transport.ports import Transport
 
 log = logging.getLogger("dss.locks")
 

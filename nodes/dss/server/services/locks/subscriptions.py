@@ -17,10 +17,10 @@ from dss.base.limits import (
     STREAM_EVENTS_MAX,
     STREAM_EVENTS_UNREAD_BYTES,
 )
-from dss.core.locks.commands import FollowEvents, Local
-from dss.engine.ports import Sink
-from dss.observe.logs import log_unexpected
-from dss.services.locks.events import LockEvents
+from dss.server.core.locks.commands import FollowEvents, Local
+from dss.server.engine.ports import Sink
+from dss.server.observe.logs import log_unexpected
+from dss.server.services.locks.events import LockEvents
 
 BACKPRESSURE_POLL_INTERVAL_S: Final = 0.02
 """How often a subscription paused by backpressure checks whether the client has caught up."""

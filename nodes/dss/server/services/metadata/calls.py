@@ -7,10 +7,10 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.core.metadata.commands import Address, InstallationId, Member, Partition
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.core.metadata.commands import Address, InstallationId, Member, Partition
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 WATCH_MS: Final = 10_000
 """How long a long poll for metadata changes waits before it returns an empty response."""

@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from dss.core.metadata.commands import State
-from dss.storage.files import OsFiles
-from dss.storage.identity import write_json_file
-from dss.storage.records import extend_crc
+from dss.server.core.metadata.commands import State
+from dss.server.storage.files import OsFiles
+from dss.server.storage.identity import write_json_file
+from dss.server.storage.records import extend_crc
 
 NAME: Final = "metadata.json"
 

@@ -15,13 +15,20 @@ import msgspec
 
 from dss.base.errors import Conflict, DssError, Invalid, NotFound, RemoteError, Unavailable
 from dss.base.ids import META_GROUP
-from dss.config.nodes import NodeConfig
-from dss.core.metadata.commands import Member, MoveTable, Partition, ReplaceDisk, Replica, Sync
-from dss.core.metadata.machine import MetaMachine
-from dss.core.ring.placement import rebalance
-from dss.engine.ports import Consensus
-from dss.services.metadata.calls import LED, assigned_nodes
-from dss.transport.ports import Peer, Transport
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.metadata.commands import (
+    Member,
+    MoveTable,
+    Partition,
+    ReplaceDisk,
+    Replica,
+    Sync,
+)
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.ring.placement import rebalance
+from dss.server.engine.ports import Consensus
+from dss.server.services.metadata.calls import LED, assigned_nodes
+from dss.server.transport.ports import Peer, Transport
 
 LEVEL: Final = MoveTable.since_level
 CATCH_UP_S: Final = 2.0

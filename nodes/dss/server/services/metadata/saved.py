@@ -25,12 +25,12 @@ from typing import Final
 from dss.base.errors import ConfigProblem
 from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import BackgroundService
-from dss.core.metadata.commands import Sync
-from dss.services.installation import Installation
-from dss.services.metadata.copy_file import MetadataCopy, read_copy, write_copy
-from dss.services.metadata.view import MetadataView
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.metadata.commands import Sync
+from dss.server.services.installation import Installation
+from dss.server.services.metadata.copy_file import MetadataCopy, read_copy, write_copy
+from dss.server.services.metadata.view import MetadataView
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 log = logging.getLogger("dss.metadata")
 

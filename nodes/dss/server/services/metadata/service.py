@@ -20,9 +20,9 @@ import msgspec
 from dss.base.errors import Invalid, NoQuorum, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.tasks import TaskSet
-from dss.config.nodes import NodeConfig
-from dss.core.machine import join_items
-from dss.core.metadata.commands import (
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.machine import join_items
+from dss.server.core.metadata.commands import (
     VACANT,
     Address,
     AnnounceAddress,
@@ -45,10 +45,10 @@ from dss.core.metadata.commands import (
     Sync,
     meta_codec,
 )
-from dss.core.metadata.machine import MetaMachine
-from dss.core.ring.placement import place
-from dss.engine.ports import Consensus
-from dss.services.metadata.calls import (
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.ring.placement import place
+from dss.server.engine.ports import Consensus
+from dss.server.services.metadata.calls import (
     CACHE_LEASES,
     INSTALLATION,
     PROPOSE,
@@ -62,7 +62,7 @@ from dss.services.metadata.calls import (
     with_active,
     with_discovered,
 )
-from dss.transport.ports import Peer, Reply, Transport
+from dss.server.transport.ports import Peer, Reply, Transport
 
 log = logging.getLogger("dss.metadata")
 

@@ -10,10 +10,10 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import DssError, Unavailable
-from dss.config.nodes import NodeSpec
-from dss.core.metadata.commands import StoreRoles
-from dss.services.metadata.calls import STORE_ROLES
-from dss.transport.ports import Transport
+from dss.server.config.nodes import NodeSpec
+from dss.server.core.metadata.commands import StoreRoles
+from dss.server.services.metadata.calls import STORE_ROLES
+from dss.server.transport.ports import Transport
 
 _NO_QUORUM: Final = "a quorum of lock nodes at feature level 5 must be reachable"
 

@@ -18,8 +18,8 @@ import msgspec
 from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem, DssError, Unavailable
 from dss.base.tasks import TaskSet
-from dss.config.nodes import NodeConfig
-from dss.core.metadata.commands import (
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.metadata.commands import (
     Address,
     AnnounceAddress,
     ChangeQueue,
@@ -32,8 +32,8 @@ from dss.core.metadata.commands import (
     Sync,
     meta_codec,
 )
-from dss.services.installation import Installation
-from dss.services.metadata.calls import (
+from dss.server.services.installation import Installation
+from dss.server.services.metadata.calls import (
     INSTALLATION,
     PROPOSE,
     REGISTER,
@@ -44,8 +44,8 @@ from dss.services.metadata.calls import (
     with_active,
     with_discovered,
 )
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 log = logging.getLogger("dss.metadata")
 

@@ -41,11 +41,17 @@ from dss.base.limits import (
     PAYLOAD_BUFFER_DIVISOR,
 )
 from dss.base.tasks import TaskSet
-from dss.core.queues.machine import QueueMachine
-from dss.engine.ports import Consensus
-from dss.observe.resources import STATE_BYTES_MIN, Resources, Usage, log_budget, request_budget
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Peer, Transport
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.engine.ports import Consensus
+from dss.server.observe.resources import (
+    STATE_BYTES_MIN,
+    Resources,
+    Usage,
+    log_budget,
+    request_budget,
+)
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Peer, Transport
 
 REPORT: Final = "queue.capacity"
 REPORT_EVERY_S: Final = 0.2

@@ -13,13 +13,13 @@ from typing import Final
 from dss.base.errors import Conflict, DssError, RemoteError, Unavailable
 from dss.base.ids import partition_group
 from dss.base.levels import BASE_LEVEL
-from dss.config.nodes import NodeConfig
-from dss.core.queues.commands import Configure, QueueSettings, queue_codec
-from dss.engine.levels import refusal
-from dss.services.metadata.calls import LED
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Transport
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.queues.commands import Configure, QueueSettings, queue_codec
+from dss.server.engine.levels import refusal
+from dss.server.services.metadata.calls import LED
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Transport
 
 LAYOUT_LEVEL: Final = QueueSettings.field_levels["partitions"]
 LED_TIMEOUT_MS: Final = 1_000

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.views import STATES
-from dss.observe.metrics import Registry
-from dss.observe.resources import Usage
-from dss.services.queues.admin.statistics import in_steps
-from dss.services.queues.service import QueueService
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.views import STATES
+from dss.server.observe.metrics import Registry
+from dss.server.observe.resources import Usage
+from dss.server.services.queues.admin.statistics import in_steps
+from dss.server.services.queues.service import QueueService
 
 Samples = dict[tuple[str, ...], float]
 _Led = dict[QueueMachine, int]

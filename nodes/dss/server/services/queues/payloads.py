@@ -9,13 +9,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from dss.base.ids import partition_group
-from dss.core.payloads import Payloads
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.receipts import message_id
-from dss.core.queues.receives import with_payload
-from dss.engine.ports import Consensus
-from dss.services.queues.read_ahead import ReadAhead
-from dss.services.queues.types import Leased
+from dss.server.core.payloads import Payloads
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.receipts import message_id
+from dss.server.core.queues.receives import with_payload
+from dss.server.engine.ports import Consensus
+from dss.server.services.queues.read_ahead import ReadAhead
+from dss.server.services.queues.types import Leased
 
 log = logging.getLogger("dss.queues")
 

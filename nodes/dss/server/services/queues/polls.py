@@ -21,7 +21,7 @@ import msgspec
 
 from dss.base.errors import Overloaded, Unavailable
 from dss.base.limits import LONG_POLLS_MAX
-from dss.transport.ports import Peer, Transport
+from dss.server.transport.ports import Peer, Transport
 
 INTEREST: Final = "queue.interest"
 HINT: Final = "queue.hint"

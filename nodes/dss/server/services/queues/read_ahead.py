@@ -15,9 +15,9 @@ from typing import Final
 from dss.base import limits
 from dss.base.errors import Unavailable
 from dss.base.tasks import TaskSet
-from dss.core.payloads import BUFFER_ENTRY_BYTES, Payloads
-from dss.core.queues.fair_index import FairIndex
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.payloads import BUFFER_ENTRY_BYTES, Payloads
+from dss.server.core.queues.fair_index import FairIndex
+from dss.server.core.queues.machine import QueueMachine
 
 RECEIVES_AHEAD: Final = 32
 """A window covers at most this many receives, because other reads of the partition wait for it."""

@@ -20,8 +20,8 @@ import msgspec
 from dss.base.error_text import managed_settings
 from dss.base.errors import Conflict, Invalid, RemoteError, Unavailable
 from dss.base.levels import KEY_CONTROL_LEVEL
-from dss.core.machine import Result
-from dss.core.metadata.commands import (
+from dss.server.core.machine import Result
+from dss.server.core.metadata.commands import (
     ChangeQueue,
     DeleteQueue,
     ExpireQueue,
@@ -29,15 +29,15 @@ from dss.core.metadata.commands import (
     QueueEntry,
     merge_settings,
 )
-from dss.core.queues.commands import Drop, QueueSettings
-from dss.engine.levels import is_too_new
-from dss.services.metadata.view import CATCH_UP_S, MetadataView
-from dss.services.queues.levels import LAYOUT_LEVEL, Levels, level_error
-from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.replicas.reconcile import submit_configure
-from dss.services.queues.types import as_kind, unknown_queue
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.queues.commands import Drop, QueueSettings
+from dss.server.engine.levels import is_too_new
+from dss.server.services.metadata.view import CATCH_UP_S, MetadataView
+from dss.server.services.queues.levels import LAYOUT_LEVEL, Levels, level_error
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.replicas.reconcile import submit_configure
+from dss.server.services.queues.types import as_kind, unknown_queue
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 CATCH_UP: Final = Method[int, None]("queue.catch_up", round(CATCH_UP_S * 1_000))
 """The RPC that returns once a queue node's copy of the metadata has reached the given version."""

@@ -25,10 +25,10 @@ from functools import partial
 from typing import Final
 
 from dss.base.errors import Indeterminate
-from dss.core.queues.commands import QueueSettings, Receive, Send, SendWithOptions
-from dss.core.queues.settlements import AnyAck
-from dss.services.queues.polls import Polls
-from dss.services.queues.replicas.partitions import Partitions, ResultFuture
+from dss.server.core.queues.commands import QueueSettings, Receive, Send, SendWithOptions
+from dss.server.core.queues.settlements import AnyAck
+from dss.server.services.queues.polls import Polls
+from dss.server.services.queues.replicas.partitions import Partitions, ResultFuture
 
 LINGER_S: Final = 0.002
 """The longest that an ack waits to share another command's log write. If writes are rarer than

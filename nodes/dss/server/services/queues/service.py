@@ -12,45 +12,45 @@ from typing import Any
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.base.heartbeats import Heartbeat, Interruptions
 from dss.base.limits import MIB
-from dss.config.nodes import NodeConfig
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import Delivered, QueueSettings
-from dss.engine.ports import Consensus, Seeds
-from dss.observe.resources import Resources
-from dss.services.admission.control import AdmissionControl
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.admin.busiest_keys import BusiestKeys
-from dss.services.queues.admin.dead_letters import Group, Letters
-from dss.services.queues.admin.finished import Finished
-from dss.services.queues.admin.history import History, QueueSample
-from dss.services.queues.admin.key_stats import KeyReader
-from dss.services.queues.admin.maintenance import Maintenance
-from dss.services.queues.admin.management import Management
-from dss.services.queues.admin.peek import PeekedItem, Peeker, PeekRequest, Positions
-from dss.services.queues.admin.restore import Restorer
-from dss.services.queues.admin.statistics import Statistics, Stats
-from dss.services.queues.capacity import Capacity
-from dss.services.queues.levels import Levels
-from dss.services.queues.payloads import PayloadLoader
-from dss.services.queues.polls import Polls
-from dss.services.queues.receive.consumers import NO_CLIENT, Client, Consumers
-from dss.services.queues.receive.downlinks import Downlinks
-from dss.services.queues.receive.receiver import Receiver, ReceiveRequest
-from dss.services.queues.receive.settlements import Settlements
-from dss.services.queues.receive.workers import Workers
-from dss.services.queues.registry import PRESERVED_SETTINGS, Registry
-from dss.services.queues.replicas.leadership import LeaderBalancer
-from dss.services.queues.replicas.moves import Moves
-from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.replicas.placement import Placement
-from dss.services.queues.replicas.reconcile import Reconciler
-from dss.services.queues.scheduler import Scheduler
-from dss.services.queues.send.admission import Admission
-from dss.services.queues.send.queue_limits import QueueLimits
-from dss.services.queues.send.request_limits import limit_requests
-from dss.services.queues.send.sender import Sender
-from dss.services.queues.types import AnyMessage, Counts, Leased, Outcome, count_succeeded
-from dss.transport.ports import Transport
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import Delivered, QueueSettings
+from dss.server.engine.ports import Consensus, Seeds
+from dss.server.observe.resources import Resources
+from dss.server.services.admission.control import AdmissionControl
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.admin.busiest_keys import BusiestKeys
+from dss.server.services.queues.admin.dead_letters import Group, Letters
+from dss.server.services.queues.admin.finished import Finished
+from dss.server.services.queues.admin.history import History, QueueSample
+from dss.server.services.queues.admin.key_stats import KeyReader
+from dss.server.services.queues.admin.maintenance import Maintenance
+from dss.server.services.queues.admin.management import Management
+from dss.server.services.queues.admin.peek import PeekedItem, Peeker, PeekRequest, Positions
+from dss.server.services.queues.admin.restore import Restorer
+from dss.server.services.queues.admin.statistics import Statistics, Stats
+from dss.server.services.queues.capacity import Capacity
+from dss.server.services.queues.levels import Levels
+from dss.server.services.queues.payloads import PayloadLoader
+from dss.server.services.queues.polls import Polls
+from dss.server.services.queues.receive.consumers import NO_CLIENT, Client, Consumers
+from dss.server.services.queues.receive.downlinks import Downlinks
+from dss.server.services.queues.receive.receiver import Receiver, ReceiveRequest
+from dss.server.services.queues.receive.settlements import Settlements
+from dss.server.services.queues.receive.workers import Workers
+from dss.server.services.queues.registry import PRESERVED_SETTINGS, Registry
+from dss.server.services.queues.replicas.leadership import LeaderBalancer
+from dss.server.services.queues.replicas.moves import Moves
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.replicas.placement import Placement
+from dss.server.services.queues.replicas.reconcile import Reconciler
+from dss.server.services.queues.scheduler import Scheduler
+from dss.server.services.queues.send.admission import Admission
+from dss.server.services.queues.send.queue_limits import QueueLimits
+from dss.server.services.queues.send.request_limits import limit_requests
+from dss.server.services.queues.send.sender import Sender
+from dss.server.services.queues.types import AnyMessage, Counts, Leased, Outcome, count_succeeded
+from dss.server.transport.ports import Transport
 
 
 class QueueService:

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar, overload
 import msgspec
 
 from dss.base.errors import Invalid, NotFound
-from dss.core.queues.commands import Delivered, Message, MessageWithOptions
+from dss.server.core.queues.commands import Delivered, Message, MessageWithOptions
 
 Kind = TypeVar("Kind")
 AnyMessage = Message | MessageWithOptions

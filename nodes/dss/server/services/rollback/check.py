@@ -12,9 +12,9 @@ from typing import Final, Protocol
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP, META_GROUP
 from dss.base.tasks import BackgroundService
-from dss.engine.ports import Consensus
-from dss.services.installation import Installation
-from dss.services.rollback.witness import Rollback, Witness
+from dss.server.engine.ports import Consensus
+from dss.server.services.installation import Installation
+from dss.server.services.rollback.witness import Rollback, Witness
 
 log = logging.getLogger("dss.node")
 

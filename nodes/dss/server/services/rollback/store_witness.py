@@ -12,11 +12,11 @@ from typing import Final
 
 import msgspec
 
-from dss.backing_store.ports import BackingStore
 from dss.base.errors import DssError
 from dss.base.tasks import BackgroundService
-from dss.services.installation import Installation
-from dss.services.rollback.witness import WAIT_S, Tokens, Witness, merged
+from dss.server.backing_store.ports import BackingStore
+from dss.server.services.installation import Installation
+from dss.server.services.rollback.witness import WAIT_S, Tokens, Witness, merged
 
 WRITE_INTERVAL_S: Final = 0.25
 POLL_INTERVAL_S: Final = 1.0

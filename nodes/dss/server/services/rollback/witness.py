@@ -12,9 +12,9 @@ import msgspec
 from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.base.limits import PARTITIONS_MAX
 from dss.base.tasks import BackgroundService
-from dss.config.nodes import NodeConfig
-from dss.services.installation import ABSENT_S, Installation
-from dss.transport.ports import Peer, Transport
+from dss.server.config.nodes import NodeConfig
+from dss.server.services.installation import ABSENT_S, Installation
+from dss.server.transport.ports import Peer, Transport
 
 CAST: Final = "node.tokens"
 WAIT_S: Final = 5.0

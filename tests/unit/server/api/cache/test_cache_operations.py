@@ -9,7 +9,7 @@ import pytest
 from cache_streams import Setting, run_with_cache_streams
 from raw_stream import RawStream
 
-from dss.core.mesi.messages import TAGS
+from dss.server.core.mesi.messages import TAGS
 
 
 def test_tags_over_http__work_and_the_stored_generations_stay_hidden(tmp_path: Path) -> None:

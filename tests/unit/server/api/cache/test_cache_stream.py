@@ -13,13 +13,13 @@ from packed_commands import requests_of
 from raw_stream import RawStream
 from waiting import until
 
-from dss.api.cache.stream import PATH, CacheStream
-from dss.api.common.audit import AuditLog
-from dss.api.common.callers import Caller
 from dss.base import limits
 from dss.base.errors import TooLarge
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX
 from dss.client import connect
+from dss.server.api.cache.stream import PATH, CacheStream
+from dss.server.api.common.audit import AuditLog
+from dss.server.api.common.callers import Caller
 
 
 def test_set_get_delete__bytes_type_and_version_travel_between_nodes(tmp_path: Path) -> None:

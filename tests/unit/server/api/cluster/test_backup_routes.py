@@ -9,17 +9,17 @@ from aiohttp import ClientSession
 from raft_world import GROUP, trio
 from waiting import run, until
 
-from dss.api.cluster.backup import routes
-from dss.api.server.app import build_app, serve
 from dss.base.ids import partition_group
 from dss.base.levels import UNIQUE_IDS_LEVEL
-from dss.config.nodes import NodeConfig
-from dss.consensus import export
-from dss.consensus.level_upgrader import LevelUpgrader
-from dss.core.queues.commands import Configure, Message, QueueSettings, Send, encode_payloads
-from dss.core.queues.machine import QueueMachine
-from dss.observe.metrics import Registry
-from dss.storage.payloads import decode_file
+from dss.server.api.cluster.backup import routes
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.config.nodes import NodeConfig
+from dss.server.consensus import export
+from dss.server.consensus.level_upgrader import LevelUpgrader
+from dss.server.core.queues.commands import Configure, Message, QueueSettings, Send, encode_payloads
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.observe.metrics import Registry
+from dss.server.storage.payloads import decode_file
 
 PARTITION = partition_group(0)
 MESSAGES = tuple(Message(bytes([n]) * 1_000) for n in range(1, 21))

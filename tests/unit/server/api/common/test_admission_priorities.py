@@ -10,12 +10,12 @@ import msgspec
 import pytest
 from instant_timers import instant
 
-from dss.api.common.stream_admission import StreamFlow
-from dss.api.server import connections
 from dss.base.limits import MIB
 from dss.client.transport.link import Link
 from dss.client.transport.stream import UNSENT_BYTES_MAX, Stream
-from dss.services.admission.control import AdmissionControl
+from dss.server.api.common.stream_admission import StreamFlow
+from dss.server.api.http_server import connections
+from dss.server.services.admission.control import AdmissionControl
 
 
 def new_flow(admission):
@@ -40,7 +40,7 @@ async def test_cancel_waits__it_keeps_its_position():
 
 @instant
 async def test_stream_is_at_its_limit__a_cancel_is_still_executed(monkeypatch):
-    monkeypatch.setattr("dss.api.common.stream_admission.STREAM_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr("dss.server.api.common.stream_admission.STREAM_IN_FLIGHT_MAX", 1)
     assert await executed_after_waiting("acquire", "get", "cancel") == ["acquire", "cancel"]
 
 

@@ -6,12 +6,12 @@ import pytest
 from token_specs import audit_lines, token_spec
 from waiting import run, until
 
-from dss.api.common import audit
-from dss.api.common.auth import Token
-from dss.api.common.callers import Caller
-from dss.api.queues.browsing import Count
 from dss.base.errors import Indeterminate
 from dss.base.limits import AUDIT_LINES_MAX
+from dss.server.api.common import audit
+from dss.server.api.common.auth import Token
+from dss.server.api.common.callers import Caller
+from dss.server.api.queues.browsing import Count
 
 
 def test_flood__is_summarized_and_hides_no_other_token_or_event(caplog, monkeypatch):

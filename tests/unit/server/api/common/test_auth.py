@@ -14,16 +14,16 @@ import pytest
 from aiohttp import ClientSession, WSServerHandshakeError, web
 from waiting import run
 
-from dss.api.common.auth import Guard, authorize
-from dss.api.common.permissions import ANY_TOKEN
-from dss.api.common.problem import result_response
-from dss.api.common.routes import Route
-from dss.api.common.stream import session_handler
-from dss.api.server.app import build_app, serve
-from dss.api.server.reference.catalog import routes_by_role
 from dss.base.errors import Forbidden, Unauthenticated
-from dss.config.nodes import NodeConfig, NodeSpec, TokenSpec
-from dss.observe.metrics import Registry
+from dss.server.api.common.auth import Guard, authorize
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.routes import Route
+from dss.server.api.common.stream import session_handler
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.api.http_server.reference.catalog import routes_by_role
+from dss.server.config.nodes import NodeConfig, NodeSpec, TokenSpec
+from dss.server.observe.metrics import Registry
 
 
 def spec(name: str, token: str, role: str) -> TokenSpec:

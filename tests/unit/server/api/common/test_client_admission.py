@@ -17,13 +17,13 @@ from machine_world import sid
 from raw_stream import RawStream
 from waiting import run, until
 
-from dss.api.common.stream import ADMISSION, drain_streams
-from dss.api.server.http_screen import Screen
 from dss.base.errors import Overloaded
 from dss.base.limits import MIB, STREAM_IN_FLIGHT_MAX
 from dss.client import connect
-from dss.services.admission.control import AdmissionControl
-from dss.services.admission.memory import TransferMemory
+from dss.server.api.common.stream import ADMISSION, drain_streams
+from dss.server.api.http_server.http_screen import Screen
+from dss.server.services.admission.control import AdmissionControl
+from dss.server.services.admission.memory import TransferMemory
 
 SESSION = {"session": sid(1)}
 GET = b"GET /v1/locks/a HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -38,7 +38,7 @@ def saturate(admission, *, sheds=False):
     shed = admission._shed
 
     def shed_all(before_s):
-        with patch("dss.services.admission.control.QUANTUM", 0):
+        with patch("dss.server.services.admission.control.QUANTUM", 0):
             shed(before_s)
 
     admission._shed = shed_all

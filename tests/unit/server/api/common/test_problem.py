@@ -13,10 +13,10 @@ import pytest
 from aiohttp import ClientSession, web
 from yarl import URL
 
-from dss.api.common.problem import problem_response, result_response
-from dss.api.common.requests import path_name, read_json
 from dss.base.errors import Conflict, DssError, NoQuorum
 from dss.base.limits import BODY_BYTES_MAX, NAME_BYTES_MAX
+from dss.server.api.common.problem import problem_response, result_response
+from dss.server.api.common.requests import path_name, read_json
 
 
 class Body(msgspec.Struct, forbid_unknown_fields=True):

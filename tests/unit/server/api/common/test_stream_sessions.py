@@ -15,7 +15,9 @@ from aiohttp import WSMsgType, web
 from aiohttp.test_utils import make_mocked_request
 from waiting import until
 
-from dss.api.common.stream import (
+from dss.base.errors import NoQuorum
+from dss.base.websocket import BINARY, frame
+from dss.server.api.common.stream import (
     ADMISSION_CHECK,
     StreamConnection,
     close_streams,
@@ -23,8 +25,6 @@ from dss.api.common.stream import (
     evict_streams,
     session_handler,
 )
-from dss.base.errors import NoQuorum
-from dss.base.websocket import BINARY, frame
 
 PATH = "/v1/x:stream"
 HANDSHAKE = (

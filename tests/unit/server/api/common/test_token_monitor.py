@@ -9,12 +9,12 @@ import pytest
 from token_specs import secret_of, token_entry, token_spec
 from waiting import run, until
 
-from dss.api.common import token_monitor
-from dss.api.common.auth import Guard
-from dss.api.common.token_monitor import TokenMonitor
 from dss.base.errors import Unauthenticated
-from dss.observe.metrics import Registry
-from dss.services.watched_file import EMPTY_POLLS, WatchedFile
+from dss.server.api.common import token_monitor
+from dss.server.api.common.auth import Guard
+from dss.server.api.common.token_monitor import TokenMonitor
+from dss.server.observe.metrics import Registry
+from dss.server.services.watched_file import EMPTY_POLLS, WatchedFile
 
 GOOD = json.dumps([token_entry("app")])
 

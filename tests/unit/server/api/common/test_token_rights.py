@@ -11,17 +11,17 @@ import pytest
 from instant_timers import instant
 from token_specs import audit_lines, secret_of, token_entry, token_spec
 
-from dss.api.common import auth, permissions
-from dss.api.common.audit import AuditLog
-from dss.api.common.auth import Guard, Token, authorize, check_origin
-from dss.api.common.callers import Caller, caller_of
-from dss.api.common.permissions import Requirement, for_route
-from dss.api.common.token_monitor import TokenMonitor
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.base.limits import SCOPE_PREFIXES_MAX
-from dss.config import tokens
-from dss.config.scopes import ACTION_PATTERNS, Rule, rules_problem
-from dss.observe.metrics import Registry
+from dss.server.api.common import auth, permissions
+from dss.server.api.common.audit import AuditLog
+from dss.server.api.common.auth import Guard, Token, authorize, check_origin
+from dss.server.api.common.callers import Caller, caller_of
+from dss.server.api.common.permissions import Requirement, for_route
+from dss.server.api.common.token_monitor import TokenMonitor
+from dss.server.config import tokens
+from dss.server.config.scopes import ACTION_PATTERNS, Rule, rules_problem
+from dss.server.observe.metrics import Registry
 
 UNTIL = "1970-01-01T00:00:10Z"
 

@@ -1,4 +1,4 @@
-"""api/server/app.py on a real server: health, metrics, documentation and unmatched requests."""
+"""api/http_server/app.py on a real server: health, metrics, documentation and unmatched requests."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from aiohttp import ClientSession, web
 from waiting import run
 from yarl import URL
 
-from dss.api.cluster.routes import cluster_view
-from dss.api.cluster.routes import routes as cluster_routes
-from dss.api.common.problem import result_response
-from dss.api.common.requests import path_name, read_json
-from dss.api.common.routes import Route
-from dss.api.server.app import build_app, serve
 from dss.base.errors import Conflict
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.observe.metrics import Registry
+from dss.server.api.cluster.routes import cluster_view
+from dss.server.api.cluster.routes import routes as cluster_routes
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import path_name, read_json
+from dss.server.api.common.routes import Route
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.observe.metrics import Registry
 
 CONFIG = NodeConfig(
     node_id="lock-1",

@@ -12,15 +12,15 @@ import pytest
 from aiohttp import ClientSession, web
 from waiting import run
 
-from dss.api.common import requests
-from dss.api.common.problem import result_response
-from dss.api.common.requests import read_body
-from dss.api.common.routes import Route
-from dss.api.server import connections
-from dss.api.server.app import build_app, serve
-from dss.config.nodes import NodeConfig, NodeSpec
-from dss.observe import logs
-from dss.observe.metrics import Registry
+from dss.server.api.common import requests
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import read_body
+from dss.server.api.common.routes import Route
+from dss.server.api.http_server import connections
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.observe import logs
+from dss.server.observe.metrics import Registry
 
 Scenario = Callable[[int], Awaitable[None]]
 

@@ -14,11 +14,11 @@ from aiohttp import web
 from waiting import run
 from yarl import URL
 
-from dss.api.common.auth import Guard
-from dss.api.server import console_proxy
-from dss.api.server.app import build_app, serve
-from dss.config.nodes import TokenSpec
-from dss.observe.metrics import Registry
+from dss.server.api.common.auth import Guard
+from dss.server.api.http_server import console_proxy
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.config.nodes import TokenSpec
+from dss.server.observe.metrics import Registry
 
 CONFIG = SimpleNamespace(
     node_id="lock-1", role="lock", allowed_hosts="", peers=(), raft_peers=(), queue_nodes=(),

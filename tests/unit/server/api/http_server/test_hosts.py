@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dss.api.server.hosts import HostAllowlist
 from dss.base.errors import Forbidden
-from dss.config.nodes import NodeSpec
+from dss.server.api.http_server.hosts import HostAllowlist
+from dss.server.config.nodes import NodeSpec
 
 PEERS = (
     NodeSpec("lock-1", "demo-lock-1.demo-lock-nodes.dev.svc", 8000, 9000),

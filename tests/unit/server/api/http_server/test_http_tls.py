@@ -11,17 +11,17 @@ import pytest
 from tls_files import subject, tls_config
 from waiting import run
 
-from dss.api.common.plaintext import PlaintextClients
-from dss.api.server import connections
-from dss.api.server.app import build_app, serve
 from dss.base.errors import Invalid
 from dss.base.trust import client_context
 from dss.cli.main import main
-from dss.config.nodes import NodeSpec
 from dss.local.certificates import CertificateDirectory
-from dss.observe.metrics import Registry
-from dss.pki import authority
-from dss.transport.tls import Tls
+from dss.server.api.common.plaintext import PlaintextClients
+from dss.server.api.http_server import connections
+from dss.server.api.http_server.app import build_app, serve
+from dss.server.config.nodes import NodeSpec
+from dss.server.observe.metrics import Registry
+from dss.server.pki import authority
+from dss.server.transport.tls import Tls
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import aiohttp
 from aiohttp import web
 from waiting import run, until
 
-from dss.api.server.connections import Connections
+from dss.server.api.http_server.connections import Connections
 
 
 def test_large_response_was_sent__its_idle_connection_does_not_keep_the_body():

@@ -14,15 +14,15 @@ import msgspec
 import pytest
 from jsonschema import Draft202012Validator
 
-from dss.api.cache import routes as cache
-from dss.api.cache import schemas as cache_schemas
-from dss.api.common.routes import Route
-from dss.api.locks import schemas as lock_schemas
-from dss.api.queues import browsing as queue_browsing
-from dss.api.queues import schemas as queue_schemas
-from dss.api.server import app, openapi
-from dss.api.server.reference import catalog, docstrings
-from dss.api.server.reference.signatures import RESPONSE_HEADERS, SIGNATURES
+from dss.server.api.cache import routes as cache
+from dss.server.api.cache import schemas as cache_schemas
+from dss.server.api.common.routes import Route
+from dss.server.api.http_server import app, openapi
+from dss.server.api.http_server.reference import catalog, docstrings
+from dss.server.api.http_server.reference.signatures import RESPONSE_HEADERS, SIGNATURES
+from dss.server.api.locks import schemas as lock_schemas
+from dss.server.api.queues import browsing as queue_browsing
+from dss.server.api.queues import schemas as queue_schemas
 
 NODE_ROUTES = app._node_routes(lambda: None, dict)
 BY_ROLE = catalog.routes_by_role(NODE_ROUTES)
@@ -187,8 +187,8 @@ def test_document__without_source_files_lacks_only_descriptions(
 def test_imports__a_node_loads_the_reference_and_other_roles_only_on_demand() -> None:
     script = """
 import sys, dss.node
-lazy = ("dss.api.server.openapi", "dss.api.server.reference")
+lazy = ("dss.server.api.http_server.openapi", "dss.server.api.http_server.reference")
 assert not [name for name in sys.modules if name.startswith(lazy)]
-assert not {f"dss.api.{role}.routes" for role in ("locks", "queues", "cache")} & sys.modules.keys()
+assert not {f"dss.server.api.{role}.routes" for role in ("locks", "queues", "cache")} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

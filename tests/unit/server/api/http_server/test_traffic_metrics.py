@@ -5,10 +5,10 @@ from lock_server import create, get, post, responses, server, session_of
 from machine_world import sid
 from waiting import run, until
 
-from dss.api.server.console_proxy import CONSOLE_HEADER
 from dss.base.limits import STREAM_IN_FLIGHT_MAX
-from dss.observe.metrics import Registry
-from dss.observe.traffic import Traffic
+from dss.server.api.http_server.console_proxy import CONSOLE_HEADER
+from dss.server.observe.metrics import Registry
+from dss.server.observe.traffic import Traffic
 
 
 def sample_of(scenario):

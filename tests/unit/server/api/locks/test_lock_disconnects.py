@@ -11,18 +11,18 @@ from machine_world import sid
 from packed_commands import acquire, create, requests_of
 from waiting import run, until
 
-from dss.api.locks import routes as api
-from dss.api.locks.stream import LockStream
 from dss.base.tasks import TaskSet
-from dss.core.locks.commands import (
+from dss.server.api.locks import routes as api
+from dss.server.api.locks.stream import LockStream
+from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,
     Release,
     Upgrade,
 )
-from dss.services.locks import disconnects
-from dss.services.locks.disconnects import releases_for
-from dss.services.locks.service import LockService
+from dss.server.services.locks import disconnects
+from dss.server.services.locks.disconnects import releases_for
+from dss.server.services.locks.service import LockService
 
 
 @pytest.fixture(autouse=True)

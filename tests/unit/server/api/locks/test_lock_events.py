@@ -18,10 +18,10 @@ from machine_world import World, sid
 from packed_commands import acquire, pack
 from waiting import until
 
-from dss.api.locks import events as events_module
-from dss.core.locks.commands import Acquire, Break, Release, SessionCreate
-from dss.core.locks.machine import LockMachine
-from dss.services.locks.events import LockEvents
+from dss.server.api.locks import events as events_module
+from dss.server.core.locks.commands import Acquire, Break, Release, SessionCreate
+from dss.server.core.locks.machine import LockMachine
+from dss.server.services.locks.events import LockEvents
 
 
 @scenario
@@ -117,7 +117,7 @@ async def test_no_leader_known__reconnect_gives_an_empty_stream_instead_of_503(
 
 
 def test_event_streams__are_bounded(monkeypatch):
-    monkeypatch.setattr("dss.services.locks.events.EVENT_STREAMS_MAX", 1)
+    monkeypatch.setattr("dss.server.services.locks.events.EVENT_STREAMS_MAX", 1)
 
     @scenario
     async def run(consensus, http, app):
@@ -130,7 +130,7 @@ def test_event_streams__are_bounded(monkeypatch):
 
 
 def test_journal__drops_the_oldest_events_and_keeps_the_numbering(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.journal.EVENTS_MAX", 10)
+    monkeypatch.setattr("dss.server.core.locks.journal.EVENTS_MAX", 10)
     world = World(sessions=1)
     for number in range(40):
         name = f"lock/{number}"
@@ -250,7 +250,7 @@ def test_snapshot_installed__watchers_are_notified_of_ended_sessions():
 
 
 def test_watches_of_one_stream__are_bounded(monkeypatch):
-    monkeypatch.setattr("dss.services.locks.events.STREAM_WATCHES_MAX", 2)
+    monkeypatch.setattr("dss.server.services.locks.events.STREAM_WATCHES_MAX", 2)
     events = LockEvents(FakeConsensus())
     sink = ListSink()
     for number in range(5):

@@ -6,8 +6,8 @@ from lock_fakes import FakeConsensus, ListSink
 from packed_commands import requests_of
 from waiting import run
 
-from dss.api.locks.stream import HINT_EVERY_MESSAGES, LockStream
-from dss.services.locks.service import LockService
+from dss.server.api.locks.stream import HINT_EVERY_MESSAGES, LockStream
+from dss.server.services.locks.service import LockService
 
 
 @pytest.mark.parametrize(

@@ -23,12 +23,12 @@ from machine_world import sid
 from packed_commands import acquire, pack
 from waiting import until
 
-from dss.api.common import stream as stream_module
-from dss.api.common import stream_admission
-from dss.api.common.auth import Guard
-from dss.api.common.stream import close_streams
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
-from dss.config.nodes import TokenSpec
+from dss.server.api.common import stream as stream_module
+from dss.server.api.common import stream_admission
+from dss.server.api.common.auth import Guard
+from dss.server.api.common.stream import close_streams
+from dss.server.config.nodes import TokenSpec
 
 # --- HTTP ---------------------------------------------------------------------------------
 

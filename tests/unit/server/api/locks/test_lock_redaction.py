@@ -11,15 +11,15 @@ from machine_world import World, sid
 from packed_commands import acquire, create, requests_of
 from waiting import until
 
-from dss.api.common.auth import Guard
-from dss.api.locks.stream import LockStream
-from dss.config.nodes import TokenSpec
-from dss.core.locks.commands import Acquire
-from dss.core.locks.history import HISTORY_PER_LOCK_MAX
-from dss.core.locks.machine import LockMachine
-from dss.core.locks.views import list_in_steps
-from dss.services.locks.redaction import redact_result
-from dss.services.locks.service import LockService
+from dss.server.api.common.auth import Guard
+from dss.server.api.locks.stream import LockStream
+from dss.server.config.nodes import TokenSpec
+from dss.server.core.locks.commands import Acquire
+from dss.server.core.locks.history import HISTORY_PER_LOCK_MAX
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.locks.views import list_in_steps
+from dss.server.services.locks.redaction import redact_result
+from dss.server.services.locks.service import LockService
 
 TOKENS = [
     TokenSpec(name, sha256(name.encode()).hexdigest(), role)
@@ -123,8 +123,8 @@ def test_self_deadlock_by_http__shows_its_own_short_id():
 
 
 def test_list_in_steps__includes_every_lock_held_throughout(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.views.LIST_STEP_NAMES", 3)
-    monkeypatch.setattr("dss.core.locks.views.LIST_STEP_ITEMS", 2)
+    monkeypatch.setattr("dss.server.core.locks.views.LIST_STEP_NAMES", 3)
+    monkeypatch.setattr("dss.server.core.locks.views.LIST_STEP_ITEMS", 2)
     world = World(sessions=1)
     tokens = {f"{at:02d}": world.token(1, f"{at:02d}") for at in reversed(range(10))}
     steps = list_in_steps(world.machine, "", 4, "", 0)
@@ -143,7 +143,7 @@ def test_list_in_steps__includes_every_lock_held_throughout(monkeypatch):
 
 
 def test_lazily_indexed_history__matches_a_full_scan(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.history.HISTORY_MAX", 60)
+    monkeypatch.setattr("dss.server.core.locks.history.HISTORY_MAX", 60)
     world = World(sessions=1)
     for at in range(200):
         name = f"{at % 7}"
@@ -160,7 +160,7 @@ def test_lazily_indexed_history__matches_a_full_scan(monkeypatch):
 
 
 def test_many_reads_in_one_message__yield_to_the_event_loop(monkeypatch):
-    monkeypatch.setattr("dss.services.locks.reads.TIME_SLICE_S", 0.0)
+    monkeypatch.setattr("dss.server.services.locks.reads.TIME_SLICE_S", 0.0)
 
     async def scenario():
         service, sink = LockService(FakeConsensus(), FakeTransport()), ListSink()

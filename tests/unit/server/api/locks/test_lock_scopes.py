@@ -14,11 +14,11 @@ from raw_stream import RawStream
 from token_specs import audit_lines, bearer_of, secret_of, token_spec
 from waiting import run, until
 
-from dss.api.common import permissions
-from dss.api.common.auth import Guard
 from dss.base.levels import CHECKED_CURSORS_LEVEL
 from dss.client import Forbidden, connect
-from dss.core.locks.commands import SessionEnd
+from dss.server.api.common import permissions
+from dss.server.api.common.auth import Guard
+from dss.server.core.locks.commands import SessionEnd
 
 OPS = token_spec("ops", role="admin")
 TEAM = token_spec("team", "a-", "c-")

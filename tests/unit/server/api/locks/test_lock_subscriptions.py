@@ -21,14 +21,14 @@ from machine_world import sid
 from packed_commands import acquire, pack
 from waiting import until
 
-from dss.api.common import stream
-from dss.api.common.stream import StreamConnection
 from dss.base.websocket import BINARY, WebSocketConnection, frame
-from dss.core.locks.commands import Acquire, FollowEvents, SessionCreate, UnfollowEvents
-from dss.core.locks.machine import LockMachine
-from dss.services.locks import subscriptions as module
-from dss.services.locks.events import EVENTS_PER_BATCH, LockEvents
-from dss.services.locks.subscriptions import Subscriptions
+from dss.server.api.common import stream
+from dss.server.api.common.stream import StreamConnection
+from dss.server.core.locks.commands import Acquire, FollowEvents, SessionCreate, UnfollowEvents
+from dss.server.core.locks.machine import LockMachine
+from dss.server.services.locks import subscriptions as module
+from dss.server.services.locks.events import EVENTS_PER_BATCH, LockEvents
+from dss.server.services.locks.subscriptions import Subscriptions
 
 
 class Follower:
@@ -176,7 +176,7 @@ async def test_subscriptions_of_one_stream__are_independent_and_invalid_ones_are
 
 
 @pytest.mark.parametrize(
-    "bound", ["dss.services.locks.events.EVENT_STREAMS_MAX", "STREAM_EVENTS_MAX"]
+    "bound", ["dss.server.services.locks.events.EVENT_STREAMS_MAX", "STREAM_EVENTS_MAX"]
 )
 def test_subscriptions__are_bounded_and_free_their_slots(monkeypatch, bound):
     monkeypatch.setattr(bound if "." in bound else f"{module.__name__}.{bound}", 1)
@@ -292,7 +292,7 @@ def test_stream_ends__its_subscriptions_are_cleaned_up():
 
 
 def test_client_that_never_reads__is_disconnected_with_little_buffered(monkeypatch):
-    monkeypatch.setattr("dss.api.common.stream.STREAM_HEARTBEAT_S", 0.4)
+    monkeypatch.setattr("dss.server.api.common.stream.STREAM_HEARTBEAT_S", 0.4)
     unread = []
 
     def noting(connection):

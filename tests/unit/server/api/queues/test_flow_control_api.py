@@ -10,9 +10,9 @@ from waiting import until
 
 from dss.client import DssError, NewMessage, Rate, connect
 from dss.client.queues.queue import requests_of
-from dss.core.queues import sizes
-from dss.core.queues.machine import QueueMachine
-from dss.services.queues import metrics, polls
+from dss.server.core.queues import sizes
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.services.queues import metrics, polls
 
 
 def run_with_client(scenario, **options):
@@ -166,7 +166,7 @@ def test_every_node__reports_demand_reasons_and_busiest_keys():
 
 
 def test_queue_with_a_backlog__becomes_fair_and_plain_again(monkeypatch):
-    monkeypatch.setattr("dss.core.queues.partition.FAIR_INDEX_ROWS_MAX", 2)
+    monkeypatch.setattr("dss.server.core.queues.partition.FAIR_INDEX_ROWS_MAX", 2)
 
     async def scenario(setting, client):
         queue = client.queue("jobs")

@@ -5,12 +5,12 @@ import pytest
 from queue_servers import run_with_queue_servers
 from waiting import until
 
-from dss.api.server import connections
 from dss.base.errors import Overloaded
 from dss.base.limits import MIB
-from dss.core.queues import sizes
-from dss.core.queues.commands import Message, QueueSettings
-from dss.observe.resources import Resources
+from dss.server.api.http_server import connections
+from dss.server.core.queues import sizes
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.observe.resources import Resources
 
 
 @pytest.mark.parametrize(("resident_mib", "count"), [(100, 16), (500, 2)])

@@ -9,12 +9,12 @@ import pytest
 from queue_servers import LONG_MS, run_with_queue_servers
 
 from dss.base.ids import partition_group
-from dss.core.queues import index, search
-from dss.core.queues.commands import Message, QueueSettings
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.receipts import parse_id, receipt
-from dss.services.queues.admin import dead_letters as letters
-from dss.services.queues.admin import peek
+from dss.server.core.queues import index, search
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.receipts import parse_id, receipt
+from dss.server.services.queues.admin import dead_letters as letters
+from dss.server.services.queues.admin import peek
 
 REASONS = ["order 1 not found", "timeout", "order 22 not found", "", "order 333 not found"] * 3
 

@@ -7,8 +7,8 @@ import queue_world
 from queue_servers import run_with_queue_servers
 from waiting import until
 
-from dss.core.queues.commands import Message, QueueSettings
-from dss.services.queues.admin import history
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.services.queues.admin import history
 
 
 @pytest.fixture(autouse=True)

@@ -10,11 +10,11 @@ from queue_servers import LONG_MS, run_with_queue_servers
 from waiting import until
 
 from dss.base.client_identity import identity_headers, this_process
-from dss.core.queues.commands import Message, QueueSettings
-from dss.observe.metrics import Registry
-from dss.services.queues import metrics
-from dss.services.queues.admin import statistics
-from dss.services.queues.receive import consumers
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.observe.metrics import Registry
+from dss.server.services.queues import metrics
+from dss.server.services.queues.admin import statistics
+from dss.server.services.queues.receive import consumers
 
 
 async def listed(setting, node=1, **query):

@@ -10,8 +10,8 @@ from queue_servers import LONG_MS, Setting, run_with_queue_servers
 from waiting import until
 
 from dss.base.limits import DELAY_MS_MAX
-from dss.core.queues.commands import QueueSettings
-from dss.services.queues.admin import maintenance
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.services.queues.admin import maintenance
 
 
 async def create_queue(setting: Setting, **settings: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from queue_servers import run_with_queue_servers
 
-from dss.services.queues.replicas import placement
+from dss.server.services.queues.replicas import placement
 
 
 async def get(setting, path):

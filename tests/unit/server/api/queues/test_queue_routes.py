@@ -14,11 +14,11 @@ from declared_statuses import check_declared_statuses
 from queue_world import World
 from waiting import run
 
-from dss.api.common.problem import problem_response
-from dss.api.queues.routes import routes
 from dss.base.errors import DssError
-from dss.observe.metrics import Registry
-from dss.services.queues import metrics as queue_metrics
+from dss.server.api.common.problem import problem_response
+from dss.server.api.queues.routes import routes
+from dss.server.observe.metrics import Registry
+from dss.server.services.queues import metrics as queue_metrics
 
 Call = Callable[..., Awaitable[tuple[int, Any]]]
 
@@ -222,7 +222,7 @@ def test_metrics__sum_over_the_nodes_is_the_cluster_total() -> None:
         registries = [Registry() for _ in services]
         for registry, service in zip(registries, services, strict=True):
             queue_metrics.register(registry, service)
-        from dss.core.queues.commands import Message, QueueSettings
+        from dss.server.core.queues.commands import Message, QueueSettings
 
         await services[0].put("q", QueueSettings())
         for number in range(20):

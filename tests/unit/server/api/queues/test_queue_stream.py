@@ -13,18 +13,18 @@ from queue_servers import LONG_MS, Setting, run_with_queue_servers
 from raw_stream import RawStream
 from waiting import until
 
-from dss.api.common.auth import Guard
-from dss.api.common.stream import drain_streams
-from dss.api.queues.stream import PATH
-from dss.api.queues.stream_sends import SendBatches, SendRequest
-from dss.api.server.app import drain
 from dss.base.errors import Conflict, Invalid, NotFound
 from dss.base.limits import BODY_BYTES_MAX, STREAM_IN_FLIGHT_MAX
 from dss.client import Message, connect
-from dss.config.nodes import TokenSpec
-from dss.core.queues.commands import QueueSettings
-from dss.services.admission import memory
-from dss.services.queues.types import SentRange
+from dss.server.api.common.auth import Guard
+from dss.server.api.common.stream import drain_streams
+from dss.server.api.http_server.app import drain
+from dss.server.api.queues.stream import PATH
+from dss.server.api.queues.stream_sends import SendBatches, SendRequest
+from dss.server.config.nodes import TokenSpec
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.services.admission import memory
+from dss.server.services.queues.types import SentRange
 
 
 def json_body(value: Any) -> bytes:

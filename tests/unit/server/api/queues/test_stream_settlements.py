@@ -3,7 +3,7 @@
 import pytest
 from queue_servers import run_with_queue_servers
 
-from dss.core.queues.commands import Message, QueueSettings
+from dss.server.core.queues.commands import Message, QueueSettings
 
 
 @pytest.mark.parametrize(("queue", "expected"), [("jobs", [200, 409, 422, 200]), ("no", [404] * 4)])

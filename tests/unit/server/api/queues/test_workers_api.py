@@ -11,13 +11,13 @@ from queue_servers import run_with_queue_servers
 from token_specs import bearer_of, secret_of, token_spec
 from waiting import until
 
-from dss.api.common.auth import Guard
-from dss.api.queues.stream import QueueStream
 from dss.client import Worker, connect
 from dss.client.queues import heartbeat
 from dss.client.worker.attempts import current_attempt
-from dss.services.queues.admin import finished
-from dss.services.queues.receive import consumers, workers
+from dss.server.api.common.auth import Guard
+from dss.server.api.queues.stream import QueueStream
+from dss.server.services.queues.admin import finished
+from dss.server.services.queues.receive import consumers, workers
 
 pytestmark = pytest.mark.slow
 

@@ -11,12 +11,12 @@ from unittest.mock import Mock, patch
 from redis.exceptions import ConnectionError as Disconnected
 from redis.exceptions import ResponseError
 
-from dss.backing_store.redis.marks import Marks
-from dss.backing_store.redis.pair import probe
-from dss.backing_store.redis.pair.history import History
-from dss.backing_store.redis.pair.keeper import Keeper
-from dss.backing_store.tenancy import Tenancy
-from dss.core.metadata.commands import StoreRoles
+from dss.server.backing_store.redis.marks import Marks
+from dss.server.backing_store.redis.pair import probe
+from dss.server.backing_store.redis.pair.history import History
+from dss.server.backing_store.redis.pair.keeper import Keeper
+from dss.server.backing_store.tenancy import Tenancy
+from dss.server.core.metadata.commands import StoreRoles
 
 HISTORY = History("")
 _ids = itertools.count(1)

@@ -13,11 +13,11 @@ from free_ports import free_port
 from memory_servers import server_program
 from waiting import until
 
-from dss.backing_store import open_store
-from dss.backing_store.ports import Stored, StoreUnavailable, StoreUnknown
 from dss.base.errors import Unavailable
-from dss.core.metadata.commands import SwapStoreRoles
-from dss.core.metadata.machine import MetaMachine
+from dss.server.backing_store import open_store
+from dss.server.backing_store.ports import Stored, StoreUnavailable, StoreUnknown
+from dss.server.core.metadata.commands import SwapStoreRoles
+from dss.server.core.metadata.machine import MetaMachine
 
 SINGLE = ("--appendonly", "yes", "--appendfsync", "always", "--save", "", "--requirepass", "pw")
 PAIRED = (*SINGLE, "--min-replicas-to-write", "1")

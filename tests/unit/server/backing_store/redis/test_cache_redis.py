@@ -15,17 +15,23 @@ from marks import linux_only
 from memory_servers import redis_server
 from waiting import run, until, wait_until
 
-from dss.backing_store import open_store
-from dss.backing_store.ports import BackingStore, Stored, StoreFull, StoreUnavailable, StoreUnknown
-from dss.backing_store.redis import scripts as redis_scripts
-from dss.backing_store.redis import store as redis_memory
-from dss.backing_store.redis.server import RedisServer
-from dss.backing_store.redis.settings import CHECKED_SETTINGS, warnings_of
 from dss.base.clock import boottime_ms
 from dss.base.errors import Invalid
 from dss.base.slots import slot_of
-from dss.config.memory_url import parse_memory_url
-from dss.core.mesi.messages import PUT
+from dss.server.backing_store import open_store
+from dss.server.backing_store.ports import (
+    BackingStore,
+    Stored,
+    StoreFull,
+    StoreUnavailable,
+    StoreUnknown,
+)
+from dss.server.backing_store.redis import scripts as redis_scripts
+from dss.server.backing_store.redis import store as redis_memory
+from dss.server.backing_store.redis.server import RedisServer
+from dss.server.backing_store.redis.settings import CHECKED_SETTINGS, warnings_of
+from dss.server.config.memory_url import parse_memory_url
+from dss.server.core.mesi.messages import PUT
 
 
 def stored(version: int, value: bytes = b"x", expires_unix_ms: int = 0) -> Stored:

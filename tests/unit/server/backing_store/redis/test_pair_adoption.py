@@ -6,10 +6,10 @@ import pytest
 from pair_servers import Lab, Record, pair_lab, retry
 from waiting import run, until
 
-from dss.backing_store import challenge, open_store
-from dss.backing_store.challenge import check_stopped
 from dss.base.errors import Conflict
-from dss.core.metadata.commands import InstallationId
+from dss.server.backing_store import challenge, open_store
+from dss.server.backing_store.challenge import check_stopped
+from dss.server.core.metadata.commands import InstallationId
 
 pytestmark = pytest.mark.slow
 

@@ -14,12 +14,12 @@ from openssl_ca import OpensslCa
 from pair_servers import PAIRED, SINGLE, pair_lab, retry
 from waiting import run, until
 
-from dss.backing_store.ports import StoreUnavailable, StoreUnknown
-from dss.backing_store.redis.info import brief_info
-from dss.backing_store.redis.pair import probe
-from dss.backing_store.redis.pair.history import History
 from dss.base.errors import Conflict, Invalid
-from dss.core.metadata.commands import Origin
+from dss.server.backing_store.ports import StoreUnavailable, StoreUnknown
+from dss.server.backing_store.redis.info import brief_info
+from dss.server.backing_store.redis.pair import probe
+from dss.server.backing_store.redis.pair.history import History
+from dss.server.core.metadata.commands import Origin
 
 slow = pytest.mark.slow
 
@@ -161,7 +161,7 @@ def test_servers_are_full_or_refuse_stale_reads__the_roles_still_change(tmp_path
 def test_credential_would_fail_at_a_failover__it_is_reported_until_it_is_repaired(
     tmp_path, monkeypatch, mistake, repair
 ):
-    monkeypatch.setattr("dss.backing_store.redis.pair.probe.ACCESS_CHECK_S", 0.1)
+    monkeypatch.setattr("dss.server.backing_store.redis.pair.probe.ACCESS_CHECK_S", 0.1)
 
     async def main():
         async with pair_lab(tmp_path) as lab:

@@ -13,9 +13,9 @@ import pytest
 from instant_timers import instant
 from pair_model import model_pair
 
-from dss.backing_store.redis.pair.probe import MIN_REPLICAS
 from dss.base.errors import Conflict
-from dss.core.metadata.commands import StoreRoles
+from dss.server.backing_store.redis.pair.probe import MIN_REPLICAS
+from dss.server.core.metadata.commands import StoreRoles
 
 CRASHES = ("crash", "restart", "restart", "power loss", "cut off", "reconnect", "wait")
 MISTAKES = ("revert", "revert", "revert", "empty", "swap", "foreign")

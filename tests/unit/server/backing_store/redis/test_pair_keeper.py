@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from pair_model import HISTORY, Server, model_pair
 from redis.exceptions import RedisError
 
-from dss.backing_store.redis.pair import actions
-from dss.backing_store.redis.pair.probe import INTERVAL_S, MIN_REPLICAS, STREAK, Observation
 from dss.base.errors import Conflict, Invalid, Unavailable
-from dss.core.metadata.commands import StoreRoles
+from dss.server.backing_store.redis.pair import actions
+from dss.server.backing_store.redis.pair.probe import INTERVAL_S, MIN_REPLICAS, STREAK, Observation
+from dss.server.core.metadata.commands import StoreRoles
 
 
 @pytest.mark.parametrize("tls", [False, True])

@@ -10,7 +10,7 @@ from instant_timers import instant
 from pair_model import Record, model_pair
 from redis.exceptions import RedisError
 
-from dss.backing_store import open_store
+from dss.server.backing_store import open_store
 
 CONFIRMED, UNCONFIRMED = ("WAIT", [0, 1]), ("WAIT", [0, 0])
 ALONE, PAIRED = ("CONFIG", [[b"mode", b"0"]]), ("CONFIG", [[b"mode", b"1"]])

@@ -10,7 +10,7 @@ from memory_servers import redis_server, run_with_memory, sentinel
 from pair_servers import retry
 from waiting import until, wait_until
 
-from dss.backing_store.ports import Stored, StoreUnavailable
+from dss.server.backing_store.ports import Stored, StoreUnavailable
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import NoScriptError
 from waiting import run
 
-from dss.backing_store.redis.pipeline import TIMED_OUT, Pipeline
+from dss.server.backing_store.redis.pipeline import TIMED_OUT, Pipeline
 
 
 @asynccontextmanager

@@ -17,10 +17,10 @@ from memory_servers import redis_server, run_with_memory, sentinel
 from openssl_ca import OpensslCa
 from waiting import run, until
 
-from dss.backing_store import StoreChanged, open_store, update_credentials
-from dss.backing_store.ports import BackingStore, Stored, StoreUnavailable
-from dss.backing_store.redis.sentinel import SentinelServer
-from dss.config.memory_url import Credentials, RedisLocation, parse_memory_url
+from dss.server.backing_store import StoreChanged, open_store, update_credentials
+from dss.server.backing_store.ports import BackingStore, Stored, StoreUnavailable
+from dss.server.backing_store.redis.sentinel import SentinelServer
+from dss.server.config.memory_url import Credentials, RedisLocation, parse_memory_url
 
 NAME = "redis.example"
 

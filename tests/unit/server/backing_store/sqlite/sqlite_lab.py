@@ -4,9 +4,9 @@ import shutil
 import sqlite3
 from contextlib import asynccontextmanager, closing
 
-from dss.backing_store.ports import Stored
-from dss.backing_store.sqlite.store import SqliteStore
 from dss.base.slots import SLOTS, slot_of
+from dss.server.backing_store.ports import Stored
+from dss.server.backing_store.sqlite.store import SqliteStore
 
 
 class Node:

@@ -13,19 +13,19 @@ from cache_cluster import cluster
 from memory_servers import run_with_memory
 from waiting import until
 
-from dss.backing_store.ports import BackingStore, Stored, StoreUnavailable
-from dss.backing_store.sqlite import tables
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
 from dss.base.slots import slot_of
-from dss.config.memory_url import SqliteLocation, parse_memory_url
-from dss.core.mesi.messages import PUT, TAG_KEY_PREFIX
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
 from dss.local.options import UpOptions
 from dss.local.up import up
-from dss.services.cache import tags
-from dss.services.cache.prefixes import delete_prefix
+from dss.server.backing_store.ports import BackingStore, Stored, StoreUnavailable
+from dss.server.backing_store.sqlite import tables
+from dss.server.config.memory_url import SqliteLocation, parse_memory_url
+from dss.server.core.mesi.messages import PUT, TAG_KEY_PREFIX
+from dss.server.services.cache import tags
+from dss.server.services.cache.prefixes import delete_prefix
 
 
 @pytest.mark.slow
@@ -64,7 +64,7 @@ def test_limit_is_lowered__the_file_shrinks_without_a_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dss.base.limits.MEMORY_EVICTED_MAX", 1)
-    monkeypatch.setattr("dss.backing_store.sqlite.store.SWEEP_EVERY_S", 0.01)
+    monkeypatch.setattr("dss.server.backing_store.sqlite.store.SWEEP_EVERY_S", 0.01)
 
     async def fill(memory: BackingStore) -> None:
         first = (await memory.acquire_slots("me", 1, [0]))[0]

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from dss.backing_store import open_store
-from dss.backing_store.sqlite import library as sqlite_library
 from dss.base.errors import ConfigProblem
+from dss.server.backing_store import open_store
+from dss.server.backing_store.sqlite import library as sqlite_library
 
 RELEASED = "2022-12-28 14:03:47 df5c253c0b3dd24916e4ec7cf77d3db5294cc9fd45ae7b9c5e82ad8197f38a24"
 CHANGED = RELEASED[:-4] + "alt1"

@@ -4,9 +4,9 @@ import asyncio
 
 from waiting import run
 
-from dss.backing_store.ports import Stored
-from dss.backing_store.sqlite.store import SqliteStore
 from dss.base.limits import MIB
+from dss.server.backing_store.ports import Stored
+from dss.server.backing_store.sqlite.store import SqliteStore
 
 
 def test_deleting_large_values__does_not_rewrite_their_pages(tmp_path):

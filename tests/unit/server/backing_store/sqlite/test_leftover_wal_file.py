@@ -9,7 +9,7 @@ import pytest
 from sqlite_lab import SqliteLab
 from waiting import run
 
-from dss.backing_store.sqlite import wal_file
+from dss.server.backing_store.sqlite import wal_file
 
 PAGE_BYTES = 4096
 KEYS = [f"key-{number}" for number in range(40)]

@@ -3,8 +3,8 @@
 import pytest
 from waiting import run
 
-from dss.backing_store.ports import Stored, StoreUnavailable
-from dss.backing_store.sqlite.store import SqliteStore
+from dss.server.backing_store.ports import Stored, StoreUnavailable
+from dss.server.backing_store.sqlite.store import SqliteStore
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])

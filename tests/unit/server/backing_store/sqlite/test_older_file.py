@@ -6,9 +6,9 @@ import pytest
 from sqlite_lab import SqliteLab
 from waiting import run, until
 
-from dss.backing_store.ports import StoreUnavailable
-from dss.backing_store.sqlite import last_write
-from dss.backing_store.sqlite.last_write import RECORD_NAME
+from dss.server.backing_store.ports import StoreUnavailable
+from dss.server.backing_store.sqlite import last_write
+from dss.server.backing_store.sqlite.last_write import RECORD_NAME
 
 
 @pytest.fixture

@@ -1,10 +1,10 @@
 """Lock commands with an idempotency key."""
 
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     KEYED_CODEC,
     Keyed,
 )
-from dss.core.machine import join_items
+from dss.server.core.machine import join_items
 
 
 def keyed(key, command, digest=None):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     KEYED_CODEC,
     Acquire,
     AcquireMany,

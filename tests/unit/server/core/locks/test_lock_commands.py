@@ -3,7 +3,7 @@ import pytest
 from machine_world import sid
 
 from dss.base.errors import Invalid
-from dss.core.locks.commands import CLIENT_CODEC, LOCAL_OPS, LOG_CODEC, READ_OPS, Acquire
+from dss.server.core.locks.commands import CLIENT_CODEC, LOCAL_OPS, LOG_CODEC, READ_OPS, Acquire
 
 
 def decode(op, **args):

@@ -2,10 +2,10 @@
 
 from machine_world import World, sid
 
-from dss.core.locks import machine as machine_module
-from dss.core.locks import wait_graph as waits_module
-from dss.core.locks.commands import Acquire, Release
-from dss.core.machine import PENDING
+from dss.server.core.locks import machine as machine_module
+from dss.server.core.locks import wait_graph as waits_module
+from dss.server.core.locks.commands import Acquire, Release
+from dss.server.core.machine import PENDING
 
 
 def codes(world):

@@ -6,15 +6,15 @@ from keyed_commands import NAMES, keyed
 from machine_world import World, sid
 
 from dss.base import limits
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,
     Keyed,
     Release,
     Upgrade,
 )
-from dss.core.locks.sizes import size_of
-from dss.core.machine import PENDING
+from dss.server.core.locks.sizes import size_of
+from dss.server.core.machine import PENDING
 
 # --- sequences ----------------------------------------------------------------------------
 
@@ -97,7 +97,7 @@ def test_window__is_bounded_until_results_are_acknowledged():
 
 def test_retryable_rejection__is_not_stored(monkeypatch):
     world = World(sessions=1)
-    monkeypatch.setattr("dss.core.locks.acquires.SESSION_HOLDS_MAX", 0)
+    monkeypatch.setattr("dss.server.core.locks.acquires.SESSION_HOLDS_MAX", 0)
     request = Acquire(sid(1), "a", seq=1)
     assert world.do(request)[0] == 429
     monkeypatch.undo()
@@ -144,7 +144,7 @@ def test_large_results__a_session_stores_no_more_than_its_budget_until_it_acknow
 
 
 def test_results_of_all_sessions__are_bounded_and_freed_when_a_session_ends(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.deduplication.RESULTS_BYTES_MAX", 50_000)
+    monkeypatch.setattr("dss.server.core.locks.deduplication.RESULTS_BYTES_MAX", 50_000)
     world = World(sessions=3)
     assert world.do(AcquireMany(sid(1), NAMES, seq=1))[0] == 200
     assert world.do(AcquireMany(sid(2), ["b" + name[1:] for name in NAMES], seq=1))[0] == 200
@@ -222,7 +222,7 @@ def test_key_with_another_body__422():
 
 
 def test_keys_full__429_and_none_is_dropped_early(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.idempotency_keys.IDEMPOTENCY_KEYS_MAX", 2)
+    monkeypatch.setattr("dss.server.core.locks.idempotency_keys.IDEMPOTENCY_KEYS_MAX", 2)
     world = World(sessions=1, ttl_ms=limits.SESSION_TTL_MS_MAX)
     first = world.do(keyed("k1", Acquire(sid(1), "a")))
     world.do(keyed("k2", Acquire(sid(1), "b")))
@@ -235,7 +235,7 @@ def test_keys_full__429_and_none_is_dropped_early(monkeypatch):
 
 
 def test_large_results_of_keys__are_bounded_and_freed_on_expiry(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.idempotency_keys.IDEMPOTENCY_KEYS_BYTES_MAX", 50_000)
+    monkeypatch.setattr("dss.server.core.locks.idempotency_keys.IDEMPOTENCY_KEYS_BYTES_MAX", 50_000)
     world = World(sessions=1, ttl_ms=limits.SESSION_TTL_MS_MAX)
     requests = [keyed(f"k{at}", AcquireMany(sid(1), NAMES), b"same") for at in range(3)]
     first = world.do(requests[0])
@@ -268,7 +268,7 @@ def test_key_of_a_wait__the_retry_joins_it_and_either_outcome_is_stored():
 
 
 def test_wait_that_outlives_its_key__ends_normally(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.idempotency_keys.IDEMPOTENCY_KEEP_MS", 100)
+    monkeypatch.setattr("dss.server.core.locks.idempotency_keys.IDEMPOTENCY_KEEP_MS", 100)
     world = World(sessions=2)
     token = world.token(1)
     world.do(keyed("k", Acquire(sid(2), "a", "exclusive", 1_000)))

@@ -6,9 +6,9 @@ from machine_world import World, sid
 
 from dss.base.levels import HOLDERS_LEVEL
 from dss.base.limits import RESULT_BYTES, SESSION_REVOKED_MAX
-from dss.core.locks.commands import LOG_CODEC, Acquire, Break, SessionCreate
-from dss.core.locks.machine import LockMachine
-from dss.core.locks.sizes import size_of
+from dss.server.core.locks.commands import LOG_CODEC, Acquire, Break, SessionCreate
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.locks.sizes import size_of
 
 
 def revoked(world, number):

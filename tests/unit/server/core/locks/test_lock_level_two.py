@@ -5,9 +5,9 @@ from keyed_commands import NAMES, keyed
 from machine_world import World, sid
 
 from dss.base import limits
-from dss.core.locks.commands import Acquire, AcquireMany, Cancel, Withdraw
-from dss.core.machine import PENDING
-from dss.services.locks.events import render_event
+from dss.server.core.locks.commands import Acquire, AcquireMany, Cancel, Withdraw
+from dss.server.core.machine import PENDING
+from dss.server.services.locks.events import render_event
 
 
 def event_types(world):
@@ -227,7 +227,7 @@ def test_client_disconnects__its_wait_ends_and_a_later_retry_is_executed(command
 
 
 def test_total_size_of_waits__is_bounded_and_freed_when_one_ends(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.wait_queues.WAITS_BYTES_MAX", 60_000)
+    monkeypatch.setattr("dss.server.core.locks.wait_queues.WAITS_BYTES_MAX", 60_000)
     world = World(sessions=4, level=2)
     world.token(1, NAMES[0])
     assert world.do(AcquireMany(sid(2), NAMES, 1_000)) == PENDING
@@ -244,7 +244,7 @@ def test_total_size_of_waits__is_bounded_and_freed_when_one_ends(monkeypatch):
 
 
 def test_total_number_of_holds__is_bounded(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.wait_queues.HOLDS_MAX", 2)
+    monkeypatch.setattr("dss.server.core.locks.wait_queues.HOLDS_MAX", 2)
     world = World(sessions=3, level=2)
     world.token(1, mode="shared")
     world.token(2, mode="shared")
@@ -253,8 +253,8 @@ def test_total_number_of_holds__is_bounded(monkeypatch):
 
 
 def test_below_level_2__the_new_limits_and_rules_do_not_apply(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.wait_queues.WAITS_BYTES_MAX", 0)
-    monkeypatch.setattr("dss.core.locks.wait_queues.HOLDS_MAX", 0)
+    monkeypatch.setattr("dss.server.core.locks.wait_queues.WAITS_BYTES_MAX", 0)
+    monkeypatch.setattr("dss.server.core.locks.wait_queues.HOLDS_MAX", 0)
     world = World(sessions=2)
     token = world.token(1)
     command = Acquire(sid(2), "a", "exclusive", 5_000, seq=1)

@@ -4,18 +4,18 @@ from machine_world import World, sid
 
 from dss.base import limits
 from dss.base.errors import CorruptData
-from dss.core.locks import acquires as acquires_module
-from dss.core.locks import machine as machine_module
-from dss.core.locks import wait_queues as lines_module
-from dss.core.locks.commands import (
+from dss.server.core.locks import acquires as acquires_module
+from dss.server.core.locks import machine as machine_module
+from dss.server.core.locks import wait_queues as lines_module
+from dss.server.core.locks.commands import (
     Acquire,
     ExpireSessions,
     ExpireWaits,
     Release,
     SessionCreate,
 )
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import PENDING
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import PENDING
 
 # --- sessions -----------------------------------------------------------------------------
 

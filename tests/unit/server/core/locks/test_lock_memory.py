@@ -5,10 +5,10 @@ import tracemalloc
 import pytest
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.core.locks.commands import Acquire, AcquireMany, SessionCreate
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import join_items
-from dss.services.locks.service import _keyed
+from dss.server.core.locks.commands import Acquire, AcquireMany, SessionCreate
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import join_items
+from dss.server.services.locks.service import _keyed
 
 COUNT = 3_000
 TEXTS = {"short": "", "long": "x" * 120, "wide": "x" * 115 + "🔒"}

@@ -7,10 +7,10 @@ import pytest
 from machine_world import World, sid
 
 from dss.base import limits
-from dss.core.locks import wait_queues as lines_module
-from dss.core.locks.commands import Break, Cancel, Confirm, ExpireGrants, Release
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import PENDING
+from dss.server.core.locks import wait_queues as lines_module
+from dss.server.core.locks.commands import Break, Cancel, Confirm, ExpireGrants, Release
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import PENDING
 
 # --- semaphores ---------------------------------------------------------------------------
 
@@ -354,8 +354,8 @@ def test_break__revokes_all_holds_and_is_recorded_in_the_history():
 
 
 def test_history__is_bounded_per_lock_and_in_all_and_survives_a_snapshot(monkeypatch):
-    monkeypatch.setattr("dss.core.locks.history.HISTORY_PER_LOCK_MAX", 3)
-    monkeypatch.setattr("dss.core.locks.history.HISTORY_MAX", 5)
+    monkeypatch.setattr("dss.server.core.locks.history.HISTORY_PER_LOCK_MAX", 3)
+    monkeypatch.setattr("dss.server.core.locks.history.HISTORY_MAX", 5)
     world = World(sessions=1)
     for name in ("old", "rare", "a", "a", "a", "a", "a", "a", "a", "b"):
         world.release(1, world.token(1, name), name)

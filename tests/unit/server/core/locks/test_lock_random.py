@@ -13,11 +13,11 @@ from lock_model import Model
 from machine_world import sid
 from marks import slow_after
 
-from dss.core.locks import deduplication as once_module
-from dss.core.locks import idempotency_keys as keys_module
-from dss.core.locks import machine as machine_module
-from dss.core.locks import wait_queues as lines_module
-from dss.core.locks.commands import (
+from dss.server.core.locks import deduplication as once_module
+from dss.server.core.locks import idempotency_keys as keys_module
+from dss.server.core.locks import machine as machine_module
+from dss.server.core.locks import wait_queues as lines_module
+from dss.server.core.locks.commands import (
     KEYED_CODEC,
     LOG_CODEC,
     Acquire,
@@ -36,10 +36,10 @@ from dss.core.locks.commands import (
     SessionKeepalive,
     Upgrade,
 )
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import PENDING, join_items
-from dss.core.metadata.commands import Origin
-from dss.core.restoring import initial_state, machine_from
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import PENDING, join_items
+from dss.server.core.metadata.commands import Origin
+from dss.server.core.restoring import initial_state, machine_from
 
 ENTRIES = 400
 NAMES = ["a", "b", "c"]

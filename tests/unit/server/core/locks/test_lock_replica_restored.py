@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from machine_world import sid
 
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     KEYED_CODEC,
     LOG_CODEC,
     Acquire,
@@ -29,8 +29,8 @@ from dss.core.locks.commands import (
     Upgrade,
     Withdraw,
 )
-from dss.core.locks.machine import LockMachine
-from dss.core.machine import PENDING
+from dss.server.core.locks.machine import LockMachine
+from dss.server.core.machine import PENDING
 
 ENTRIES = 250
 NAMES = "abcd"

@@ -4,8 +4,8 @@ import pytest
 from keyed_commands import keyed
 from machine_world import World, sid
 
-from dss.core.locks.commands import Acquire, AcquireMany, Cancel, Upgrade, Withdraw
-from dss.core.machine import PENDING
+from dss.server.core.locks.commands import Acquire, AcquireMany, Cancel, Upgrade, Withdraw
+from dss.server.core.machine import PENDING
 
 
 def withdraw(world, *indexes):

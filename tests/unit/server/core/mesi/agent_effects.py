@@ -1,7 +1,7 @@
 """Collects an agent's effects, for tests that drive the agent without a CacheNode."""
 
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.effects import Effect
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.effects import Effect
 
 
 def take_effects(agent: Agent) -> list[Effect]:

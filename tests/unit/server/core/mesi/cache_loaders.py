@@ -18,8 +18,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from dss.core.mesi import effects as fx
-from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
 
 if TYPE_CHECKING:
     from cache_world import SimNode, World

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dss.client.cache.near_copies import NearCopies
-from dss.core.mesi import effects as fx
+from dss.server.core.mesi import effects as fx
 
 if TYPE_CHECKING:
     from cache_world import SimNode, World

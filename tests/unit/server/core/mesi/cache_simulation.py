@@ -6,7 +6,7 @@ from functools import partial
 
 from cache_world import SimNode, World, linearizable
 
-from dss.core.mesi import effects as fx
+from dss.server.core.mesi import effects as fx
 
 
 def simulate(seed: int, forgets: float = 0, stops: float = 0, loads: bool = False) -> World:

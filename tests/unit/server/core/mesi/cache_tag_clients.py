@@ -27,11 +27,11 @@ from cache_simulation import judge, settle
 from cache_world import SimNode, World
 
 from dss.base.errors import DssError
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION, TAG_KEY_PREFIX, TAGS
-from dss.services.cache import load_leases, operations, tags
-from dss.services.cache.errors import require_success
-from dss.services.cache.service import CacheService
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.messages import ANY_VERSION, TAG_KEY_PREFIX, TAGS
+from dss.server.services.cache import load_leases, operations, tags
+from dss.server.services.cache.errors import require_success
+from dss.server.services.cache.service import CacheService
 
 TAG_NAMES = ("red", "green")
 TAGGED_KEYS = ("x", "y", "z")

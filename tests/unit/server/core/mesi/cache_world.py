@@ -1,6 +1,6 @@
 """A seeded simulation of cache nodes: real coherence logic and real SQL, with injected faults.
 
-The backing store is `dss.backing_store.sqlite.tables` on an in-memory SQLite database. The faults
+The backing store is `dss.server.backing_store.sqlite.tables` on an in-memory SQLite database. The faults
 are:
 
 * Messages are delayed, reordered and duplicated. Links break, losing what is in flight, and heal.
@@ -40,14 +40,14 @@ from cache_loaders import COUNTER, FAR_MS, ROW, Loaders
 from cache_near import COUNT, NEAR_MS, NearReader
 from msgspec.structs import astuple, replace
 
-from dss.backing_store import batching
-from dss.backing_store.ledger import Ledger, Stamp
-from dss.backing_store.ports import Stored
-from dss.backing_store.sqlite import tables
 from dss.base import limits
-from dss.core.mesi import effects as fx
-from dss.core.mesi.handover import Stage
-from dss.core.mesi.messages import (
+from dss.server.backing_store import batching
+from dss.server.backing_store.ledger import Ledger, Stamp
+from dss.server.backing_store.ports import Stored
+from dss.server.backing_store.sqlite import tables
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.handover import Stage
+from dss.server.core.mesi.messages import (
     ANY_VERSION,
     DELETE,
     INCR,
@@ -58,9 +58,9 @@ from dss.core.mesi.messages import (
     Record,
     TakeoverMessage,
 )
-from dss.core.mesi.node import CacheNode
-from dss.core.mesi.owners import SlotOwner
-from dss.core.mesi.states import State
+from dss.server.core.mesi.node import CacheNode
+from dss.server.core.mesi.owners import SlotOwner
+from dss.server.core.mesi.states import State
 
 LEASE_MS = 400
 INFINITY = 1 << 60

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from dss.core.mesi import effects as fx
-from dss.core.mesi import messages as ms
-from dss.core.mesi.node import CacheNode
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi.node import CacheNode
 
 SUCCESSOR = "b/b1/1/a1/1000"
 """The name under which node `b` first takes over from `a`."""

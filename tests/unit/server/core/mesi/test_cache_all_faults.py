@@ -9,7 +9,7 @@ from cache_seeds import seeds
 from cache_simulation import judge, settle
 from cache_world import World
 
-from dss.core.mesi.ownership import OwnershipLease
+from dss.server.core.mesi.ownership import OwnershipLease
 
 SEEDS = seeds(200)
 BATCH = 20

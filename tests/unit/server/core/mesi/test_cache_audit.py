@@ -6,9 +6,9 @@ from typing import Any
 
 from takeover_steps import node, received, sent
 
-from dss.core.mesi import effects as fx
-from dss.core.mesi import messages as ms
-from dss.core.mesi.audit import AUDIT_MS
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi.audit import AUDIT_MS
 
 NOW_MS = AUDIT_MS - 500
 

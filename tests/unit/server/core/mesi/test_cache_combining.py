@@ -14,15 +14,15 @@ from cache_simulation import judge, simulate
 from msgspec.structs import replace
 
 from dss.base import limits
-from dss.core.mesi import effects as fx
-from dss.core.mesi import messages as ms
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.combining import RequestBatch
-from dss.core.mesi.conditions import INTEGER_MAX
-from dss.core.mesi.directory import Directory
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
-from dss.core.mesi.states import State
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.combining import RequestBatch
+from dss.server.core.mesi.conditions import INTEGER_MAX
+from dss.server.core.mesi.directory import Directory
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
+from dss.server.core.mesi.states import State
 
 
 def waiting_agent(level_3: bool = True) -> Agent:

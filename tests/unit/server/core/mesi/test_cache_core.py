@@ -9,14 +9,14 @@ from agent_effects import take_effects
 from allocations import traced_allocations
 
 from dss.base import limits
-from dss.core.mesi import effects as fx
-from dss.core.mesi import messages as ms
-from dss.core.mesi.agent import TABLE as AGENT_TABLE
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.directory import TABLE as HOME_TABLE
-from dss.core.mesi.eviction import Link, Sieve
-from dss.core.mesi.node import CacheNode
-from dss.core.mesi.states import IllegalTransition, Phase, State
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi.agent import TABLE as AGENT_TABLE
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.directory import TABLE as HOME_TABLE
+from dss.server.core.mesi.eviction import Link, Sieve
+from dss.server.core.mesi.node import CacheNode
+from dss.server.core.mesi.states import IllegalTransition, Phase, State
 
 LEASE_MS = 1_000
 ONE_COPY = limits.CACHE_LINE_OVERHEAD_BYTES + 50

@@ -8,14 +8,14 @@ import pytest
 from cache_simulation import judge, simulate
 from cache_world import INFINITY, World
 
-from dss.backing_store.sqlite import tables
-from dss.core.mesi import effects as fx
-from dss.core.mesi import messages as ms
-from dss.core.mesi.agent import Agent
-from dss.core.mesi.directory import Directory
-from dss.core.mesi.failover_home import FailoverHome
-from dss.core.mesi.handover import Handover, Stage
-from dss.core.mesi.node import CacheNode
+from dss.server.backing_store.sqlite import tables
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi.agent import Agent
+from dss.server.core.mesi.directory import Directory
+from dss.server.core.mesi.failover_home import FailoverHome
+from dss.server.core.mesi.handover import Handover, Stage
+from dss.server.core.mesi.node import CacheNode
 
 LEASE_MS = 1_000
 

@@ -14,11 +14,11 @@ from dss.base.errors import Invalid
 from dss.client import connect
 from dss.client.cache.near_cache import size_of
 from dss.client.cache.near_copies import MUTABLE, NearCopies
-from dss.core.mesi import effects as fx
-from dss.core.mesi import messages as ms
-from dss.core.mesi.lines import Lease, Line
-from dss.core.mesi.near import NearTracker
-from dss.core.mesi.node import CacheNode
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi.lines import Lease, Line
+from dss.server.core.mesi.near import NearTracker
+from dss.server.core.mesi.node import CacheNode
 
 LEASE_MS = 3_000
 ONE, TWO = 1, 2

@@ -14,12 +14,12 @@ from cache_seeds import seeds
 from cache_world import World
 from marks import slow_after
 
-from dss.backing_store.sqlite import tables
 from dss.base import limits
-from dss.core.mesi import directory
-from dss.core.mesi import effects as fx
-from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
-from dss.core.mesi.request_ids import OutcomeTable, WriteLog, split_log, with_log
+from dss.server.backing_store.sqlite import tables
+from dss.server.core.mesi import directory
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
+from dss.server.core.mesi.request_ids import OutcomeTable, WriteLog, split_log, with_log
 
 BATCH = 4
 COUNTER, FLAG = "n", "a"

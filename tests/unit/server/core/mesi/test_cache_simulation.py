@@ -7,7 +7,7 @@ from cache_simulation import judge, simulate
 from cache_world import INFINITY, Operation, linearizable
 from marks import slow_after
 
-from dss.core.mesi.states import State
+from dss.server.core.mesi.states import State
 
 SEEDS = 54
 BATCH = 18

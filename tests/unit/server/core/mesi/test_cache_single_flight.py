@@ -13,13 +13,20 @@ from msgspec.structs import replace
 from waiting import until
 
 from dss.base import limits
-from dss.core.mesi import effects as fx
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.entries import Entry, LoadLease
-from dss.core.mesi.load_leases import LoadLeaseTable
-from dss.core.mesi.messages import DELETE, INCR, PUT, GetLoadLease, HandoverRequest, LoadLeaseReply
-from dss.core.mesi.node import CacheNode
-from dss.services.cache.service import CacheService
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.entries import Entry, LoadLease
+from dss.server.core.mesi.load_leases import LoadLeaseTable
+from dss.server.core.mesi.messages import (
+    DELETE,
+    INCR,
+    PUT,
+    GetLoadLease,
+    HandoverRequest,
+    LoadLeaseReply,
+)
+from dss.server.core.mesi.node import CacheNode
+from dss.server.services.cache.service import CacheService
 
 MINUTE_MS = 60_000
 

@@ -12,8 +12,8 @@ from cache_tag_clients import simulate_tags
 from msgspec.structs import replace
 
 from dss.base.errors import DssError
-from dss.core.mesi.messages import TAGS
-from dss.services.cache import load_leases, operations, tags
+from dss.server.core.mesi.messages import TAGS
+from dss.server.services.cache import load_leases, operations, tags
 
 QUICK_SEEDS = range(8)
 SIM_SEEDS = [range(first, first + 100) for first in range(100, 400, 100)]

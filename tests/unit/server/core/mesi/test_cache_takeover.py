@@ -16,17 +16,17 @@ from cache_world import World
 from takeover_steps import SUCCESSOR, node, received, sent, take_over, tick
 from waiting import until
 
-from dss.backing_store.ports import Owner, StoreUnavailable
 from dss.base import limits
-from dss.core.mesi import effects as fx
-from dss.core.mesi import messages as ms
-from dss.core.mesi import takeover
-from dss.core.mesi.messages import PUT
-from dss.core.mesi.node import CacheNode
-from dss.core.mesi.ownership import NEVER_MS, OwnershipLease
-from dss.core.ring.ring import Ring
-from dss.services.cache import backing_store
-from dss.services.cache.backing_store import BackingStoreDriver
+from dss.server.backing_store.ports import Owner, StoreUnavailable
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi import takeover
+from dss.server.core.mesi.messages import PUT
+from dss.server.core.mesi.node import CacheNode
+from dss.server.core.mesi.ownership import NEVER_MS, OwnershipLease
+from dss.server.core.ring.ring import Ring
+from dss.server.services.cache import backing_store
+from dss.server.services.cache.backing_store import BackingStoreDriver
 
 SEEDS = 20
 BATCH = 20
@@ -340,7 +340,7 @@ def ownership_lease_never_expires(patch: pytest.MonkeyPatch) -> None:
 
 def own_copies_ignore_the_ownership_lease(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        "dss.core.mesi.agent.Agent.on_ownership_lease", lambda self, until_ms, now_ms: None
+        "dss.server.core.mesi.agent.Agent.on_ownership_lease", lambda self, until_ms, now_ms: None
     )
 
 

@@ -11,9 +11,9 @@ from cache_simulation import settle
 from cache_world import LEASE_MS, SimNode, World
 from takeover_steps import SUCCESSOR, node, received, sent, take_over
 
-from dss.core.mesi import effects as fx
-from dss.core.mesi import messages as ms
-from dss.core.mesi.messages import DELETE, INCR, PUT
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi.messages import DELETE, INCR, PUT
 
 READ = partial(fx.Read, key="a")
 WRITE = partial(fx.Write, key="a")

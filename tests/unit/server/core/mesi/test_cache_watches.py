@@ -10,8 +10,8 @@ from cache_seeds import seeds
 from cache_world import World
 from marks import slow_after
 
-from dss.core.mesi import effects as fx
-from dss.core.mesi.watches import WatchTable
+from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.watches import WatchTable
 
 NO_TIMEOUT_MS = 600_000
 """Longer than a run, so that a timeout cannot hide a lost notification."""

@@ -9,8 +9,8 @@ import msgspec
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import QUEUES_MAX
-from dss.core.machine import join_items
-from dss.core.metadata.commands import (
+from dss.server.core.machine import join_items
+from dss.server.core.metadata.commands import (
     MEMBERS_MAX,
     Address,
     AnnounceAddress,
@@ -29,8 +29,8 @@ from dss.core.metadata.commands import (
     SwapStoreRoles,
     Sync,
 )
-from dss.core.metadata.machine import MetaMachine
-from dss.core.queues.commands import Managed
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.queues.commands import Managed
 
 
 def apply(machine: MetaMachine, *commands: Any) -> list[tuple[int, Any]]:

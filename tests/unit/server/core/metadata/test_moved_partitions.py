@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from dss.core.machine import join_items
-from dss.core.metadata.commands import (
+from dss.server.core.machine import join_items
+from dss.server.core.metadata.commands import (
     MoveTable,
     Partition,
     RegisterNode,
@@ -16,7 +16,7 @@ from dss.core.metadata.commands import (
     Replica,
     SetTable,
 )
-from dss.core.metadata.machine import MetaMachine
+from dss.server.core.metadata.machine import MetaMachine
 
 NODES = ("queue-1", "queue-2", "queue-3")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from dss.core.machine import join_items
-from dss.core.payloads import Payloads
-from dss.core.queues.commands import (
+from dss.server.core.machine import join_items
+from dss.server.core.payloads import Payloads
+from dss.server.core.queues.commands import (
     Configure,
     Delivered,
     Message,
@@ -17,7 +17,7 @@ from dss.core.queues.commands import (
     SendWithOptions,
     SentWithOptions,
 )
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.queues.machine import QueueMachine
 
 
 class Bench:

@@ -11,11 +11,11 @@ from marks import slow_after
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, SWEEP_ITEMS_MAX
-from dss.core.queues import commands as c
-from dss.core.queues import dead_letters, dedup, index, keys, receives, sends, settlements
-from dss.core.queues.blocks import Block, PackedBlock
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.receives import with_payload
+from dss.server.core.queues import commands as c
+from dss.server.core.queues import dead_letters, dedup, index, keys, receives, sends, settlements
+from dss.server.core.queues.blocks import Block, PackedBlock
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.receives import with_payload
 
 QUEUES = ("plain", "ordered", "failed")
 BACKLOG = 100_000

@@ -12,12 +12,12 @@ from queue_servers import run_with_queue_servers
 from dss.base.compact_encoding import sent_ids
 from dss.base.errors import Invalid
 from dss.client import connect
-from dss.core.machine import join_items
-from dss.core.queues import commands as c
-from dss.core.queues import index, sends, settlements
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.receipts import message_id, parse_receipt, receipt_ranges
-from dss.services.queues.types import Leased, expand_batches
+from dss.server.core.machine import join_items
+from dss.server.core.queues import commands as c
+from dss.server.core.queues import index, sends, settlements
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.receipts import message_id, parse_receipt, receipt_ranges
+from dss.server.services.queues.types import Leased, expand_batches
 
 
 def any_command(chance, machine):

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from machine_bench import Bench, deliveries_of
 
-from dss.core.queues.commands import (
+from dss.server.core.queues.commands import (
     Ack,
     BulkResult,
     Configure,
@@ -25,8 +25,8 @@ from dss.core.queues.commands import (
     Settled,
     decode_payload,
 )
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.records import CAUSES
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.records import CAUSES
 
 
 def letters(bench: Bench, queue: str = "jobs") -> list[tuple[Any, ...]]:
@@ -89,7 +89,7 @@ def test_redrive__resets_attempts_and_keeps_the_id() -> None:
 
 
 def test_redrive_or_drop_of_all__proceeds_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dss.core.queues.dead_letters.SWEEP_ITEMS_MAX", 2)
+    monkeypatch.setattr("dss.server.core.queues.dead_letters.SWEEP_ITEMS_MAX", 2)
     bench = Bench()
     kill(bench, b"1", b"2", b"3")
     until_ms = bench.now_ms
@@ -153,7 +153,7 @@ def test_redrive_of_a_dead_letter_queue__returns_messages_to_their_origin() -> N
 def test_redrive_of_a_dead_letter_queue__to_another_queue_in_chunks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dss.core.queues.dead_letters.SWEEP_ITEMS_MAX", 2)
+    monkeypatch.setattr("dss.server.core.queues.dead_letters.SWEEP_ITEMS_MAX", 2)
     bench = Bench()
     moved_to_failed(bench, b"1", b"2", b"3")
     bench.do(Configure("third", 3, 3, QueueSettings()))
@@ -178,7 +178,7 @@ def test_redrive_of_a_dead_letter_queue_whose_origin_is_deleted__messages_stay()
 def test_redrive_with_several_origins__restored_replicas_select_the_same_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dss.core.queues.dead_letters.SWEEP_ITEMS_MAX", 1)
+    monkeypatch.setattr("dss.server.core.queues.dead_letters.SWEEP_ITEMS_MAX", 1)
     bench = Bench()
     bench.do(Configure("failed", 2, 2, QueueSettings()))
     bench.do(Configure("zeta", 3, 3, QueueSettings(dead_letter_queue="failed")))
@@ -220,7 +220,7 @@ def test_producer_sets_dead_letter_headers__message_is_not_treated_as_moved() ->
 
 
 def test_drop_in_chunks__oldest_dead_letter_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dss.core.queues.dead_letters.SWEEP_ITEMS_MAX", 2)
+    monkeypatch.setattr("dss.server.core.queues.dead_letters.SWEEP_ITEMS_MAX", 2)
     bench = Bench()
     bench.send(b"1", b"2", b"3")
     for one in reversed(bench.receive(3)):
@@ -254,7 +254,7 @@ def test_unusable_dead_letter_queue__the_dead_letter_stays(target: str) -> None:
 def test_dead_lettered_below_level_3__the_oldest_goes_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dss.core.queues.dead_letters.SWEEP_ITEMS_MAX", 1)
+    monkeypatch.setattr("dss.server.core.queues.dead_letters.SWEEP_ITEMS_MAX", 1)
     bench = Bench(level=2, max_deliveries=1)
     bench.send(b"1", b"2")
     for one in reversed(bench.receive(2)):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dss.core.queues.failures import pattern_of
+from dss.server.core.queues.failures import pattern_of
 
 
 @pytest.mark.parametrize(

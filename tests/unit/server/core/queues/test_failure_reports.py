@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from machine_bench import Bench, deliveries_of, restored
 
-from dss.core.queues.commands import (
+from dss.server.core.queues.commands import (
     Ack,
     Configure,
     Expire,
@@ -16,8 +16,8 @@ from dss.core.queues.commands import (
     Reject,
     Release,
 )
-from dss.core.queues.records import EXPIRED, NACKED, NO_FAILURE, Failure
-from dss.core.queues.reports import FailureReport
+from dss.server.core.queues.records import EXPIRED, NACKED, NO_FAILURE, Failure
+from dss.server.core.queues.reports import FailureReport
 
 REPORT = FailureReport("x" * 4_000, "shop", "web-1", 7)
 
@@ -44,7 +44,7 @@ def test_retry__keeps_its_last_failure_until_the_next_one() -> None:
 
 
 def test_backlog_of_distinct_failures__stops_storing_reasons(monkeypatch) -> None:
-    monkeypatch.setattr("dss.core.queues.settlements.RETRY_FAILURES_MAX", 3)
+    monkeypatch.setattr("dss.server.core.queues.settlements.RETRY_FAILURES_MAX", 3)
     bench = Bench(5)
     bench.send(*[b"1"] * 20)
     for number, one in enumerate(bench.receive(20)):
@@ -107,7 +107,7 @@ def test_release_reason__keeps_the_report_and_ends_with_the_next_release() -> No
 
 
 def test_distinct_release_reasons__leave_capacity_for_failures(monkeypatch) -> None:
-    monkeypatch.setattr("dss.core.queues.settlements.RETRY_FAILURES_MAX", 4)
+    monkeypatch.setattr("dss.server.core.queues.settlements.RETRY_FAILURES_MAX", 4)
     bench = Bench(6)
     bench.send(*[b"1"] * 9)
     first, *others = bench.receive(9)

@@ -6,8 +6,8 @@ import pytest
 from machine_bench import Bench, deliveries_of, restored
 
 from dss.base.limits import DUE_ITEMS_MAX, FLOW_LIMIT_MAX
-from dss.core.queues import commands as c
-from dss.core.queues.commands import Rate
+from dss.server.core.queues import commands as c
+from dss.server.core.queues.commands import Rate
 
 HOUR_MS = 3_600_000
 
@@ -116,7 +116,7 @@ def test_more_refills_than_one_entry_handles__continue_in_the_next():
 
 
 def test_refills_of_several_queues__share_one_limit_and_the_longest_wait_ends_first(monkeypatch):
-    monkeypatch.setattr("dss.core.queues.partition.DUE_ITEMS_MAX", 4)
+    monkeypatch.setattr("dss.server.core.queues.partition.DUE_ITEMS_MAX", 4)
     bench = Bench(5)
     for name in "zxy":
         bench.do(c.Configure(name, 1, 1, c.QueueSettings(fair=True, key_rate=Rate(1))))

@@ -6,7 +6,7 @@ import pytest
 from machine_bench import Bench, deliveries_of
 
 from dss.base.limits import DELAY_MS_MAX
-from dss.core.queues.commands import (
+from dss.server.core.queues.commands import (
     Ack,
     BulkResult,
     Expire,
@@ -50,7 +50,7 @@ def test_dedup_window_grows__expired_ids_stay_expired() -> None:
 
 
 def test_too_many_ids__refused_until_some_expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dss.core.queues.sends.DEDUP_IDS_MAX", 2)
+    monkeypatch.setattr("dss.server.core.queues.sends.DEDUP_IDS_MAX", 2)
     bench = Bench(dedup_window_ms=1_000)
     bench.send_with_options(b"1", dedup_id="x")
     bench.now_ms += 500
@@ -68,7 +68,7 @@ def test_too_many_ids__refused_until_some_expire(monkeypatch: pytest.MonkeyPatch
 def test_full_of_dedup_ids__the_oldest_expire_to_free_capacity(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dss.core.queues.sends.DEDUP_IDS_MAX", 4)
+    monkeypatch.setattr("dss.server.core.queues.sends.DEDUP_IDS_MAX", 4)
     bench = Bench(dedup_window_ms=9_000)
     for text in ("a", "b"):
         bench.send_with_options(b"1", dedup_id=text)
@@ -145,7 +145,7 @@ def test_withdraw__deletes_unless_leased() -> None:
 def test_purge__proceeds_in_chunks_and_spares_leased_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dss.core.queues.sends.SWEEP_ITEMS_MAX", 2)
+    monkeypatch.setattr("dss.server.core.queues.sends.SWEEP_ITEMS_MAX", 2)
     bench = Bench()
     bench.send(b"1", b"2", b"3", b"4")
     first = bench.receive()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from machine_bench import Bench, deliveries_of
 
-from dss.core.queues.commands import Ack, Nack, Purge, Redrive, Reject, Release, Withdraw
+from dss.server.core.queues.commands import Ack, Nack, Purge, Redrive, Reject, Release, Withdraw
 
 
 def test_keys__one_message_of_each_at_a_time() -> None:

@@ -16,8 +16,8 @@ from dss.base.limits import (
     MIB,
     RECEIVE_BYTES_MAX,
 )
-from dss.core.machine import join_items
-from dss.core.queues.commands import (
+from dss.server.core.machine import join_items
+from dss.server.core.queues.commands import (
     Ack,
     Configure,
     Delivered,
@@ -33,8 +33,8 @@ from dss.core.queues.commands import (
     Send,
     Settled,
 )
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.receipts import message_id, parse_receipt, receipt
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.receipts import message_id, parse_receipt, receipt
 
 STALE = (200, Settled((0,)))
 DONE = (200, Settled())
@@ -358,7 +358,7 @@ def test_large_bodies__receive_stops_at_its_byte_limit_but_gives_one() -> None:
 
 
 def test_partition_full__send_refused_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dss.core.queues.sends.PARTITION_MESSAGES_MAX", 3)
+    monkeypatch.setattr("dss.server.core.queues.sends.PARTITION_MESSAGES_MAX", 3)
     bench = Bench()
     bench.send(b"1", b"2")
     status, body = bench.send(b"3", b"4")

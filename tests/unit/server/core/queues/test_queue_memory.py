@@ -11,13 +11,13 @@ from machine_bench import Bench, spill
 from marks import slow_after
 from msgspec.structs import replace
 
-from dss.core.machine import join_items
-from dss.core.queues import commands as c
-from dss.core.queues import sends
-from dss.core.queues.blocks import Block
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.queue import Queue
-from dss.core.queues.receipts import SECRET_MIN
+from dss.server.core.machine import join_items
+from dss.server.core.queues import commands as c
+from dss.server.core.queues import sends
+from dss.server.core.queues.blocks import Block
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.receipts import SECRET_MIN
 
 COUNT = 3_000
 BODY = b"x" * 100

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from marks import slow_after
 
-from dss.core.machine import join_items
-from dss.core.queues.commands import (
+from dss.server.core.machine import join_items
+from dss.server.core.queues.commands import (
     Ack,
     Configure,
     Extend,
@@ -21,7 +21,7 @@ from dss.core.queues.commands import (
     Release,
     Send,
 )
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.queues.machine import QueueMachine
 
 MAX_DELIVERIES = 4
 VISIBILITY_MS = 200

@@ -10,16 +10,16 @@ import pytest
 from marks import slow_after
 from msgspec.structs import replace
 
-from dss.core.payloads import BUFFER_ENTRY_BYTES, PayloadBuffer, split_payloads
-from dss.core.queues import blocks, dedup, index, keys
-from dss.core.queues.blocks import Block, PackedBlock
-from dss.core.queues.dedup import DedupIds, decode_chunk
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.keys import KeyOrder
-from dss.core.queues.records import DELAYED, LEASED, NO_FAILURE, READY, Failure, Record
-from dss.core.queues.sizes import Totals
-from dss.core.queues.snapshots import LiveBlocks
-from dss.core.queues.timers import Timers
+from dss.server.core.payloads import BUFFER_ENTRY_BYTES, PayloadBuffer, split_payloads
+from dss.server.core.queues import blocks, dedup, index, keys
+from dss.server.core.queues.blocks import Block, PackedBlock
+from dss.server.core.queues.dedup import DedupIds, decode_chunk
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.keys import KeyOrder
+from dss.server.core.queues.records import DELAYED, LEASED, NO_FAILURE, READY, Failure, Record
+from dss.server.core.queues.sizes import Totals
+from dss.server.core.queues.snapshots import LiveBlocks
+from dss.server.core.queues.timers import Timers
 
 seeds = pytest.mark.parametrize("seed", slow_after(3, range(30)))
 

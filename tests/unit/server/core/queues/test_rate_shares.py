@@ -9,8 +9,8 @@ import pytest
 from machine_bench import Bench, deliveries_of
 from marks import slow_after
 
-from dss.core.queues import controls
-from dss.core.queues.commands import (
+from dss.server.core.queues import controls
+from dss.server.core.queues.commands import (
     Ack,
     ChangeKey,
     Configure,
@@ -24,7 +24,7 @@ from dss.core.queues.commands import (
     Release,
     Send,
 )
-from dss.core.queues.snapshots import decode_state
+from dss.server.core.queues.snapshots import decode_state
 
 
 def starts_of(rate, tenants, end_ms, slots=1_000, batch=1):

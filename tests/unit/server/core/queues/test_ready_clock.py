@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from dss.core.queues.commands import Ack, Configure, Message, QueueSettings, Receive, Send
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.queues.commands import Ack, Configure, Message, QueueSettings, Receive, Send
+from dss.server.core.queues.machine import QueueMachine
 
 HOUR_MS = 3_600_000
 STEP_MS = 2_000

@@ -7,9 +7,9 @@ import pytest
 from machine_bench import Bench, deliveries_of, spill
 
 from dss.base.errors import Invalid
-from dss.core.queues import commands as c
-from dss.core.queues.receipts import SECRET_MIN
-from dss.core.queues.receives import with_payload
+from dss.server.core.queues import commands as c
+from dss.server.core.queues.receipts import SECRET_MIN
+from dss.server.core.queues.receives import with_payload
 
 ALICE, BOB = SECRET_MIN + 11, SECRET_MIN + 22
 DONE = (200, c.Settled())

@@ -6,7 +6,7 @@ import pytest
 from machine_bench import Bench, deliveries_of
 
 from dss.base.limits import QUEUE_RESTORES_MAX
-from dss.core.queues.commands import (
+from dss.server.core.queues.commands import (
     Configure,
     Drop,
     Message,

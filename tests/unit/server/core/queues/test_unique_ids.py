@@ -5,8 +5,8 @@ import random
 import pytest
 
 from dss.base.levels import UNIQUE_IDS_LEVEL
-from dss.core.queues.commands import Configure, Purge, QueueSettings, SendBodies
-from dss.core.queues.machine import QueueMachine
+from dss.server.core.queues.commands import Configure, Purge, QueueSettings, SendBodies
+from dss.server.core.queues.machine import QueueMachine
 
 START_MS = 1_800_000_000_000
 YEAR_MS = 365 * 86_400_000

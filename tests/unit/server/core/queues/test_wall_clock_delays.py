@@ -5,7 +5,7 @@ import pytest
 from machine_bench import Bench, deliveries_of
 
 from dss.base.limits import DUE_ITEMS_MAX
-from dss.core.queues.commands import Ack, Expire, Nack, Redrive, Reject, SetClock
+from dss.server.core.queues.commands import Ack, Expire, Nack, Redrive, Reject, SetClock
 
 HOUR_MS = 3_600_000
 

@@ -6,10 +6,10 @@ import random
 
 from raft_cluster import GROUP, Cluster, configuration
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.raft import Raft
-from dss.core.raft.settings import RaftSettings
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.raft import Raft
+from dss.server.core.raft.settings import RaftSettings
 
 MAX_MS = RaftSettings().election_max_ms
 

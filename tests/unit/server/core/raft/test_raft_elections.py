@@ -7,10 +7,10 @@ import random
 import pytest
 from raft_cluster import GROUP, Cluster, configuration, entries_of
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.raft import NEVER_MS, Raft
-from dss.core.raft.settings import RaftSettings
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.raft import NEVER_MS, Raft
+from dss.server.core.raft.settings import RaftSettings
 
 
 def make(node_id: str = "a", terms: tuple[int, ...] = (), **kwargs: object) -> Raft:

@@ -5,10 +5,10 @@ import random
 import pytest
 from raft_cluster import GROUP, Cluster, configuration
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.raft import Raft
-from dss.core.raft.settings import RaftSettings
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.raft import Raft
+from dss.server.core.raft.settings import RaftSettings
 
 
 def wait_after_crash(name, voters, seed, group=GROUP):

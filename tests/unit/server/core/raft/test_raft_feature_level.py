@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raft_cluster import Cluster
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
 
 
 def led(size: int = 3, **settings: object) -> Cluster:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from raft_cluster import Cluster, Node, configuration
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.membership import Membership, decode
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.membership import Membership, decode
 
 
 def leave(cluster: Cluster, name: str, left_at: int) -> Node:

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from raft_cluster import Cluster
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
 
 SECTIONS = {
     "paper 5.1, thesis 3.3: terms": [
@@ -109,7 +109,7 @@ SECTIONS = {
 
 DSS uses neither joint consensus (paper 6, thesis 4.3) nor lease-based reads (thesis 6.4.1).
 Exactly-once semantics for clients (thesis 6.3) belong to the state machines
-(tests/unit/core/locks/).
+(tests/unit/server/core/locks/).
 """
 
 

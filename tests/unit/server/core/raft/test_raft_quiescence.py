@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from raft_cluster import Cluster
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.raft import NEVER_MS
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.raft import NEVER_MS
 
 
 def quiescent_cluster(size: int = 3, **settings: object) -> Cluster:

@@ -12,7 +12,7 @@ import random
 import pytest
 from raft_cluster import Cluster
 
-from dss.core.raft import effects as fx
+from dss.server.core.raft import effects as fx
 
 STEPS = 1_500
 

@@ -7,11 +7,11 @@ import random
 import pytest
 from raft_cluster import CHUNK_BYTES, GROUP, Cluster, Node, configuration, entries_of
 
-from dss.core.raft import effects as fx
-from dss.core.raft import messages as msg
-from dss.core.raft.log import RaftLog, SnapshotMeta
-from dss.core.raft.raft import Raft
-from dss.core.raft.settings import RaftSettings
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.log import RaftLog, SnapshotMeta
+from dss.server.core.raft.raft import Raft
+from dss.server.core.raft.settings import RaftSettings
 
 
 def of(effects: list[fx.Effect], kind: type) -> list[fx.Effect]:

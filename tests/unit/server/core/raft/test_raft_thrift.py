@@ -6,11 +6,11 @@ import pytest
 from raft_cluster import Cluster
 
 from dss.base.limits import DEFERRED_APPLY_BYTES_MAX
-from dss.core.raft import effects as fx
-from dss.core.raft import membership
-from dss.core.raft import messages as msg
-from dss.core.raft.raft import NEVER_MS
-from dss.core.raft.thrift import LAZY_PERIODS_MAX, RESELECT_MS
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import membership
+from dss.server.core.raft import messages as msg
+from dss.server.core.raft.raft import NEVER_MS
+from dss.server.core.raft.thrift import LAZY_PERIODS_MAX, RESELECT_MS
 
 LAZY_MS = 5
 

@@ -1,6 +1,6 @@
 """Checks that every transcript still produces its recorded output.
 
-After an intended change, regenerate them with `DSS_WRITE_TRANSCRIPTS=1 pytest tests/unit/core/raft`
+After an intended change, regenerate them with `DSS_WRITE_TRANSCRIPTS=1 pytest tests/unit/server/core/raft`
 and review the diff.
 """
 

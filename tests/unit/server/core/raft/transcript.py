@@ -34,9 +34,9 @@ from pathlib import Path
 
 from raft_cluster import Cluster, Node
 
-from dss.core.raft import effects as fx
-from dss.core.raft import membership
-from dss.core.raft import messages as msg
+from dss.server.core.raft import effects as fx
+from dss.server.core.raft import membership
+from dss.server.core.raft import messages as msg
 
 KINDS = {msg.NOOP: "no-op", msg.COMMAND: "command", msg.CONFIGURATION: "members"}
 

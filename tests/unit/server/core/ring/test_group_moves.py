@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain, combinations, product
 
-from dss.core.raft.messages import Configuration, Member
-from dss.core.ring.moves import ADD, REMOVE, TRANSFER, Step, next_step
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.core.ring.moves import ADD, REMOVE, TRANSFER, Step, next_step
 
 NAMES = "abcd"
 

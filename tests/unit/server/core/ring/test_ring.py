@@ -12,8 +12,8 @@ from itertools import pairwise
 import pytest
 
 from dss.base.slots import SLOTS, slot_of
-from dss.core.ring.placement import Table, place
-from dss.core.ring.ring import Ring, load_max
+from dss.server.core.ring.placement import Table, place
+from dss.server.core.ring.ring import Ring, load_max
 
 
 def replicas_moved(before: Table, after: Table) -> float:
@@ -44,8 +44,8 @@ def test_same_nodes_in_any_order__same_owners_and_table() -> None:
 
 def test_other_process_with_other_hash_seed__same_ring() -> None:
     code = (
-        "from dss.core.ring.ring import Ring, slot_of\n"
-        "from dss.core.ring.placement import place\n"
+        "from dss.server.core.ring.ring import Ring, slot_of\n"
+        "from dss.server.core.ring.placement import place\n"
         "r = Ring(['a', 'b', 'c'])\n"
         "print([r.owner(s) for s in range(99)], slot_of('k'), place(9, ['a', 'b', 'c', 'd'], 2))"
     )

@@ -7,7 +7,7 @@ from collections import Counter, deque
 
 import pytest
 
-from dss.core.ring.placement import Table, place, rebalance
+from dss.server.core.ring.placement import Table, place, rebalance
 
 NODES = [f"queue-{number}" for number in range(1, 10)]
 

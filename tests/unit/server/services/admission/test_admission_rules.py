@@ -17,12 +17,12 @@ from unittest.mock import Mock, patch
 import pytest
 from waiting import run
 
-from dss.backing_store.batching import OperationQueue
 from dss.base.errors import Overloaded
 from dss.base.limits import MIB
-from dss.services.admission.control import AdmissionControl
-from dss.services.admission.flows import Flow, Job
-from dss.services.admission.overload import OverloadDetector
+from dss.server.backing_store.batching import OperationQueue
+from dss.server.services.admission.control import AdmissionControl
+from dss.server.services.admission.flows import Flow, Job
+from dss.server.services.admission.overload import OverloadDetector
 
 seeds = pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 20))]
@@ -133,7 +133,7 @@ def slow_store(node, batch_s):
             for operation in batch:
                 operation.succeed(None)
 
-    with patch("dss.backing_store.batching.time", Mock(monotonic=node.loop.time)):
+    with patch("dss.server.backing_store.batching.time", Mock(monotonic=node.loop.time)):
         task = asyncio.create_task(work())
         yield
         task.cancel()

@@ -11,8 +11,8 @@ from cache_cluster import Cluster, Node
 from msgspec.structs import replace
 from waiting import until
 
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import PUT
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.messages import PUT
 
 
 class Growing(Cluster):

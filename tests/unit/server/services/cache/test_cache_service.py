@@ -15,9 +15,9 @@ from free_ports import free_port
 from msgspec.structs import replace
 from waiting import run, until
 
-from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
-from dss.services.cache.service import CacheService
+from dss.server.core.mesi.effects import CacheResult
+from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
+from dss.server.services.cache.service import CacheService
 
 
 async def put(service: CacheService, key: str, value: bytes, ttl_ms: int = 0) -> CacheResult:

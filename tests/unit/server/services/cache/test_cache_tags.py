@@ -12,7 +12,7 @@ from cache_streams import Setting, run_with_cache_streams
 from raw_stream import RawStream
 from waiting import until
 
-from dss.core.mesi.messages import DELETE, INCR, TAG_KEY_PREFIX
+from dss.server.core.mesi.messages import DELETE, INCR, TAG_KEY_PREFIX
 
 
 async def statuses(stream: RawStream, *keys: str) -> list[int]:

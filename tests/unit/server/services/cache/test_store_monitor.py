@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 from waiting import run
 
-from dss.backing_store import open_store
-from dss.backing_store.ports import StoreUnavailable, Usage
-from dss.base.store_status import PairStatus
-from dss.services.cache.store_monitor import (
+from dss.server.backing_store import open_store
+from dss.server.backing_store.ports import StoreUnavailable, Usage
+from dss.server.common.store_status import PairStatus
+from dss.server.services.cache.store_monitor import (
     LOSS_CHECKS,
     MISSED_CHECKS_MAX,
     REFUSAL_CHECKS,

@@ -4,9 +4,9 @@ import pytest
 
 from dss.base.errors import Invalid
 from dss.base.levels import CHECKED_CURSORS_LEVEL
-from dss.core.locks.machine import LockMachine
-from dss.services.locks.cursors import decode_cursor, encode_cursor
-from dss.services.locks.reads import _resolve_cursor
+from dss.server.core.locks.machine import LockMachine
+from dss.server.services.locks.cursors import decode_cursor, encode_cursor
+from dss.server.services.locks.reads import _resolve_cursor
 
 
 @pytest.mark.parametrize("name", ["a", "orders/42", "ü~ ?&%", "x" * 256])

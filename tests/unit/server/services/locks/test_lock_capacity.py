@@ -10,10 +10,10 @@ from waiting import run
 
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import IDEMPOTENCY_KEEP_MS, KIB, MIB
-from dss.core.locks import commands as c
-from dss.observe.resources import Resources
-from dss.services.locks.memory import LockMemory
-from dss.services.locks.service import _keyed
+from dss.server.core.locks import commands as c
+from dss.server.observe.resources import Resources
+from dss.server.services.locks.memory import LockMemory
+from dss.server.services.locks.service import _keyed
 
 SHARE = 128 * KIB
 SESSION = "a" * 32

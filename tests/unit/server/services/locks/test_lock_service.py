@@ -9,7 +9,7 @@ from packed_commands import acquire, create, pack, requests_of
 from waiting import until
 
 from dss.base.errors import Invalid, NoQuorum
-from dss.core.locks.commands import (
+from dss.server.core.locks.commands import (
     Acquire,
     GetLock,
     GetSession,
@@ -19,10 +19,10 @@ from dss.core.locks.commands import (
     SessionEnd,
     SessionKeepalive,
 )
-from dss.observe.metrics import Registry
-from dss.services.locks import disconnects as disconnects_module
-from dss.services.locks.reads import READ
-from dss.services.locks.service import LockService, register_metrics
+from dss.server.observe.metrics import Registry
+from dss.server.services.locks import disconnects as disconnects_module
+from dss.server.services.locks.reads import READ
+from dss.server.services.locks.service import LockService, register_metrics
 
 
 def service(consensus=None, transport=None):

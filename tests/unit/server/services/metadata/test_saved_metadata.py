@@ -9,11 +9,11 @@ from queue_world import World
 from waiting import run, until
 
 from dss.base.errors import Unavailable
-from dss.core.queues.commands import QueueSettings
-from dss.services.installation import Installation
-from dss.services.metadata import saved
-from dss.services.metadata.copy_file import NAME, read_copy, write_copy
-from dss.transport.ports import Lineage
+from dss.server.core.queues.commands import QueueSettings
+from dss.server.services.installation import Installation
+from dss.server.services.metadata import saved
+from dss.server.services.metadata.copy_file import NAME, read_copy, write_copy
+from dss.server.transport.ports import Lineage
 
 
 @pytest.fixture(autouse=True)

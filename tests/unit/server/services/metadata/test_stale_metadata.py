@@ -15,8 +15,8 @@ from instant_timers import instant
 from queue_world import World
 
 from dss.base.errors import DssError
-from dss.core.queues.commands import Message, QueueSettings
-from dss.services.metadata import saved
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.services.metadata import saved
 
 NODES = ["queue-1", "queue-2", "queue-3"]
 NAMES = ["a", "b", "c"]

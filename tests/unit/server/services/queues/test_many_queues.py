@@ -9,13 +9,13 @@ from queue_world import World
 from waiting import run, until
 
 from dss.base.ids import META_GROUP
-from dss.core.metadata.commands import PutQueue
-from dss.core.queues.commands import Message
-from dss.core.queues.machine import QueueMachine
-from dss.observe import metrics as observe_metrics
-from dss.services.queues import metrics
-from dss.services.queues.admin import statistics
-from dss.services.queues.replicas import reconcile
+from dss.server.core.metadata.commands import PutQueue
+from dss.server.core.queues.commands import Message
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.observe import metrics as observe_metrics
+from dss.server.services.queues import metrics
+from dss.server.services.queues.admin import statistics
+from dss.server.services.queues.replicas import reconcile
 
 NAMES = [f"queue-{number}" for number in range(20)]
 PARTITIONS = 4

@@ -8,11 +8,11 @@ import pytest
 from queue_servers import run_with_queue_servers
 from waiting import until
 
-from dss.api.queues.stream import PATH
 from dss.client import NewMessage, connect
 from dss.client.transport.stream import Stream
-from dss.core.queues.receipts import parse_receipt, parse_receipts
-from dss.services.queues import scheduler
+from dss.server.api.queues.stream import PATH
+from dss.server.core.queues.receipts import parse_receipt, parse_receipts
+from dss.server.services.queues import scheduler
 
 
 def test_parse_receipts__matches_individual_parsing_or_returns_none():

@@ -13,14 +13,14 @@ from waiting import run, until
 from dss.base.errors import DssError
 from dss.base.ids import META_GROUP, partition_group
 from dss.base.slots import point
-from dss.core.metadata.commands import Origin, PutQueue
-from dss.core.metadata.machine import MetaMachine
-from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings
-from dss.core.queues.receipts import receipt
-from dss.services.queues import levels
-from dss.services.queues.admin import maintenance
-from dss.services.queues.admin.peek import PeekRequest
-from dss.services.queues.receive import balancing
+from dss.server.core.metadata.commands import Origin, PutQueue
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.queues.commands import Message, MessageWithOptions, QueueSettings
+from dss.server.core.queues.receipts import receipt
+from dss.server.services.queues import levels
+from dss.server.services.queues.admin import maintenance
+from dss.server.services.queues.admin.peek import PeekRequest
+from dss.server.services.queues.receive import balancing
 
 OLDER_S = 2 * balancing.AGE_TOLERANCE_MS / 1_000
 

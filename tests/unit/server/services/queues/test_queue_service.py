@@ -13,23 +13,23 @@ from waiting import run, until
 
 from dss.base.errors import DssError, NotFound, Unavailable
 from dss.base.ids import META_GROUP, partition_group
-from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings
-from dss.core.queues.receipts import receipt
-from dss.services.metadata import view
-from dss.services.metadata.calls import REGISTER
-from dss.services.queues import polls as queue_polls
-from dss.services.queues.receive import receiver as queue_receiver
-from dss.services.queues.receive.balancing import AGE_TOLERANCE_MS
-from dss.services.queues.receive.receiver import RECEIVE
-from dss.services.queues.registry import CATCH_UP
-from dss.services.queues.replicas import leadership
-from dss.services.queues.replicas import partitions as queue_partitions
-from dss.services.queues.scheduler import STALL_TIMEOUT_S, InFlightSends
-from dss.services.queues.send.sender import DRAINED_MESSAGES
-from dss.services.queues.service import QueueService
-from dss.services.queues.types import Leased, Outcome
-from dss.transport.ports import Peer
-from dss.transport.reachability import REACH
+from dss.server.core.queues.commands import Message, MessageWithOptions, QueueSettings
+from dss.server.core.queues.receipts import receipt
+from dss.server.services.metadata import view
+from dss.server.services.metadata.calls import REGISTER
+from dss.server.services.queues import polls as queue_polls
+from dss.server.services.queues.receive import receiver as queue_receiver
+from dss.server.services.queues.receive.balancing import AGE_TOLERANCE_MS
+from dss.server.services.queues.receive.receiver import RECEIVE
+from dss.server.services.queues.registry import CATCH_UP
+from dss.server.services.queues.replicas import leadership
+from dss.server.services.queues.replicas import partitions as queue_partitions
+from dss.server.services.queues.scheduler import STALL_TIMEOUT_S, InFlightSends
+from dss.server.services.queues.send.sender import DRAINED_MESSAGES
+from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.types import Leased, Outcome
+from dss.server.transport.ports import Peer
+from dss.server.transport.reachability import REACH
 
 Scenario = Callable[[World, list[QueueService]], Awaitable[None]]
 SPREAD = QueueSettings(partitions=8)

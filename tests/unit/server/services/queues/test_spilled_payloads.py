@@ -13,9 +13,9 @@ from waiting import run, until
 from dss.base.errors import Unavailable
 from dss.base.ids import partition_group
 from dss.base.limits import MIB, RECEIVE_BYTES_MAX
-from dss.core.queues.commands import Message, QueueSettings
-from dss.core.queues.receipts import receipt
-from dss.services.queues.admin.peek import PeekRequest
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.core.queues.receipts import receipt
+from dss.server.services.queues.admin.peek import PeekRequest
 
 MESSAGES = [Message(b"%d" % n, n == 1, {"n": str(n)}, "k") for n in range(3)]
 at_any_node = pytest.mark.parametrize("node", [0, 1], ids=["leader", "peer"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from dss.api.server.reference.model import STREAM, OperationDoc, Reply
+from dss.server.api.http_server.reference.model import STREAM, OperationDoc, Reply
 
 _VERSION: Final = 1_798_294_852_047_829
 _WRITTEN: Final = {"version": _VERSION}

@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from dss.api.cache import routes as cache
-from dss.api.cluster import backup, node_status, queue_nodes, store
-from dss.api.cluster import routes as cluster
-from dss.api.common.routes import Route
-from dss.api.locks import routes as locks
-from dss.api.queues import routes as queues
+from dss.server.api.cache import routes as cache
+from dss.server.api.cluster import backup, node_status, queue_nodes, store
+from dss.server.api.cluster import routes as cluster
+from dss.server.api.common.routes import Route
+from dss.server.api.locks import routes as locks
+from dss.server.api.queues import routes as queues
 
 
 def routes_by_role(node_routes: Sequence[Route]) -> dict[str, list[Route]]:

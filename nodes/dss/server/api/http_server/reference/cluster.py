@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from dss import __version__
-from dss.api.server.reference.model import OperationDoc, Reply
+from dss.server.api.http_server.reference.model import OperationDoc, Reply
 
 _INCARNATION: Final = "522d5d5db27081b99f72a87be8682f0d"
 _BOOT_ID: Final = "4fdb858347437997f8d21e5776b7ee5e"

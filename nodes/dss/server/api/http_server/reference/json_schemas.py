@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.server.reference.docstrings import describe_schemas
+from dss.server.api.http_server.reference.docstrings import describe_schemas
 
 Schema = dict[str, Any]
 _REF: Final = "#/components/schemas/{name}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from dss.api.server.reference.model import STREAM, OperationDoc, Reply
+from dss.server.api.http_server.reference.model import STREAM, OperationDoc, Reply
 
 _SESSION: Final = "d11f8f6c190385bbe8393a62e539113c"
 _OWNER: Final = {"session": _SESSION, "owner": "request-17"}

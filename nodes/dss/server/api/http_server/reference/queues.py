@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from dss.api.server.reference.model import STREAM, OperationDoc, Reply
+from dss.server.api.http_server.reference.model import STREAM, OperationDoc, Reply
 
 _BODY: Final = {"to": "ada@example.com", "template": "welcome"}
 _RECEIPT: Final = "7-1042-6871093254410928317"

@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api.cache import schemas as cache
-from dss.api.queues import browsing, controls
-from dss.api.queues.listing import ListRequest
-from dss.api.queues.workers import QueueFilter
-from dss.core.locks.commands import ListLocks
+from dss.server.api.cache import schemas as cache
+from dss.server.api.queues import browsing, controls
+from dss.server.api.queues.listing import ListRequest
+from dss.server.api.queues.workers import QueueFilter
+from dss.server.core.locks.commands import ListLocks
 
 OCTETS: Final = "application/octet-stream"
 ANY_MEDIA_TYPE: Final = (OCTETS, "*/*")

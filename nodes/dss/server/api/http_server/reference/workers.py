@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.api.server.reference.model import OperationDoc, Reply
+from dss.server.api.http_server.reference.model import OperationDoc, Reply
 
 _DELIVERY: Final = {"id": "7-1042", "deliveries": 1}
 _TASK: Final = {"queue": "emails", "name": "send_welcome"}

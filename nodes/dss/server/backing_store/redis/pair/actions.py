@@ -13,16 +13,16 @@ from typing import Final
 import msgspec
 from redis.exceptions import RedisError, ResponseError
 
-from dss.backing_store.redis.pair.history import History
-from dss.backing_store.redis.pair.probe import (
+from dss.server.backing_store.redis.pair.history import History
+from dss.server.backing_store.redis.pair.probe import (
     MIN_REPLICAS,
     STREAK,
     Observation,
     is_confirmed,
     observe,
 )
-from dss.backing_store.redis.pipeline import Command, Pipeline
-from dss.base.store_status import ADMITTED_PRIORITY, USER_PREFIX
+from dss.server.backing_store.redis.pipeline import Command, Pipeline
+from dss.server.common.store_status import ADMITTED_PRIORITY, USER_PREFIX
 
 _KEEPER: Final = re.compile(rb"^id=(\d+) .* name=dss-keeper-(\d+) ", re.MULTILINE)
 _IGNORE_SNAPSHOT_ERRORS: Final = ("CONFIG", "SET", "stop-writes-on-bgsave-error", "no")

@@ -40,8 +40,8 @@ from typing import Literal
 
 import msgspec
 
-from dss.backing_store.redis.pair.history import WHOLE, Copy
-from dss.core.metadata.commands import StoreRoles
+from dss.server.backing_store.redis.pair.history import WHOLE, Copy
+from dss.server.core.metadata.commands import StoreRoles
 
 
 class View(msgspec.Struct, frozen=True):

@@ -27,8 +27,8 @@ from typing import Final
 import msgspec
 from redis.exceptions import RedisError
 
-from dss.backing_store.redis.pipeline import Command, Pipeline
 from dss.base.slots import SLOTS
+from dss.server.backing_store.redis.pipeline import Command, Pipeline
 
 WHOLE: Final = math.inf
 """The position after every write of a timeline. A primary that runs alone is at this position."""

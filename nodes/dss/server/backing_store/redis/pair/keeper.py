@@ -12,11 +12,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dss.backing_store.ports import RoleRecord
-from dss.backing_store.redis.marks import Marks
-from dss.backing_store.redis.pair import actions
-from dss.backing_store.redis.pair.actions import Fenced
-from dss.backing_store.redis.pair.decide import (
+from dss.base.errors import Conflict, DssError, Invalid, Unavailable
+from dss.base.tasks import TaskSet
+from dss.server.backing_store.ports import RoleRecord
+from dss.server.backing_store.redis.marks import Marks
+from dss.server.backing_store.redis.pair import actions
+from dss.server.backing_store.redis.pair.actions import Fenced
+from dss.server.backing_store.redis.pair.decide import (
     Link,
     Step,
     View,
@@ -26,15 +28,13 @@ from dss.backing_store.redis.pair.decide import (
     superseded_by,
     unmatched_server,
 )
-from dss.backing_store.redis.pair.history import History
-from dss.backing_store.redis.pair.probe import INTERVAL_S, SILENCE_S, Observation, Probe
-from dss.backing_store.redis.pair.status import describe
-from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT
-from dss.backing_store.redis.server import RedisServer
-from dss.base.errors import Conflict, DssError, Invalid, Unavailable
-from dss.base.store_status import PairStatus
-from dss.base.tasks import TaskSet
-from dss.core.metadata.commands import StoreRoles
+from dss.server.backing_store.redis.pair.history import History
+from dss.server.backing_store.redis.pair.probe import INTERVAL_S, SILENCE_S, Observation, Probe
+from dss.server.backing_store.redis.pair.status import describe
+from dss.server.backing_store.redis.pipeline import FAILURES, TIMED_OUT
+from dss.server.backing_store.redis.server import RedisServer
+from dss.server.common.store_status import PairStatus
+from dss.server.core.metadata.commands import StoreRoles
 
 log = logging.getLogger("dss.cache")
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from redis.exceptions import ReadOnlyError, ResponseError
 
-from dss.backing_store.ports import NoPrimary
-from dss.backing_store.redis.mark_holder import RedisMarkHolder
-from dss.backing_store.redis.pair.probe import observe
-from dss.backing_store.tenancy import Marking
+from dss.server.backing_store.ports import NoPrimary
+from dss.server.backing_store.redis.mark_holder import RedisMarkHolder
+from dss.server.backing_store.redis.pair.probe import observe
+from dss.server.backing_store.tenancy import Marking
 
 
 class PairMarkHolder(RedisMarkHolder):

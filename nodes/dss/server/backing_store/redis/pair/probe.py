@@ -10,16 +10,16 @@ from typing import Final
 
 from redis.exceptions import RedisError, ResponseError
 
-from dss.backing_store.redis.info import brief_info
-from dss.backing_store.redis.marks import Marks
-from dss.backing_store.redis.pair.decide import Link
-from dss.backing_store.redis.pair.history import Copy, History
-from dss.backing_store.redis.pair.sync_backoff import SyncBackoff
-from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, Pipeline
-from dss.backing_store.redis.server import RedisServer
-from dss.backing_store.redis.settings import key_count, parse_info
-from dss.backing_store.tenancy import CHECK_INTERVAL_S, EMPTY
-from dss.base.store_status import USER_PREFIX
+from dss.server.backing_store.redis.info import brief_info
+from dss.server.backing_store.redis.marks import Marks
+from dss.server.backing_store.redis.pair.decide import Link
+from dss.server.backing_store.redis.pair.history import Copy, History
+from dss.server.backing_store.redis.pair.sync_backoff import SyncBackoff
+from dss.server.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, Pipeline
+from dss.server.backing_store.redis.server import RedisServer
+from dss.server.backing_store.redis.settings import key_count, parse_info
+from dss.server.backing_store.tenancy import CHECK_INTERVAL_S, EMPTY
+from dss.server.common.store_status import USER_PREFIX
 
 INTERVAL_S: Final = 0.2
 SILENCE_S: Final = 1.0

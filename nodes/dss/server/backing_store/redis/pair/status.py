@@ -5,10 +5,10 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 
-from dss.backing_store.redis.pair.decide import Views, unmatched_server
-from dss.backing_store.redis.pair.probe import Probe
-from dss.base.store_status import PairServer, PairState, PairStatus, ServerRole
-from dss.core.metadata.commands import StoreRoles
+from dss.server.backing_store.redis.pair.decide import Views, unmatched_server
+from dss.server.backing_store.redis.pair.probe import Probe
+from dss.server.common.store_status import PairServer, PairState, PairStatus, ServerRole
+from dss.server.core.metadata.commands import StoreRoles
 
 
 def describe(

@@ -10,15 +10,15 @@ from typing import Any, Final
 from msgspec.structs import replace
 from redis.exceptions import RedisError
 
-from dss.backing_store.ports import MarkHolder, RoleRecord
-from dss.backing_store.redis.pair.history import History
-from dss.backing_store.redis.pair.keeper import Keeper
-from dss.backing_store.redis.pair.mark_holder import PairMarkHolder
-from dss.backing_store.redis.pair.probe import BARRIER, MIN_REPLICAS, observe
-from dss.backing_store.redis.pipeline import Command, OnReplies, Pipeline
-from dss.backing_store.redis.server import RedisServer
-from dss.backing_store.redis.store import RedisStore
-from dss.config.memory_url import Credentials, RedisLocation
+from dss.server.backing_store.ports import MarkHolder, RoleRecord
+from dss.server.backing_store.redis.pair.history import History
+from dss.server.backing_store.redis.pair.keeper import Keeper
+from dss.server.backing_store.redis.pair.mark_holder import PairMarkHolder
+from dss.server.backing_store.redis.pair.probe import BARRIER, MIN_REPLICAS, observe
+from dss.server.backing_store.redis.pipeline import Command, OnReplies, Pipeline
+from dss.server.backing_store.redis.server import RedisServer
+from dss.server.backing_store.redis.store import RedisStore
+from dss.server.config.memory_url import Credentials, RedisLocation
 
 _READ_MODE: Final[tuple[Command, ...]] = (("CONFIG", "GET", MIN_REPLICAS),)
 

@@ -56,7 +56,7 @@ function workerOutcome(queue, id) {
   };
 }
 
-/** The same for a Celery task, by the rules of base/celery_results.py. */
+/** The same for a Celery task, by the rules of client_common/celery_results.py. */
 function celeryOutcome(queue, id, headers) {
   const namespace = `${queue.split("/")[0]}/`;
   const prefix = headers?.["dss-result-prefix"];

@@ -12,18 +12,18 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import Conflict
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.blocks import KEY, SEQUENCE
-from dss.core.queues.commands import decode_payload
-from dss.core.queues.fairness import NO_KEY, KeyState
-from dss.core.queues.flow import not_fair
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.records import LEASED
-from dss.services.queues.admin.peek import require_partitions
-from dss.services.queues.payloads import PayloadLoader
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.blocks import KEY, SEQUENCE
+from dss.server.core.queues.commands import decode_payload
+from dss.server.core.queues.fairness import NO_KEY, KeyState
+from dss.server.core.queues.flow import not_fair
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.records import LEASED
+from dss.server.services.queues.admin.peek import require_partitions
+from dss.server.services.queues.payloads import PayloadLoader
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 KEYS_PER_STEP: Final = 5_000
 """How many keys are compared in one event-loop iteration."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dss.base.errors import Conflict, RemoteError
 from dss.base.levels import KEY_CONTROL_LEVEL
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import ChangeKey, Pause, Resume
-from dss.core.queues.flow import not_fair
-from dss.engine.levels import is_too_new
-from dss.services.queues.levels import level_error
-from dss.services.queues.replicas.partitions import Partitions, gather_results
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import ChangeKey, Pause, Resume
+from dss.server.core.queues.flow import not_fair
+from dss.server.engine.levels import is_too_new
+from dss.server.services.queues.levels import level_error
+from dss.server.services.queues.replicas.partitions import Partitions, gather_results
 
 
 async def submit_control(

@@ -21,15 +21,15 @@ import msgspec
 
 from dss.base.errors import Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX, DEAD_REASONS_MAX
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.blocks import SEQUENCE
-from dss.core.queues.failures import Death
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.search import Filter, index_of
-from dss.services.queues.admin.peek import Search, require_partitions
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.blocks import SEQUENCE
+from dss.server.core.queues.failures import Death
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.search import Filter, index_of
+from dss.server.services.queues.admin.peek import Search, require_partitions
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 GROUPS_READ_MAX: Final = 10_000
 """How many groups of one index are compared. Later ones count as other reasons."""

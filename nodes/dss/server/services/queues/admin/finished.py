@@ -13,9 +13,9 @@ from msgspec.structs import astuple, replace
 
 from dss.base.heartbeats import FinishedAttempt, Heartbeat
 from dss.base.limits import LIST_ITEMS_MAX, RECENT_TASKS_MAX, TASK_TOTALS_MAX
-from dss.services.metadata.view import MetadataView
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.services.metadata.view import MetadataView
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 
 class TaskTotals(msgspec.Struct, gc=False):

@@ -19,12 +19,12 @@ import msgspec
 from dss.base.ids import partition_group
 from dss.base.limits import QUEUE_HISTORY_ROWS_MAX, TRAFFIC_SAMPLES_MAX, TRAFFIC_STEP_MS
 from dss.base.tasks import BackgroundService
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.views import counts
-from dss.engine.ports import Consensus
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.views import counts
+from dss.server.engine.ports import Consensus
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 _Row = tuple[int, int, int, int, int, int]
 """One queue's counts in one partition, in the order of `QueueSample`."""

@@ -13,19 +13,19 @@ from typing import ClassVar, Final, TypeVar
 
 import msgspec
 
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues import sizes
-from dss.core.queues.blocks import KEY, READY_CODE, Column
-from dss.core.queues.commands import KeySettings, Rate
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.overrides import Override
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import READY, STATES, key_hash
-from dss.core.queues.search import STEP_EFFORT, UNPACK_EFFORT
-from dss.services.queues.admin.peek import require_partitions
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues import sizes
+from dss.server.core.queues.blocks import KEY, READY_CODE, Column
+from dss.server.core.queues.commands import KeySettings, Rate
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.overrides import Override
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import READY, STATES, key_hash
+from dss.server.core.queues.search import STEP_EFFORT, UNPACK_EFFORT
+from dss.server.services.queues.admin.peek import require_partitions
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 
 class KeyOverride(msgspec.Struct):

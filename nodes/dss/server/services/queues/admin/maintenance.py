@@ -30,13 +30,13 @@ from dss.base.levels import QUEUE_FENCE_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX
 from dss.base.names import is_direct_queue
 from dss.base.tasks import TaskSet
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import DropDead, QueueSettings
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.registry import Registry
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Peer, Transport
-from dss.transport.rpc import Method
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import DropDead, QueueSettings
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.registry import Registry
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Peer, Transport
+from dss.server.transport.rpc import Method
 
 log = logging.getLogger("dss.queues")
 

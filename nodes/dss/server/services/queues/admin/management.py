@@ -10,7 +10,7 @@ import msgspec
 
 from dss.base.errors import RemoteError
 from dss.base.names import is_internal_queue
-from dss.core.queues.commands import (
+from dss.server.core.queues.commands import (
     BulkResult,
     DropDead,
     Promote,
@@ -19,15 +19,15 @@ from dss.core.queues.commands import (
     Withdraw,
     Withdrawn,
 )
-from dss.core.queues.receipts import parse_id
-from dss.core.queues.records import key_hash
-from dss.core.queues.search import Filter
-from dss.engine.levels import is_too_new
-from dss.services.queues.admin.dead_letters import Letters
-from dss.services.queues.admin.maintenance import Maintenance
-from dss.services.queues.levels import level_error
-from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.types import Outcome, as_kind, group_by_partition, set_outcomes
+from dss.server.core.queues.receipts import parse_id
+from dss.server.core.queues.records import key_hash
+from dss.server.core.queues.search import Filter
+from dss.server.engine.levels import is_too_new
+from dss.server.services.queues.admin.dead_letters import Letters
+from dss.server.services.queues.admin.maintenance import Maintenance
+from dss.server.services.queues.levels import level_error
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.types import Outcome, as_kind, group_by_partition, set_outcomes
 
 Selection = Sequence[str] | Filter | None
 """Dead letters: those with the given ids, those that match a filter, or all if it is None."""

@@ -24,12 +24,12 @@ from dss.base.limits import (
     SEARCH_MESSAGES_MAX,
     TASK_TEXT_CHARS_MAX,
 )
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import Message, decode_payload
-from dss.core.queues.failures import moved_death
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.receipts import message_id
-from dss.core.queues.records import (
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import Message, decode_payload
+from dss.server.core.queues.failures import moved_death
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.receipts import message_id
+from dss.server.core.queues.records import (
     CAUSES,
     DEAD,
     READY,
@@ -37,14 +37,14 @@ from dss.core.queues.records import (
     Record,
     with_dead_headers,
 )
-from dss.core.queues.reports import FailureReport
-from dss.core.queues.search import EVERYTHING, Filter, index_of, search_step
-from dss.core.queues.sizes import text_bytes
-from dss.services.queues.admin.tasks import TaskView, task_of
-from dss.services.queues.payloads import PayloadLoader
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.search import EVERYTHING, Filter, index_of, search_step
+from dss.server.core.queues.sizes import text_bytes
+from dss.server.services.queues.admin.tasks import TaskView, task_of
+from dss.server.services.queues.payloads import PayloadLoader
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 STEPS_MAX: Final = 32
 """How many search steps a node spends on one request, besides one per partition. A request that

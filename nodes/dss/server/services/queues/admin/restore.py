@@ -15,17 +15,17 @@ from msgspec.structs import replace
 
 from dss.base.errors import Conflict, NotFound, RemoteError
 from dss.base.limits import BATCH_ITEMS_MAX, DELAY_MS_MAX
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import Counter, DedupId, Restore, Restored, RestoredMessage
-from dss.core.queues.flow import limited_target
-from dss.core.queues.records import DEAD_QUEUE
-from dss.engine.levels import is_too_new
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.admin.maintenance import Maintenance
-from dss.services.queues.registry import Registry
-from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.replicas.reconcile import submit_configure
-from dss.services.queues.types import as_kind
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import Counter, DedupId, Restore, Restored, RestoredMessage
+from dss.server.core.queues.flow import limited_target
+from dss.server.core.queues.records import DEAD_QUEUE
+from dss.server.engine.levels import is_too_new
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.admin.maintenance import Maintenance
+from dss.server.services.queues.registry import Registry
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.replicas.reconcile import submit_configure
+from dss.server.services.queues.types import as_kind
 
 
 class SavedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):

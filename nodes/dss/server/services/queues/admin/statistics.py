@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from dss.core.queues.queue import Queue
-from dss.core.queues.records import Counters
-from dss.core.queues.views import STATES
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Peer, Transport
-from dss.transport.rpc import Method
+from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.records import Counters
+from dss.server.core.queues.views import STATES
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Peer, Transport
+from dss.server.transport.rpc import Method
 
 READS_PER_STEP: Final = 500
 """How many (queue, partition) pairs are read in one event-loop iteration."""

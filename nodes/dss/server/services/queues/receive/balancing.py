@@ -13,7 +13,7 @@ import asyncio
 from typing import Final
 
 from dss.base.limits import QUEUES_MAX
-from dss.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.replicas.partitions import Partitions
 
 AGE_TOLERANCE_MS: Final = 100
 """A message on another node goes first only if it is older by more than this, because receiving it

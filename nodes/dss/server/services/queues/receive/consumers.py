@@ -22,10 +22,10 @@ import msgspec
 from dss.base.client_identity import HEARTBEATS_MARK
 from dss.base.limits import CONSUMERS_MAX, LIST_ITEMS_MAX
 from dss.base.websocket import Pongs
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.types import Leased
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.types import Leased
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 IDLE_S: Final = 60.0
 """How long a connection that holds no lease counts as a consumer after its last request."""

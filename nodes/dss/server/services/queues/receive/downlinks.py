@@ -22,11 +22,11 @@ from typing import Final, cast
 from dss.base.limits import CONSUMERS_MAX, KIB, RECEIVE_BYTES_MAX, VISIBILITY_MS_MAX
 from dss.base.sockets import acknowledged_bytes, limit_send_queue, unacknowledged_bytes
 from dss.base.tasks import TaskSet
-from dss.core.queues.commands import Extend
-from dss.core.queues.receipts import SECRET_MIN
-from dss.services.queues.receive.consumers import Client
-from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.types import Leased
+from dss.server.core.queues.commands import Extend
+from dss.server.core.queues.receipts import SECRET_MIN
+from dss.server.services.queues.receive.consumers import Client
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.types import Leased
 
 TARGET_S: Final = 2.0
 """How long a response should take: many round trips, but a small part of the default lease."""

@@ -7,7 +7,7 @@ from array import array
 from collections.abc import Iterator
 from typing import Final
 
-from dss.core.queues.receipts import SECRET_MIN
+from dss.server.core.queues.receipts import SECRET_MIN
 
 _BYTES_AT_ONCE: Final = 4_096
 """One system call supplies the secrets of several hundred receives."""

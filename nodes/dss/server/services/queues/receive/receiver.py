@@ -26,14 +26,14 @@ from dss.base.errors import DssError, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MAX
 from dss.base.tasks import TaskSet
-from dss.core.machine import Result
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import Delivered, Receive
-from dss.services.admission.memory import LIGHT_BYTES, TransferMemory
-from dss.services.queues.payloads import PayloadLoader, is_complete
-from dss.services.queues.polls import Poll, Polls
-from dss.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
-from dss.services.queues.receive.downlinks import (
+from dss.server.core.machine import Result
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import Delivered, Receive
+from dss.server.services.admission.memory import LIGHT_BYTES, TransferMemory
+from dss.server.services.queues.payloads import PayloadLoader, is_complete
+from dss.server.services.queues.polls import Poll, Polls
+from dss.server.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
+from dss.server.services.queues.receive.downlinks import (
     GROWTH,
     LEASE_STEPS,
     TICK_S,
@@ -41,13 +41,13 @@ from dss.services.queues.receive.downlinks import (
     extend_leases,
     next_window,
 )
-from dss.services.queues.receive.receipt_secrets import receipt_secrets
-from dss.services.queues.receive.unknown_tasks import UnknownTasks
-from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.scheduler import Scheduler
-from dss.services.queues.types import Leased, expand_batches, unknown_queue
-from dss.transport.ports import Peer, Reply, Transport
-from dss.transport.rpc import Method, stall_timeout
+from dss.server.services.queues.receive.receipt_secrets import receipt_secrets
+from dss.server.services.queues.receive.unknown_tasks import UnknownTasks
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.scheduler import Scheduler
+from dss.server.services.queues.types import Leased, expand_batches, unknown_queue
+from dss.server.transport.ports import Peer, Reply, Transport
+from dss.server.transport.rpc import Method, stall_timeout
 
 log = logging.getLogger("dss.queues")
 

@@ -12,9 +12,9 @@ from functools import partial
 from typing import Final
 
 from dss.base.limits import COMPACT_BATCH_ITEMS_MIN, VISIBILITY_MS_MAX
-from dss.core.machine import Result
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import (
+from dss.server.core.machine import Result
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
@@ -24,12 +24,12 @@ from dss.core.queues.commands import (
     Reject,
     Settled,
 )
-from dss.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
-from dss.core.queues.reports import FailureReport
-from dss.services.queues.registry import Registry
-from dss.services.queues.replicas.partitions import Partitions, gather_results
-from dss.services.queues.scheduler import Scheduler
-from dss.services.queues.types import (
+from dss.server.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
+from dss.server.core.queues.reports import FailureReport
+from dss.server.services.queues.registry import Registry
+from dss.server.services.queues.replicas.partitions import Partitions, gather_results
+from dss.server.services.queues.scheduler import Scheduler
+from dss.server.services.queues.types import (
     DONE,
     Counts,
     Outcome,

@@ -14,13 +14,13 @@ from typing import Final
 import msgspec
 
 from dss.base.tasks import TaskSet
-from dss.core.queues.commands import Promote
-from dss.core.queues.index import MessageIndex
-from dss.core.queues.records import DELAYED
-from dss.core.queues.search import Filter, search_step
-from dss.services.queues.polls import Polls
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Transport
+from dss.server.core.queues.commands import Promote
+from dss.server.core.queues.index import MessageIndex
+from dss.server.core.queues.records import DELAYED
+from dss.server.core.queues.search import Filter, search_step
+from dss.server.services.queues.polls import Polls
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Transport
 
 OFFER: Final = "queue.unknown_tasks"
 OFFER_INTERVAL_S: Final = 0.25

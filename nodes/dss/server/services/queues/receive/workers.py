@@ -22,10 +22,10 @@ from dss.base.errors import Conflict, DssError, Indeterminate
 from dss.base.heartbeats import IDLE_INTERVAL_S, DeliveryId, Heartbeat, Interruption, RunningAttempt
 from dss.base.limits import CONSUMERS_MAX, HEARTBEATS_BYTES_MAX
 from dss.base.tasks import TaskSet
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.receive.consumers import Client, Consumer, Consumers
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.receive.consumers import Client, Consumer, Consumers
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 EXPIRY_S: Final = 3 * IDLE_INTERVAL_S
 """How long a worker is listed after its last heartbeat, unless its stream closes."""

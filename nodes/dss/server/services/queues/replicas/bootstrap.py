@@ -12,12 +12,12 @@ import logging
 from typing import Protocol
 
 from dss.base.ids import partition_group
-from dss.core.metadata.commands import Origin, Replica
-from dss.core.queues.machine import QueueMachine
-from dss.core.raft.messages import Configuration, Member
-from dss.engine.ports import Consensus, Seeds
-from dss.observe.logs import log_unexpected
-from dss.services.metadata.view import MetadataView
+from dss.server.core.metadata.commands import Origin, Replica
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.raft.messages import Configuration, Member
+from dss.server.engine.ports import Consensus, Seeds
+from dss.server.observe.logs import log_unexpected
+from dss.server.services.metadata.view import MetadataView
 
 log = logging.getLogger("dss.queues")
 

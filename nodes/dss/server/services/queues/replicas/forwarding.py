@@ -9,13 +9,13 @@ import msgspec
 
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import partition_group
-from dss.base.node_problems import DISK_STALLED
-from dss.core.machine import Result, join_items
-from dss.core.queues.commands import queue_codec
-from dss.engine.ports import Consensus
-from dss.services.metadata.view import MetadataView
-from dss.transport.ports import Peer, Reply, Transport
-from dss.transport.rpc import Method
+from dss.server.common.node_problems import DISK_STALLED
+from dss.server.core.machine import Result, join_items
+from dss.server.core.queues.commands import queue_codec
+from dss.server.engine.ports import Consensus
+from dss.server.services.metadata.view import MetadataView
+from dss.server.transport.ports import Peer, Reply, Transport
+from dss.server.transport.rpc import Method
 
 COMMAND: Final = Method[tuple[int, bytes], Result]("queue.command")
 NO_REPLICA: Final = "no_replica"

@@ -8,11 +8,11 @@ from typing import Final
 
 from dss.base.errors import Indeterminate, Unavailable
 from dss.base.ids import partition_group
-from dss.engine.ports import Consensus
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Transport
-from dss.transport.reachability import decode_reachable, probe_via
+from dss.server.engine.ports import Consensus
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Transport
+from dss.server.transport.reachability import decode_reachable, probe_via
 
 REACH_TIMEOUT_MS: Final = 1_000
 INTERVAL_S: Final = 5.0

@@ -26,17 +26,17 @@ from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
 from dss.base.ids import partition_group
 from dss.base.levels import BASE_LEVEL
 from dss.base.tasks import TaskSet
-from dss.core.raft.messages import Member
-from dss.core.ring.moves import ADD, TRANSFER, Step, next_step
-from dss.engine.ports import Consensus
-from dss.observe.logs import log_unexpected
-from dss.services.metadata.calls import LED
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.replicas.leadership import REACH_TIMEOUT_MS
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Peer, Transport
-from dss.transport.reachability import REACH
-from dss.transport.rpc import Method
+from dss.server.core.raft.messages import Member
+from dss.server.core.ring.moves import ADD, TRANSFER, Step, next_step
+from dss.server.engine.ports import Consensus
+from dss.server.observe.logs import log_unexpected
+from dss.server.services.metadata.calls import LED
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.replicas.leadership import REACH_TIMEOUT_MS
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Peer, Transport
+from dss.server.transport.reachability import REACH
+from dss.server.transport.rpc import Method
 
 log = logging.getLogger("dss.queues")
 

@@ -12,25 +12,25 @@ from dss.base.errors import NoQuorum, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
 from dss.base.levels import KEY_CONTROL_LEVEL
 from dss.base.slots import point
-from dss.config.nodes import NodeConfig
-from dss.core.machine import Result
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import (
+from dss.server.config.nodes import NodeConfig
+from dss.server.core.machine import Result
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import (
     AckRanges,
     AckReceiptRanges,
     Delivered,
     Nack,
     Release,
 )
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.views import STATES
-from dss.core.raft.messages import Configuration
-from dss.engine.levels import is_too_new
-from dss.engine.ports import Consensus, Seeds
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.replicas.bootstrap import Bootstrap
-from dss.services.queues.replicas.forwarding import Forwarder
-from dss.transport.ports import Transport
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.views import STATES
+from dss.server.core.raft.messages import Configuration
+from dss.server.engine.levels import is_too_new
+from dss.server.engine.ports import Consensus, Seeds
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.replicas.bootstrap import Bootstrap
+from dss.server.services.queues.replicas.forwarding import Forwarder
+from dss.server.transport.ports import Transport
 
 ResultFuture = asyncio.Future[Result]
 

@@ -11,16 +11,16 @@ from msgspec import UNSET, UnsetType
 
 from dss.base.errors import DssError
 from dss.base.ids import partition_group
-from dss.core.raft.progress import SNAPSHOT
-from dss.core.ring.placement import partition_point
-from dss.core.ring.ring import fraction
-from dss.engine.ports import Consensus
-from dss.services.metadata.calls import LED
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.replicas.moves import Moves
-from dss.services.queues.replicas.partitions import Partitions
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.raft.progress import SNAPSHOT
+from dss.server.core.ring.placement import partition_point
+from dss.server.core.ring.ring import fraction
+from dss.server.engine.ports import Consensus
+from dss.server.services.metadata.calls import LED
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.replicas.moves import Moves
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 
 class ReplicaMove(msgspec.Struct):

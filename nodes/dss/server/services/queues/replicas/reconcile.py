@@ -22,12 +22,12 @@ from typing import Final
 from dss.base.errors import ConfigProblem
 from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import TaskSet
-from dss.core.machine import Result
-from dss.core.metadata.commands import QueueEntry, State
-from dss.core.queues.commands import Configure, Drop
-from dss.core.queues.machine import QueueMachine
-from dss.services.metadata.view import MetadataView
-from dss.services.queues.replicas.partitions import Partitions
+from dss.server.core.machine import Result
+from dss.server.core.metadata.commands import QueueEntry, State
+from dss.server.core.queues.commands import Configure, Drop
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.services.metadata.view import MetadataView
+from dss.server.services.queues.replicas.partitions import Partitions
 
 INTERVAL_S: Final = 5.0
 """How often the partitions are reconciled if neither the metadata nor a leadership changes."""

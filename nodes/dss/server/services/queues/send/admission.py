@@ -29,14 +29,14 @@ from dss.base.limits import (
     NODE_SMALL_QUEUE_DIVISOR,
     QUEUE_HEADROOM_RATIO,
 )
-from dss.core.machine import Result
-from dss.core.queues import views
-from dss.core.queues.commands import Redrive, Restore, Send, SendBodies, SendWithOptions
-from dss.core.queues.machine import QueueMachine
-from dss.core.queues.sizes import send_memory
-from dss.observe.resources import Usage
-from dss.services.queues.capacity import Capacity, Report
-from dss.services.queues.replicas.partitions import Partitions
+from dss.server.core.machine import Result
+from dss.server.core.queues import views
+from dss.server.core.queues.commands import Redrive, Restore, Send, SendBodies, SendWithOptions
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.sizes import send_memory
+from dss.server.observe.resources import Usage
+from dss.server.services.queues.capacity import Capacity, Report
+from dss.server.services.queues.replicas.partitions import Partitions
 
 log = logging.getLogger("dss.queues")
 

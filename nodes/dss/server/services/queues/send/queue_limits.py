@@ -15,14 +15,14 @@ import msgspec
 
 from dss.base.errors import DssError, RemoteError
 from dss.base.limits import QUEUE_LENGTH_MAX
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues import views
-from dss.core.queues.commands import MessageWithOptions
-from dss.core.queues.sizes import payload_bytes
-from dss.services.queues.replicas.partitions import Partitions
-from dss.services.queues.types import AnyMessage, partition_key
-from dss.transport.ports import Transport
-from dss.transport.rpc import Method
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues import views
+from dss.server.core.queues.commands import MessageWithOptions
+from dss.server.core.queues.sizes import payload_bytes
+from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.types import AnyMessage, partition_key
+from dss.server.transport.ports import Transport
+from dss.server.transport.rpc import Method
 
 _DedupIds = dict[int, list[tuple[Any, ...]]]
 """For each partition, the (position in the batch, `dedup_id`) of the messages that go to it. A

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from dss.observe.resources import request_budget
-from dss.services.admission.control import AdmissionControl
-from dss.services.queues.capacity import Capacity
+from dss.server.observe.resources import request_budget
+from dss.server.services.admission.control import AdmissionControl
+from dss.server.services.queues.capacity import Capacity
 
 COPIES: Final = 4
 """Each byte of a response takes up to this many bytes of memory, because encoding copies it."""

@@ -20,9 +20,9 @@ import msgspec
 
 from dss.base.errors import DssError, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX
-from dss.core.machine import Result
-from dss.core.metadata.commands import QueueEntry
-from dss.core.queues.commands import (
+from dss.server.core.machine import Result
+from dss.server.core.metadata.commands import QueueEntry
+from dss.server.core.queues.commands import (
     Message,
     MessageWithOptions,
     Send,
@@ -31,15 +31,15 @@ from dss.core.queues.commands import (
     Sent,
     SentWithOptions,
 )
-from dss.core.queues.flow import needs_one_partition
-from dss.core.queues.sizes import messages_memory
-from dss.services.admission.writes import WriteWindow
-from dss.services.queues.registry import Registry
-from dss.services.queues.replicas.partitions import Partitions, gather_results
-from dss.services.queues.replicas.reconcile import submit_configure
-from dss.services.queues.scheduler import AnySend, Scheduler
-from dss.services.queues.send.queue_limits import QueueLimits
-from dss.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
+from dss.server.core.queues.flow import needs_one_partition
+from dss.server.core.queues.sizes import messages_memory
+from dss.server.services.admission.writes import WriteWindow
+from dss.server.services.queues.registry import Registry
+from dss.server.services.queues.replicas.partitions import Partitions, gather_results
+from dss.server.services.queues.replicas.reconcile import submit_configure
+from dss.server.services.queues.scheduler import AnySend, Scheduler
+from dss.server.services.queues.send.queue_limits import QueueLimits
+from dss.server.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
 
 STICKY_MESSAGES: Final = 100
 """Messages without a key all go to one "sticky" partition. After this many, the sender may switch

@@ -10,9 +10,9 @@ from waiting import run, until
 
 from dss.base.errors import Unavailable
 from dss.base.ids import partition_group
-from dss.core.queues.commands import Message, QueueSettings
-from dss.core.queues.receipts import receipt
-from dss.services.queues.admin import maintenance
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.core.queues.receipts import receipt
+from dss.server.services.queues.admin import maintenance
 
 
 @pytest.fixture(autouse=True)

@@ -10,11 +10,11 @@ import pytest
 from queue_servers import LONG_MS, Setting, run_with_queue_servers
 from waiting import until
 
-from dss.core.queues.commands import Message, QueueSettings
-from dss.services.queues import polls as queue_polls
-from dss.services.queues.receive import receiver as queue_receiver
-from dss.services.queues.receive.receiver import RECEIVE
-from dss.services.queues.types import Leased
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.services.queues import polls as queue_polls
+from dss.server.services.queues.receive import receiver as queue_receiver
+from dss.server.services.queues.receive.receiver import RECEIVE
+from dss.server.services.queues.types import Leased
 
 ONE_ATTEMPT = QueueSettings(visibility_ms=LONG_MS, max_deliveries=1)
 

@@ -9,12 +9,12 @@ import pytest
 from queue_servers import run_with_queue_servers
 from raw_stream import RawStream
 
-from dss.api.queues.stream import PATH
 from dss.base.ids import partition_group
 from dss.client import connect
-from dss.core.queues.receipts import SECRET_MIN, parse_id, parse_receipt
-from dss.services.queues.receive.receipt_secrets import receipt_secrets
-from dss.services.queues.receive.receiver import RECEIVE
+from dss.server.api.queues.stream import PATH
+from dss.server.core.queues.receipts import SECRET_MIN, parse_id, parse_receipt
+from dss.server.services.queues.receive.receipt_secrets import receipt_secrets
+from dss.server.services.queues.receive.receiver import RECEIVE
 
 
 async def fill(setting, count):

@@ -10,10 +10,10 @@ from queue_servers import run_with_queue_servers
 from raw_stream import RawStream
 from waiting import until
 
-from dss.api.queues.stream import PATH
 from dss.client.transport.stream import Stream
-from dss.core.queues.commands import Message, QueueSettings
-from dss.services.queues.receive import downlinks
+from dss.server.api.queues.stream import PATH
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.services.queues.receive import downlinks
 
 pytestmark = pytest.mark.slow
 

@@ -5,12 +5,12 @@ import random
 import pytest
 
 from dss.base.levels import INSTALLATION_LEVEL
-from dss.core.metadata import commands
-from dss.core.metadata.commands import DeleteQueue, PutQueue, RegisterNode
-from dss.core.metadata.machine import MetaMachine
-from dss.core.queues.commands import SendBodies
-from dss.core.queues.machine import QueueMachine
-from dss.services.queues.replicas.reconcile import is_unknown, reconcile_commands
+from dss.server.core.metadata import commands
+from dss.server.core.metadata.commands import DeleteQueue, PutQueue, RegisterNode
+from dss.server.core.metadata.machine import MetaMachine
+from dss.server.core.queues.commands import SendBodies
+from dss.server.core.queues.machine import QueueMachine
+from dss.server.services.queues.replicas.reconcile import is_unknown, reconcile_commands
 
 
 class History:

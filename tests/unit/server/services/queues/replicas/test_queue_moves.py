@@ -15,7 +15,7 @@ from waiting import run, until
 
 from dss.base.errors import Conflict, DssError, NotFound, RemoteError, Unavailable
 from dss.base.ids import META_GROUP, partition_group
-from dss.core.metadata.commands import (
+from dss.server.core.metadata.commands import (
     Address,
     AnnounceAddress,
     MoveTable,
@@ -23,17 +23,17 @@ from dss.core.metadata.commands import (
     RegisterNode,
     Replica,
 )
-from dss.core.queues.commands import Message, QueueSettings
-from dss.core.queues.receipts import receipt
-from dss.core.raft.messages import Member
-from dss.services.metadata import service, view
-from dss.services.metadata.calls import LED, REGISTER, WATCH, Response
-from dss.services.metadata.queue_nodes import QueueNodes
-from dss.services.queues.admin import maintenance
-from dss.services.queues.replicas import moves
-from dss.services.queues.replicas.forwarding import COMMAND
-from dss.services.queues.replicas.moves import IS_MEMBER, JOIN, JOINS_MAX
-from dss.transport.ports import Peer
+from dss.server.core.queues.commands import Message, QueueSettings
+from dss.server.core.queues.receipts import receipt
+from dss.server.core.raft.messages import Member
+from dss.server.services.metadata import service, view
+from dss.server.services.metadata.calls import LED, REGISTER, WATCH, Response
+from dss.server.services.metadata.queue_nodes import QueueNodes
+from dss.server.services.queues.admin import maintenance
+from dss.server.services.queues.replicas import moves
+from dss.server.services.queues.replicas.forwarding import COMMAND
+from dss.server.services.queues.replicas.moves import IS_MEMBER, JOIN, JOINS_MAX
+from dss.server.transport.ports import Peer
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 

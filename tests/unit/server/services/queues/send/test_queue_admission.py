@@ -10,16 +10,21 @@ from waiting import run
 
 from dss.base.errors import DssError, Overloaded
 from dss.base.limits import DISK_RESERVE_BYTES, MIB
-from dss.core.queues import sizes
-from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings, RestoredMessage
-from dss.core.queues.receipts import receipt
-from dss.observe.metrics import Registry
-from dss.observe.resources import Usage
-from dss.services.queues import metrics
-from dss.services.queues.admin.peek import PeekRequest
-from dss.services.queues.admin.restore import RestoreRequest, SavedMessage
-from dss.services.queues.capacity import REPORT_EVERY_S
-from dss.services.queues.send.admission import OMITTED_REASON
+from dss.server.core.queues import sizes
+from dss.server.core.queues.commands import (
+    Message,
+    MessageWithOptions,
+    QueueSettings,
+    RestoredMessage,
+)
+from dss.server.core.queues.receipts import receipt
+from dss.server.observe.metrics import Registry
+from dss.server.observe.resources import Usage
+from dss.server.services.queues import metrics
+from dss.server.services.queues.admin.peek import PeekRequest
+from dss.server.services.queues.admin.restore import RestoreRequest, SavedMessage
+from dss.server.services.queues.capacity import REPORT_EVERY_S
+from dss.server.services.queues.send.admission import OMITTED_REASON
 
 LARGE = Message(bytes(MIB))
 SMALL = Message(b"1")

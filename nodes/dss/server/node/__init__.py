@@ -1,0 +1,1 @@
+"""Assembles a node process from the packages of the server."""
