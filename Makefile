@@ -80,15 +80,15 @@ test-slow: $(VENV)/.installed-dev
 
 # Installs into a temporary environment, so it needs the package index.
 test-lowest: $(VENV)/.installed-dev
-	$(PYTEST) -m lowest -s tests/processes/test_lowest_versions.py $(ARGS)
+	$(PYTEST) -m lowest -s tests/processes/local/test_lowest_versions.py $(ARGS)
 
 # Downloads the source packages of Celery and kombu, so it needs the package index.
 test-celery: $(VENV)/.installed-dev
-	$(PYTEST) -m celery_suites -s tests/processes/test_celery_suites.py $(ARGS)
+	$(PYTEST) -m celery_suites -s tests/processes/celery/test_celery_suites.py $(ARGS)
 
 # Downloads the source package of limits, so it needs the package index.
 test-limits: $(VENV)/.installed-dev
-	$(PYTEST) -m limits_suite -s tests/processes/test_limits_suite.py $(ARGS)
+	$(PYTEST) -m limits_suite -s tests/processes/integrations/test_limits_suite.py $(ARGS)
 
 # Installs each application into an environment of its own, so it needs the package index.
 test-apps: $(VENV)/.installed-dev
@@ -167,7 +167,7 @@ sim: $(VENV)/.installed-dev
 
 # ARGS=--leak adds a program that leaks clients, to show that the check fails.
 soak: $(VENV)/.installed-dev
-	env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=.:tests/helpers $(BIN)/python tests/soak/soak.py $(ARGS)
+	env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=.:tests $(BIN)/python tests/soak/soak.py $(ARGS)
 
 # ARGS='--ledger FILE' records the results of the queue seeds in FILE.
 sim-long: $(VENV)/.installed-dev

@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tls_files import TLS_EVERYWHERE, shared_directory
 
-pytest_plugins = ["suite_selection"]
+from helpers.inputs.tls_files import TLS_EVERYWHERE, shared_directory
+
+pytest_plugins = ["helpers.suite_selection"]
 
 ROOT = Path(__file__).parents[1]
 PROCESSES = ROOT / "tests/processes"

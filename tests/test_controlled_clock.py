@@ -5,11 +5,11 @@ import threading
 import time
 
 import pytest
-from controlled_clock import controlled_clock, external_server
-from waiting import run
 
 from dss.client.clock import clock_s, now_s
 from dss.server.backing_store import open_store
+from helpers.controlled_clock import controlled_clock, external_server
+from helpers.waiting import run
 
 
 @pytest.fixture(autouse=True)

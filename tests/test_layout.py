@@ -49,11 +49,11 @@ def test_unit_folders__mirror_the_packages():
 
 def test_imports__only_helpers_of_the_same_folder_or_shared_ones():
     """Any other import works only if pytest happens to collect that folder first."""
-    paths = {path.stem: path for path in modules()}
+    paths = {path.stem: path for path in modules() if HELPERS not in path.parents}
     for path, module in modules().items():
         for name in imported_names(module) & paths.keys():
             assert not name.startswith(("test_", "conftest")), f"{path} imports {name}"
-            assert paths[name].parent in (path.parent, HELPERS), f"move {name} to {HELPERS}"
+            assert paths[name].parent == path.parent, f"move {name} to {HELPERS}"
 
 
 def test_run_and_until__are_defined_once():

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 
 import pytest
-from lock_file_pins import entries, pins
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from helpers.inputs.lock_file_pins import entries, pins
 from tools.lock_files import LOCK_DIR, PYTHON_VERSION, ROOT, requirements
 
 each_lock_file = pytest.mark.parametrize("lock_file", requirements())

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from suite_selection import COLLECTED
+
+from helpers.suite_selection import COLLECTED
 
 ROOT = Path(__file__).parents[1]
 

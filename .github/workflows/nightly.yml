@@ -65,7 +65,7 @@ jobs:
       - run: .venv/bin/pip install --pre --upgrade celery kombu billiard
       - run: >-
           .venv/bin/python -m pytest -m "not celery_suites"
-          tests/unit/celery tests/processes/test_celery_*.py
+          tests/unit/celery tests/processes/celery/test_celery_*.py
 
   compose:
     runs-on: ubuntu-latest

@@ -12,11 +12,11 @@ from contextlib import contextmanager, suppress
 import psutil
 import psycopg
 import requests
-from cluster_process import environment
-from manual import ROOT, examples
-from waiting import wait_until
 
 from dss.client import sync
+from helpers.manual.examples import ROOT, examples
+from helpers.processes.dss_up import environment
+from helpers.waiting import wait_until
 
 PAGE = ROOT / "docs/reference/applications.md"
 TIMEOUT_S = 600

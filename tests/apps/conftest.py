@@ -4,9 +4,10 @@ from contextlib import ExitStack
 
 import pytest
 from app_lab import AppLab
-from cluster_process import Cluster
 from psycopg.conninfo import conninfo_to_dict
-from sql_servers import postgres_server
+
+from helpers.processes.dss_up import Cluster
+from helpers.processes.sql_servers import postgres_server
 
 
 @pytest.fixture

@@ -3,7 +3,8 @@
 import secrets
 
 import pytest
-from free_ports import free_port
+
+from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.apps
 

@@ -2,7 +2,8 @@
 
 import pytest
 from app_lab import Browser
-from free_ports import free_port
+
+from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.apps
 

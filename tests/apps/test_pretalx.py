@@ -4,7 +4,8 @@ import re
 
 import pytest
 from app_lab import Browser
-from free_ports import free_port
+
+from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.apps
 

@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import requests
 from app_lab import TIMEOUT_S
-from free_ports import free_port
+
+from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.apps
 

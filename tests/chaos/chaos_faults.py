@@ -10,7 +10,8 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from chaos_lab import Lab
-from fault_proxy import DROP, PASS
+
+from helpers.processes.fault_proxy import DROP, PASS
 
 Injector = Callable[[Lab, list[str]], AbstractContextManager[None]]
 

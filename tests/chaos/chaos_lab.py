@@ -21,14 +21,14 @@ import psutil
 from chaos_events import Event
 from chaos_nginx import nginx_command
 from chaos_workloads import ROUTES, queue_names
-from cluster_process import dss
-from fault_proxy import FaultProxy
-from memory_servers import redis_server
-from tls_files import shared_directory
 
 from dss.base.ids import LOCK_GROUP, partition_group
 from dss.client import sync
 from dss.server.core.queues.receipts import parse_id
+from helpers.inputs.tls_files import shared_directory
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.dss_up import dss
+from helpers.processes.fault_proxy import FaultProxy
 from tools.cluster.local import clean_environment
 from tools.cluster.nodes import NodeProcesses, die_with_parent
 from tools.cluster.ports import free_port

@@ -7,9 +7,8 @@ import re
 import shutil
 from pathlib import Path
 
-from manual import ROOT
-from tls_files import shared_settings
-
+from helpers.inputs.tls_files import shared_settings
+from helpers.manual.examples import ROOT
 from tools.cluster.local import LocalCluster
 
 NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")

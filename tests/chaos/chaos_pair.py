@@ -13,10 +13,10 @@ from typing import Any
 import chaos_faults as inject
 from chaos_history import History
 from chaos_lab import Lab
-from fault_proxy import DROP, PASS
-from redis_process import RedisProcess
 
 from dss.base.ids import META_GROUP
+from helpers.processes.fault_proxy import DROP, PASS
+from helpers.processes.redis_server import RedisProcess
 from tools.cluster.http import request
 
 SERVERS = ("127.0.0.1", "127.1")

@@ -14,15 +14,15 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-from fault_proxy import DROP, PASS, FaultProxy
-from redis_process import PAIR_SETTINGS, RedisProcess
 from sequence_forks import ForkedNode, ForkServer
-from waiting import wait_until
 
 from dss.cli.cluster.ring import fetch_partitions
 from dss.cli.common.http import HttpClient
 from dss.cli.main import build_parser, run_command
 from dss.server.config.variables import PEER_LISTS
+from helpers.processes.fault_proxy import DROP, PASS, FaultProxy
+from helpers.processes.redis_server import PAIR_SETTINGS, RedisProcess
+from helpers.waiting import wait_until
 from simulation.sequences.events import STORE, Event, Kind
 from simulation.sequences.state import SIZES, State, machine_of, role_of
 from tools.cluster.host_faults import redirect_env

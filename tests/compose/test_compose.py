@@ -18,7 +18,6 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from cluster_process import dss
 from compose_stack import (
     BUILD_S,
     COMPOSE_FILE,
@@ -31,10 +30,11 @@ from compose_stack import (
     services,
     taken_ports,
 )
-from console_check import check_console
 from grafana_schema import check_grafana_files
-from waiting import wait_until
 
+from helpers.clients.console_check import check_console
+from helpers.processes.dss_up import dss
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 pytestmark = pytest.mark.compose

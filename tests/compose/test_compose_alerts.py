@@ -1,12 +1,12 @@
 """The stack's Prometheus sends its alerts to every URL in PROMETHEUS_ALERTMANAGERS."""
 
 import pytest
-from alertmanager import alertmanager
 from compose_stack import Stack, docker_problem, taken_ports
-from free_ports import free_port
-from marks import linux_only
-from waiting import wait_until
 
+from helpers.marks import linux_only
+from helpers.processes.alertmanager import alertmanager
+from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 pytestmark = [pytest.mark.compose, linux_only]

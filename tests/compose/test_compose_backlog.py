@@ -17,7 +17,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cluster_process import dss
 from compose_stack import (
     BUILD_S,
     Stack,
@@ -27,9 +26,10 @@ from compose_stack import (
     services,
     taken_ports,
 )
-from waiting import wait_until
 
 from dss.client import DssError, NewMessage, connect, sync
+from helpers.processes.dss_up import dss
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 pytestmark = pytest.mark.compose

@@ -26,8 +26,8 @@ from compose_stack import (
     run_command,
     taken_ports,
 )
-from waiting import wait_until
 
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 pytestmark = pytest.mark.compose

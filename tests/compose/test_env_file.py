@@ -14,11 +14,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from envfile_cases import SHELL, VALUES
 
 from dss.deploy.stack import check_env_file
 from dss.server.config.config import check
 from dss.server.config.envfile import read_env_file
+from helpers.inputs.envfile_cases import SHELL, VALUES
 
 pytestmark = pytest.mark.compose
 

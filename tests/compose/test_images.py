@@ -11,8 +11,9 @@ from urllib.parse import unquote
 
 import pytest
 from compose_stack import BUILD_S, docker_problem, run_command
-from lock_file_pins import pins
 from packaging.utils import canonicalize_name
+
+from helpers.inputs.lock_file_pins import pins
 
 pytestmark = pytest.mark.compose
 

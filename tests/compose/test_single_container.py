@@ -10,11 +10,11 @@ from collections.abc import Iterator
 
 import pytest
 from compose_stack import BUILD_S, ROOT, docker_problem, run_command
-from free_ports import free_port
-from manual import examples
-from waiting import wait_until
 
 from dss.client import sync
+from helpers.manual.examples import examples
+from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.compose
 

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 import requests
-from cluster_process import Cluster
 from fuzzing import Fuzzer
-from waiting import wait_until
+
+from helpers.processes.dss_up import Cluster
+from helpers.waiting import wait_until
 
 SAMPLE = 200
 """Cases for each role with `make test-slow`."""

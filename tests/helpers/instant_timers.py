@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 from unittest.mock import patch
 
-import controlled_clock
-from waiting import run
+from helpers import controlled_clock
+from helpers.waiting import run
 
 HOUR_S = 3_600
 

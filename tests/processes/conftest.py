@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import fault_report
 import pytest
-from cache_nodes import CacheNodes
-from cluster_process import Cluster, request
-from fault_disk import mounted_small_disk
-from memory_servers import redis_server
-from waiting import wait_until
+
+from helpers import fault_report
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.cache_nodes import CacheNodes
+from helpers.processes.dss_up import Cluster, request
+from helpers.processes.fault_disk import mounted_small_disk
+from helpers.waiting import wait_until
 
 # A shell ignores SIGINT in background jobs, and child processes would inherit that setting.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from marks import slow_after
 
 from dss.server.core.mesi import agent, directory, takeover
 from dss.server.core.mesi.agent import Agent
@@ -23,6 +22,7 @@ from dss.server.core.mesi.near import NearTracker
 from dss.server.core.mesi.ownership import OwnershipLease
 from dss.server.core.mesi.states import Phase, State
 from dss.server.core.mesi.takeover import Takeover, TakeoverMonitor
+from helpers.marks import slow_after
 from simulation.cache.model import Scenario
 from simulation.cache.scenarios import LONG, QUICK
 from simulation.cache.search import search

@@ -1,12 +1,12 @@
 """Timers of Raft groups without traffic, on the real engine in simulated time."""
 
 import pytest
-from raft_world import Sink
 
 from dss.base.limits import CHECKPOINT_EVERY_MS, IDEMPOTENCY_KEEP_MS
 from dss.server.core.locks.commands import SessionCreate, SessionEnd
 from dss.server.core.queues import commands as c
 from dss.server.core.raft.settings import RaftSettings
+from helpers.in_process.raft_nodes import Sink
 from simulation.locks.load import keyed
 from simulation.plan import Plan
 from simulation.raftsim import Simulation

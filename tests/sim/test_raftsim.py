@@ -6,11 +6,11 @@ import subprocess
 import sys
 
 import pytest
-from marks import slow_after
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.server.core.queues import commands as c
 from dss.server.core.queues.machine import QueueMachine
+from helpers.marks import slow_after
 from simulation.queueing.model import PartitionModel
 from simulation.raftsim import Simulation
 from simulation.zoo import search as zoo

@@ -17,8 +17,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import psutil
-from cluster_process import Cluster, environment, request
 from soak_growth import TOLERANCE, keeps_growing, levels
+
+from helpers.processes.dss_up import Cluster, environment, request
 
 PROGRAMS = ("blocking", "asyncio", "worker", "prefork")
 SAMPLE_S = 2.0

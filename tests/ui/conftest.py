@@ -7,10 +7,10 @@ import shutil
 from hashlib import sha256
 
 import pytest
-from cluster_process import Cluster
 from console_page import SCOPED_TOKEN, TOKENS, Console
 
 from dss.client.sync import connect
+from helpers.processes.dss_up import Cluster
 
 
 @pytest.fixture(scope="session")

@@ -10,12 +10,12 @@ from contextlib import ExitStack, contextmanager
 from urllib.parse import quote
 
 import pytest
-from cluster_process import Cluster, dss, request
 from console_page import HTML, SCOPED_TOKEN, TOKENS, expect
-from waiting import wait_until
 
 from dss.base.client_identity import this_process
 from dss.client import sync
+from helpers.processes.dss_up import Cluster, dss, request
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.ui
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 from console_page import expect
-from fault_cluster import FaultCluster
-from fault_growing_cluster import GrowingCluster
-from node_processes import NodeProcesses
-from redis_process import RedisProcess
 
 from dss.client.sync import connect
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.processes.fault_growing_cluster import GrowingCluster
+from helpers.processes.nodes import NodeProcesses
+from helpers.processes.redis_server import RedisProcess
 
 pytestmark = pytest.mark.ui
 

@@ -6,9 +6,9 @@ import threading
 
 import pytest
 from console_page import HTML, SCOPED_TOKEN, TOKENS, expect
-from waiting import wait_until
 
 from dss.client import Worker, connect
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.ui
 

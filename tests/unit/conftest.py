@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from controlled_clock import Clock, controlled_clock
+
+from helpers.controlled_clock import Clock, controlled_clock
 
 REAL_CLOCK = ("deploy", "generate", "local", "server/config", "server/observe", "server/storage")
 """Packages whose tests measure real time or wait for child processes."""

@@ -1,4 +1,7 @@
-"""Stores the results of cancelled tasks. A waiting task has a notice (client_common/celery_results.py)."""
+"""Stores the results of cancelled tasks.
+
+A waiting task has a notice (client_common/celery_results.py).
+"""
 
 from __future__ import annotations
 

@@ -5,7 +5,8 @@ subprocesses are stopped in a thread, and then Celery's signal follows. A runnin
 to its next step, release its locks, or kill a subprocess that is cleaning up. A dead one would
 break the pipes to which the cleanup writes.
 
-Each task has its own mark (dss/client_common/processes/linux.py), so the daemons of finished tasks are spared.
+Each task has its own mark (dss/client_common/processes/linux.py), so the daemons of finished tasks
+are spared.
 """
 
 from __future__ import annotations

@@ -10,9 +10,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
-from waiting import wait_until
-
 from dss.client import sync
+from helpers.waiting import wait_until
 
 
 class TimeLimitError(Exception):

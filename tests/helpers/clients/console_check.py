@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-SOURCES = Path(__file__).parents[2] / "nodes/dss/server/console"
+SOURCES = Path(__file__).parents[3] / "nodes/dss/server/console"
 
 
 def check_console(get):

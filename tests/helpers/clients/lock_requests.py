@@ -7,8 +7,8 @@ import urllib.error
 import urllib.request
 from typing import Any
 
-from cluster_process import request
-from waiting import wait_until
+from helpers.processes.dss_up import request
+from helpers.waiting import wait_until
 
 
 def session(url: str, ttl_ms: int = 60_000) -> str:

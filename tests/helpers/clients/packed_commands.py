@@ -1,7 +1,8 @@
 """Build lock commands as a WebSocket stream carries them: [request id, operation, arguments]."""
 
 import msgspec
-from machine_world import sid
+
+from helpers.in_process.lock_machine import sid
 
 pack = msgspec.msgpack.encode
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from waiting import until
-
 from dss.client import Queue
+from helpers.waiting import until
 
 
 async def counter(queue: Queue, name: str) -> int:

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 from aiohttp import WSMsgType, web
-from waiting import run
 
 from dss.client import Client, connect, sync
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.machine import PENDING
+from helpers.waiting import run
 
 
 class FakeCluster:

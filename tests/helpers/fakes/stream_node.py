@@ -10,7 +10,6 @@ from typing import Any
 import aiohttp
 import msgspec
 from aiohttp import WSMsgType, web
-from waiting import run
 
 from dss.client.affinity import Affinity
 from dss.client.transport.channel import Channel
@@ -18,6 +17,7 @@ from dss.client.transport.discovery import Nodes
 from dss.client.transport.http import HttpTransport
 from dss.client.transport.send_batcher import SendBatcher
 from dss.client.transport.stream import Stream
+from helpers.waiting import run
 
 
 class FakeNode:

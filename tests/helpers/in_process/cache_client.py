@@ -8,11 +8,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from cache_cluster import cluster
-from cache_http import http
-from waiting import run
-
 from dss.client import Client, connect, sync
+from helpers.in_process.cache_cluster import cluster
+from helpers.in_process.cache_http import http
+from helpers.waiting import run
 
 
 def run_with_cache_clients(

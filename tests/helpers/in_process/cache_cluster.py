@@ -6,9 +6,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from free_ports import free_port
-from waiting import until
-
 from dss.server.backing_store import open_store
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.core.ring.ring import Ring
@@ -16,6 +13,8 @@ from dss.server.services.cache.service import CacheService
 from dss.server.transport.handshake import Identity
 from dss.server.transport.links import Links
 from dss.server.transport.ports import CacheList
+from helpers.processes.free_ports import free_port
+from helpers.waiting import until
 
 LEASE_MS = 300
 

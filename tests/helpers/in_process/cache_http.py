@@ -6,14 +6,14 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from aiohttp import ClientSession
-from cache_cluster import Cluster
-from declared_statuses import check_declared_statuses
 from yarl import URL
 
 from dss.server.api.cache import routes as cache_api
 from dss.server.api.http_server.app import build_app, serve
 from dss.server.observe.metrics import Registry
 from dss.server.services.cache import metrics
+from helpers.clients.declared_statuses import check_declared_statuses
+from helpers.in_process.cache_cluster import Cluster
 
 Call = Callable[[str], URL]
 

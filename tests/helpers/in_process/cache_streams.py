@@ -8,9 +8,6 @@ from hashlib import sha256
 from pathlib import Path
 
 import aiohttp
-from cache_cluster import Cluster, cluster
-from raw_stream import RawStream
-from waiting import run
 
 from dss.server.api.cache import routes as cache_api
 from dss.server.api.cache.stream import PATH
@@ -18,6 +15,9 @@ from dss.server.api.common.auth import Guard
 from dss.server.api.http_server.app import build_app, serve
 from dss.server.config.nodes import TokenSpec
 from dss.server.observe.metrics import Registry
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.cache_cluster import Cluster, cluster
+from helpers.waiting import run
 
 GUARD = Guard([TokenSpec("app", sha256(b"secret").hexdigest(), "client")])
 TOKEN = {"Authorization": "Bearer secret"}

@@ -7,11 +7,6 @@ from contextlib import asynccontextmanager
 import aiohttp
 import msgspec
 from aiohttp import WSMsgType
-from declared_statuses import check_declared_statuses
-from fake_transport import FakeTransport
-from lock_fakes import FakeConsensus
-from machine_world import sid
-from waiting import run, until
 
 from dss.server.api.common.stream import close_streams
 from dss.server.api.http_server.app import build_app, serve
@@ -19,6 +14,11 @@ from dss.server.api.locks.routes import routes
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.observe.metrics import Registry
 from dss.server.services.locks.service import LockService
+from helpers.clients.declared_statuses import check_declared_statuses
+from helpers.fakes.lock_dependencies import FakeConsensus
+from helpers.fakes.transport import FakeTransport
+from helpers.in_process.lock_machine import sid
+from helpers.waiting import run, until
 
 unpack = msgspec.msgpack.decode
 

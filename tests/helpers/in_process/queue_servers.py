@@ -1,4 +1,4 @@
-"""Three queue nodes on fake consensus and links (queue_world.py), each with a real HTTP server."""
+"""The three queue nodes of queue_services.py, each with a real HTTP server."""
 
 from __future__ import annotations
 
@@ -8,9 +8,6 @@ from typing import Any
 
 import aiohttp
 from aiohttp import web
-from queue_world import World
-from raw_stream import RawStream, Response
-from waiting import run
 
 from dss.server.api.common.auth import Guard
 from dss.server.api.common.stream import close_streams
@@ -19,6 +16,9 @@ from dss.server.api.queues.routes import routes
 from dss.server.api.queues.stream import PATH
 from dss.server.observe.metrics import Registry
 from dss.server.services.queues.service import QueueService
+from helpers.clients.raw_stream import RawStream, Response
+from helpers.in_process.queue_services import World
+from helpers.waiting import run
 
 LONG_MS = 20_000
 """A visibility timeout or wait time that is longer than any test."""

@@ -15,8 +15,6 @@ from functools import partial
 from typing import Any
 
 import msgspec
-from fake_transport import FakeTransport
-from waiting import until
 
 from dss.base.errors import NoQuorum
 from dss.base.ids import META_GROUP
@@ -35,6 +33,8 @@ from dss.server.services.metadata.service import MetadataService
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.service import QueueService
 from dss.server.transport.ports import Peer
+from helpers.fakes.transport import FakeTransport
+from helpers.waiting import until
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -5,9 +5,6 @@ import random
 from contextlib import asynccontextmanager
 from itertools import count
 
-from free_ports import free_port
-from waiting import run, until
-
 from dss.base.levels import FEATURE_LEVEL
 from dss.server.config.nodes import NodeSpec
 from dss.server.consensus.host import Host
@@ -17,6 +14,8 @@ from dss.server.storage.snapshots import SnapshotStore
 from dss.server.storage.wal import Wal
 from dss.server.transport.handshake import Identity
 from dss.server.transport.links import Links
+from helpers.processes.free_ports import free_port
+from helpers.waiting import run, until
 from simulation.disk import SimFiles
 from simulation.tally import Add, Tally
 

@@ -7,10 +7,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from queue_servers import Setting, run_with_queue_servers
-
 from dss.base.levels import FEATURE_LEVEL
 from dss.client import Queue, Worker, connect
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
 
 
 @asynccontextmanager

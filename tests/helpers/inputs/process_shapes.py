@@ -9,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 STEP = """
 trap 'echo cleaning up; sleep 0.2 && touch "$1.cleaned"; exit 1' TERM

@@ -13,7 +13,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from manual import Example, commands
+from helpers.manual.examples import Example, commands
 
 DONE = "-- done --"
 TIMEOUT_S = 60

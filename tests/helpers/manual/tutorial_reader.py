@@ -6,10 +6,9 @@ import shlex
 import time
 from pathlib import Path
 
-from cluster_process import dss
-from manual import TUTORIAL, Command, commands, examples
-from manual_shell import PATH, TIMEOUT_S, Shell, assert_printed, run_shell, save
-
+from helpers.manual.examples import TUTORIAL, Command, commands, examples
+from helpers.manual.shell import PATH, TIMEOUT_S, Shell, assert_printed, run_shell, save
+from helpers.processes.dss_up import dss
 from tools.cluster.local import ROLE_OFFSET, clean_environment
 from tools.cluster.ports import free_base_port
 

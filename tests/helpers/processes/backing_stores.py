@@ -19,12 +19,12 @@ from typing import Final
 
 import pytest
 import redis
-from controlled_clock import external_server
-from free_ports import free_port
-from waiting import run
 
 from dss.server.backing_store import open_store
 from dss.server.backing_store.ports import BackingStore
+from helpers.controlled_clock import external_server
+from helpers.processes.free_ports import free_port
+from helpers.waiting import run
 
 VALKEY: Final = shutil.which("valkey-server")
 

@@ -10,9 +10,9 @@ import time
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from cluster_process import request
-from fault_proxy import FaultProxy
-from node_processes import NodeProcesses
+from helpers.processes.dss_up import request
+from helpers.processes.fault_proxy import FaultProxy
+from helpers.processes.nodes import NodeProcesses
 
 
 class CacheNodes(NodeProcesses):

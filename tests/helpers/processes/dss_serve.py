@@ -6,9 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster_process import environment
-from free_ports import free_port
-from waiting import wait_until
+from helpers.processes.dss_up import environment
+from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 
 
 class Serve:

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from tls_files import TLS_EVERYWHERE, copy_authority
 
+from helpers.inputs.tls_files import TLS_EVERYWHERE, copy_authority
 from tools.cluster.http import Reply, request
 from tools.cluster.local import READY_S, ROLE_OFFSET, LocalCluster, clean_environment
 

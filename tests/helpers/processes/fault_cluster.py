@@ -7,10 +7,9 @@ from collections.abc import Iterable, Mapping
 from itertools import permutations
 from pathlib import Path
 
-from fault_proxy import DROP, PASS, FaultProxy
-from node_processes import NodeProcesses
-
 from dss.server.config.variables import PEER_LISTS
+from helpers.processes.fault_proxy import DROP, PASS, FaultProxy
+from helpers.processes.nodes import NodeProcesses
 
 
 class FaultCluster(NodeProcesses):

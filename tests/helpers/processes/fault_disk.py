@@ -13,13 +13,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster_process import dss, request
-from fault_cluster import FaultCluster
-from waiting import wait_until
-
 from dss.server.storage.durable_mark import DurableMark, Position
 from dss.server.storage.files import OsFiles
 from dss.server.storage.records import Reader, frame
+from helpers.processes.dss_up import dss, request
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.waiting import wait_until
 
 CORRUPTION_ERROR = re.compile(r"(\S+\.wal) at byte (\d+): (.+) its peers have the data\.")
 """Matches the corruption error's file, offset and remedy: docs/operations/troubleshooting.md."""

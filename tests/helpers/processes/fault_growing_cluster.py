@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from cluster_process import dss, request
-from fault_cluster import FaultCluster
+from helpers.processes.dss_up import dss, request
+from helpers.processes.fault_cluster import FaultCluster
 
 PARTITIONS = 6
 

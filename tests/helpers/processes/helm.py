@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-CHART: Final = Path(__file__).parents[2] / "charts/dss-operator"
+CHART: Final = Path(__file__).parents[3] / "charts/dss-operator"
 NAME: Final = "dss-operator"
 """The release name that all tests use."""
 

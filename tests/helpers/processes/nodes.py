@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from cluster_process import environment
-from tls_files import TLS_EVERYWHERE, shared_settings
-
+from helpers.inputs.tls_files import TLS_EVERYWHERE, shared_settings
+from helpers.processes.dss_up import environment
 from tools.cluster import nodes
 
 

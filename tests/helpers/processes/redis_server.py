@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import redis
-from free_ports import free_port
-from memory_servers import server_program
+
+from helpers.processes.backing_stores import server_program
+from helpers.processes.free_ports import free_port
 
 PAIR_SETTINGS = ("--appendonly", "yes", "--appendfsync", "always", "--min-replicas-to-write", "1")
 

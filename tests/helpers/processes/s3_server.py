@@ -14,8 +14,9 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 from botocore.session import Session
-from free_ports import free_port
-from openssl_ca import OpensslCa
+
+from helpers.processes.free_ports import free_port
+from helpers.processes.openssl_ca import OpensslCa
 
 BUCKET = "backups"
 KEY, SECRET = "test-key", "test-secret"

@@ -17,7 +17,8 @@ from typing import Any
 import psycopg
 import pymysql
 import pytest
-from controlled_clock import external_server
+
+from helpers.controlled_clock import external_server
 
 
 def _program(name: str, package: str) -> str:

@@ -11,7 +11,8 @@ from typing import Any
 
 from e2e_dss import Cluster
 from e2e_kubectl import Object, condition
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 PVC = {"claimName": "backups"}
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from e2e_kubectl import ROOT, kubectl_command, log
 from e2e_operator import NODE_IMAGE
-from waiting import wait_until
 
 from dss.deploy.kube.pods import container_security, security_context
+from helpers.waiting import wait_until
 
 POD = "clients"
 

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from e2e_faults import ingress_url
 from e2e_kubectl import Kubectl, KubectlFailed, Object, PortForward, condition, log, pod_ready
-from waiting import wait_until
 
+from helpers.waiting import wait_until
 from tools.cluster.http import HttpResponse, http
 
 NAMESPACE: Final = "dss-e2e"

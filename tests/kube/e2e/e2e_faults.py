@@ -26,7 +26,8 @@ from typing import Any, Final
 
 import pytest
 from e2e_kubectl import ROOT, Kubectl, condition, log, log_banner
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 WRITES: Final = frozenset({"create", "update", "patch", "delete", "deletecollection"})
 FULL: Final = bool(os.environ.get("E2E_FULL"))

@@ -7,7 +7,8 @@ from typing import Final
 
 import pytest
 from e2e_kubectl import Object
-from helm_cli import CHART, NAME, helm, helm_command
+
+from helpers.processes.helm import CHART, NAME, helm, helm_command
 
 if helm_command() is None:
     pytest.skip("NO HELM, so the chart is not installed", allow_module_level=True)

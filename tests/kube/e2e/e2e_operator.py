@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import yaml
 from e2e_kubectl import Kubectl, Object, forwarded, log, pod_ready
-from waiting import wait_until
 
 from dss import __version__
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 SYSTEM: Final = "dss-system"

@@ -7,8 +7,8 @@ from e2e_dss import Cluster, small_spec
 from e2e_faults import full
 from e2e_kubectl import forwarded
 from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM
-from waiting import wait_until
 
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 pytestmark = [pytest.mark.kube, full]

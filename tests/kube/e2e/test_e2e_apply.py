@@ -9,8 +9,8 @@ import yaml
 from e2e_dss import HTTP_PORT, NAMESPACE, ROLES, Cluster
 from e2e_kubectl import ROOT, Kubectl, forwarded, pod_ready
 from e2e_operator import DEFAULT_NODE_IMAGE, NODE_IMAGE
-from waiting import wait_until
 
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 pytestmark = pytest.mark.kube

@@ -11,7 +11,8 @@ from e2e_dss import Cluster, Ledger, small_spec
 from e2e_faults import full, require_env
 from e2e_kubectl import KubectlFailed, Object, log, pod_ready
 from e2e_operator import NODE_IMAGE
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -10,7 +10,8 @@ from e2e_backups import PVC, back_up, make, plugin_json, remove_backups, wait_fo
 from e2e_dss import Cluster
 from e2e_kubectl import Object
 from e2e_operator import NODE_IMAGE
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -9,7 +9,8 @@ from e2e_dss import NAMESPACE, Cluster, manifest
 from e2e_faults import AuditLog, full
 from e2e_kubectl import Kubectl, KubectlFailed, assert_holds, log
 from e2e_operator import TICK_S, USER
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

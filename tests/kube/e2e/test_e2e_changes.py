@@ -12,10 +12,10 @@ from e2e_dss import ROLES, Cluster, Ledger, manifest, small_spec
 from e2e_faults import full, require_env
 from e2e_kubectl import ROOT, KubectlFailed, log
 from e2e_operator import NODE_IMAGE
-from waiting import wait_until
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.deploy.spec import REDIS_IMAGE
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from waiting import wait_until
 
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 pytestmark = pytest.mark.kube

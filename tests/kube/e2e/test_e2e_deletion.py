@@ -9,7 +9,8 @@ import pytest
 from e2e_dss import LABEL, Cluster, Ledger, small_spec
 from e2e_kubectl import Kubectl, log
 from e2e_operator import Operator
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

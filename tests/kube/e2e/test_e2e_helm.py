@@ -14,8 +14,9 @@ from e2e_dss import UNSCHEDULABLE, Cluster, small_spec
 from e2e_helm import Release
 from e2e_kubectl import Kubectl, Object, assert_holds, log
 from e2e_operator import OPERATOR_IMAGE, SYSTEM, Operator
-from helm_cli import CHART, HelmFailed
-from waiting import wait_until
+
+from helpers.processes.helm import CHART, HelmFailed
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

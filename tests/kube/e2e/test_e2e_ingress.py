@@ -13,11 +13,11 @@ from typing import Any
 import aiohttp
 import msgspec
 import pytest
-from console_check import check_console
 from e2e_clients import locust
 from e2e_dss import HOST, NAMESPACE, Cluster, retry_until_ok
 from e2e_faults import require_env
 
+from helpers.clients.console_check import check_console
 from tools.cluster.http import http
 
 pytestmark = pytest.mark.kube

@@ -9,9 +9,9 @@ from e2e_dss import UNSCHEDULABLE, Cluster, small_spec
 from e2e_faults import AuditLog
 from e2e_kubectl import Kubectl, Object, condition, forwarded
 from e2e_operator import METRICS_PORT, SYSTEM, TICK_S, USER, Operator
-from waiting import wait_until
 
 from dss.deploy.kube.crd_protection import CRD, PLURALS, UNPROTECT_COMMAND
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 pytestmark = pytest.mark.kube

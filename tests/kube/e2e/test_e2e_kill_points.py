@@ -26,7 +26,8 @@ from e2e_faults import FULL
 from e2e_kubectl import ROOT, Kubectl, Object, log
 from e2e_objects import KINDS, managed_fields
 from e2e_operator import DEPLOYMENT, SYSTEM, Operator
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -11,7 +11,8 @@ from e2e_dss import UNSCHEDULABLE, manifest, small_spec
 from e2e_faults import FULL
 from e2e_kubectl import Kubectl, log
 from e2e_operator import TICK_S, Metrics, Operator
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

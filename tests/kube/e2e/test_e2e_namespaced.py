@@ -10,7 +10,8 @@ from e2e_dss import UNSCHEDULABLE, Cluster, manifest, small_spec
 from e2e_faults import full
 from e2e_kubectl import Kubectl, assert_holds, log
 from e2e_operator import SYSTEM, USER, Operator
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

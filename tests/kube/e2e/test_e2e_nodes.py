@@ -11,7 +11,8 @@ from e2e_dss import ROLES, Cluster, Ledger, Traffic, change_all_pods, retry_unti
 from e2e_faults import Faults
 from e2e_kubectl import Kubectl, Object, assert_holds, condition, log, pod_ready
 from e2e_operator import Operator
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

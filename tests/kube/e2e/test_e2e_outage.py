@@ -9,7 +9,8 @@ from e2e_dss import NAMESPACE, Cluster, Ledger, Traffic
 from e2e_faults import Faults, require_env
 from e2e_kubectl import Kubectl, log
 from e2e_operator import Operator
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

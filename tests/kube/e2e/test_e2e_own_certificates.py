@@ -4,11 +4,12 @@ import base64
 import os
 
 import pytest
-from certificate_chains import SERVER_ONLY, ca, intermediate, leaf
 from e2e_clients import POD, make_pod
 from e2e_dss import Cluster, small_spec
 from e2e_operator import NODE_IMAGE
-from waiting import wait_until
+
+from helpers.inputs.certificate_chains import SERVER_ONLY, ca, intermediate, leaf
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

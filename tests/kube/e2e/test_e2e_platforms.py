@@ -14,10 +14,10 @@ from e2e_dss import ROLES, Cluster, Ledger, small_spec
 from e2e_faults import ingress_url
 from e2e_kubectl import ROOT, assert_holds, condition
 from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM, TICK_S
-from waiting import wait_until
 
 from dss.client import sync
 from dss.deploy.kube.pods import container_security, security_context
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -13,8 +13,8 @@ from e2e_faults import WRITES, AuditLog
 from e2e_kubectl import Kubectl, Object, assert_holds, log, pod_ready
 from e2e_objects import KINDS, managed_fields
 from e2e_operator import TICK_S, USER
-from waiting import wait_until
 
+from helpers.waiting import wait_until
 from tools.cluster.http import HttpResponse
 
 pytestmark = pytest.mark.kube

@@ -7,7 +7,8 @@ from e2e_backups import plugin
 from e2e_dss import Cluster, Ledger, small_spec
 from e2e_kubectl import condition, log
 from e2e_operator import NODE_IMAGE
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

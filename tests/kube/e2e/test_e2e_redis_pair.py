@@ -16,7 +16,8 @@ from e2e_faults import full, require_env
 from e2e_kubectl import condition, kubectl_command, log, pod_ready
 from e2e_operator import NODE_IMAGE
 from packaging.requirements import Requirement
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = [pytest.mark.kube, full]
 

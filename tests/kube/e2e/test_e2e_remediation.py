@@ -23,7 +23,8 @@ import pytest
 from e2e_dss import Cluster, small_spec
 from e2e_kubectl import Kubectl, Object, assert_holds, log, pod_ready
 from e2e_operator import SYSTEM, Operator
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -13,7 +13,8 @@ import yaml
 from e2e_dss import NAMESPACE, Cluster
 from e2e_kubectl import ROOT, condition, log, pod_ready
 from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -11,7 +11,8 @@ from e2e_dss import READY_S, ROLES, Cluster, Ledger, Traffic, change_all_pods, s
 from e2e_faults import full
 from e2e_kubectl import Kubectl, log, pod_ready
 from e2e_operator import NODE_IMAGE, Operator
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -9,7 +9,8 @@ from e2e_dss import Cluster, Ledger, Traffic, retry_until_ok
 from e2e_faults import full
 from e2e_kubectl import condition, log
 from e2e_operator import NODE_IMAGE, SYSTEM
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = [pytest.mark.kube, full]
 

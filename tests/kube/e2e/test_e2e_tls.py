@@ -10,8 +10,9 @@ from e2e_dss import Cluster, small_spec
 from e2e_faults import ingress_url
 from e2e_kubectl import log
 from e2e_operator import NODE_IMAGE
-from openssl_ca import OpensslCa
-from waiting import wait_until
+
+from helpers.processes.openssl_ca import OpensslCa
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

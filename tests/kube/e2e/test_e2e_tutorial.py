@@ -11,9 +11,10 @@ import yaml
 from e2e_dss import NAMESPACE
 from e2e_kubectl import Kubectl, log
 from e2e_operator import DEFAULT_NODE_IMAGE, NODE_IMAGE, Operator
-from manual import ROOT, Example, examples
-from manual_shell import PATH, Shell, run_shell, save
-from waiting import wait_until
+
+from helpers.manual.examples import ROOT, Example, examples
+from helpers.manual.shell import PATH, Shell, run_shell, save
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -7,7 +7,8 @@ from e2e_dss import Cluster, Ledger, small_spec
 from e2e_faults import full
 from e2e_kubectl import assert_holds
 from e2e_operator import NODE_IMAGE, TICK_S
-from waiting import wait_until
+
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.kube
 

@@ -6,14 +6,13 @@ import shutil
 import signal
 import subprocess
 
-from cluster_process import dss, request
-from node_processes import NodeProcesses
-from redis_process import RedisProcess
-from serve_process import Serve
-from waiting import wait_until
-
 from dss.client import sync
 from dss.server.storage.lineage import read_lineage
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import dss, request
+from helpers.processes.nodes import NodeProcesses
+from helpers.processes.redis_server import RedisProcess
+from helpers.waiting import wait_until
 
 # Root ignores permissions until it gives up its capabilities.
 UNPRIVILEGED = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []

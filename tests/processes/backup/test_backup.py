@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from cluster_process import dss, request
-from node_processes import NodeProcesses
 
 from dss.server.backup.locations import Folder
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
+from helpers.processes.dss_up import dss, request
+from helpers.processes.nodes import NodeProcesses
 
 pytestmark = pytest.mark.slow
 

@@ -9,14 +9,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from cluster_process import dss, request
-from node_processes import NodeProcesses
 
 from dss.client import sync
 from dss.server.backup.locations import Folder
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
 from dss.server.storage.cache_files import CACHE_SEED_NAME
+from helpers.processes.dss_up import dss, request
+from helpers.processes.nodes import NodeProcesses
 
 pytestmark = pytest.mark.slow
 

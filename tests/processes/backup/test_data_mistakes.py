@@ -7,12 +7,12 @@ import subprocess
 import sys
 
 import pytest
-from cluster_process import dss, environment
-from node_processes import NodeProcesses
-from serve_process import Serve
 
 from dss.base.errors import EXIT_CONFIG
 from dss.client import sync
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import dss, environment
+from helpers.processes.nodes import NodeProcesses
 
 pytestmark = pytest.mark.slow
 

@@ -9,9 +9,10 @@ import shutil
 import subprocess
 
 import pytest
-from cluster_process import dss, request
 from mistake_lab import ClusterLab, ServeLab, copy_directory, run_copy
-from serve_process import Serve
+
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import dss, request
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -10,8 +10,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from cluster_process import request
-from node_processes import NodeProcesses
 
 from dss.base.limits import MIB
 from dss.base.slots import point
@@ -20,6 +18,8 @@ from dss.cli.backup.target_queue import TargetQueue
 from dss.cli.common.http import CliError
 from dss.cli.main import main
 from dss.client import sync
+from helpers.processes.dss_up import request
+from helpers.processes.nodes import NodeProcesses
 
 pytestmark = pytest.mark.slow
 

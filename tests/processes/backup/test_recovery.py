@@ -4,11 +4,6 @@ import shutil
 import signal
 
 import pytest
-from cluster_process import Cluster, dss, request
-from node_processes import NodeProcesses
-from redis_process import RedisProcess
-from serve_process import Serve
-from waiting import wait_until
 
 from dss.base.errors import EXIT_CONFIG, EXIT_USAGE
 from dss.client import sync
@@ -17,6 +12,11 @@ from dss.server.core.ring.placement import place
 from dss.server.storage.files import OsFiles
 from dss.server.storage.lineage import read_lineage
 from dss.server.storage.wal import Wal
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import Cluster, dss, request
+from helpers.processes.nodes import NodeProcesses
+from helpers.processes.redis_server import RedisProcess
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

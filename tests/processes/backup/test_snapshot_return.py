@@ -8,15 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from cluster_process import dss, request
-from node_processes import NodeProcesses
-from redis_process import RedisProcess
-from serve_process import Serve
-from waiting import wait_until
 
 from dss.base.ids import FIRST_PARTITION_GROUP, LOCK_GROUP
 from dss.client import sync
 from dss.server.storage.lineage import read_lineage
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import dss, request
+from helpers.processes.nodes import NodeProcesses
+from helpers.processes.redis_server import RedisProcess
+from helpers.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

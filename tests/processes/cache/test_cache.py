@@ -7,8 +7,8 @@ import os
 import signal
 from typing import Any
 
-from cluster_process import Cluster, dss, request
-from waiting import wait_until
+from helpers.processes.dss_up import Cluster, dss, request
+from helpers.waiting import wait_until
 
 
 def put(url: str, key: str, value: bytes) -> None:

@@ -11,11 +11,6 @@ import random
 from contextlib import AsyncExitStack, nullcontext
 
 import pytest
-from cache_nodes import load_balancer
-from cluster_process import dss, request
-from fault_proxy import DROP, FaultProxy
-from node_processes import NodeProcesses
-from waiting import run
 
 from dss.cli.backup.cache_export import CacheFetcher
 from dss.cli.common.cache_requests import cache_request
@@ -26,6 +21,11 @@ from dss.client.cache.cache import Cache
 from dss.client.transport.stream import Stream
 from dss.server.core.mesi.messages import TAG_KEY_PREFIX
 from dss.server.core.ring.ring import Ring
+from helpers.processes.cache_nodes import load_balancer
+from helpers.processes.dss_up import dss, request
+from helpers.processes.fault_proxy import DROP, FaultProxy
+from helpers.processes.nodes import NodeProcesses
+from helpers.waiting import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("cache-link-cut")]
 HOMES = ["cache-1", "cache-2"]

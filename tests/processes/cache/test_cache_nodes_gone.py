@@ -13,10 +13,10 @@ import time
 from typing import Any
 
 import pytest
-from cache_nodes import CacheNodes
-from cluster_process import dss, request
 
 from dss.server.core.ring.ring import Ring
+from helpers.processes.cache_nodes import CacheNodes
+from helpers.processes.dss_up import dss, request
 
 pytestmark = pytest.mark.slow
 

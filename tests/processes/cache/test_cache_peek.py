@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from cluster_process import Cluster, request
+
+from helpers.processes.dss_up import Cluster, request
 
 pytestmark = pytest.mark.processes
 

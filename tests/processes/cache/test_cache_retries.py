@@ -6,12 +6,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from cache_nodes import CacheNodes
-from cluster_process import request
 
 from dss.client import Indeterminate, Unavailable, sync
 from dss.client.cache.request_ids import new_request_id
 from dss.server.core.ring.ring import Ring
+from helpers.processes.cache_nodes import CacheNodes
+from helpers.processes.dss_up import request
 
 pytestmark = pytest.mark.slow
 

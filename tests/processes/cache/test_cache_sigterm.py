@@ -7,8 +7,9 @@ import threading
 import time
 
 import pytest
-from cache_nodes import CacheClient, CacheNodes
-from cluster_process import request
+
+from helpers.processes.cache_nodes import CacheClient, CacheNodes
+from helpers.processes.dss_up import request
 
 pytestmark = pytest.mark.slow
 

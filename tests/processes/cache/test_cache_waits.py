@@ -6,11 +6,11 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from cache_nodes import CacheNodes
-from cluster_process import request
 
 from dss.client import sync
 from dss.server.core.ring.ring import Ring
+from helpers.processes.cache_nodes import CacheNodes
+from helpers.processes.dss_up import request
 
 pytestmark = pytest.mark.slow
 

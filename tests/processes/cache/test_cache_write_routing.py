@@ -10,13 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from cache_nodes import CacheNodes
-from cluster_process import request
-from fault_proxy import HOLD, FaultProxy
 
 from dss.client import sync
 from dss.client.transport.cache_router import VALID_S
 from dss.server.core.ring.ring import Ring
+from helpers.processes.cache_nodes import CacheNodes
+from helpers.processes.dss_up import request
+from helpers.processes.fault_proxy import HOLD, FaultProxy
 
 RING = Ring(["cache-1", "cache-2"])
 KEY = next(key for key in map(str, range(100)) if RING.home(key) == "cache-2")

@@ -11,9 +11,6 @@ import signal
 from contextlib import AsyncExitStack
 
 import pytest
-from cache_nodes import CacheNodes, load_balancer
-from node_processes import NodeProcesses
-from waiting import run, until
 
 from dss.client import connect, sync
 from dss.client.transport import cache_balancer, cache_router
@@ -21,6 +18,9 @@ from dss.client.transport.discovery import Nodes
 from dss.client.transport.stream import Stream
 from dss.server.core.ring.placement import place
 from dss.server.core.ring.ring import Ring
+from helpers.processes.cache_nodes import CacheNodes, load_balancer
+from helpers.processes.nodes import NodeProcesses
+from helpers.waiting import run, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("client-spreading")]
 NAMES = ["cache-1", "cache-2"]

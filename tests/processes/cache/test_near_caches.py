@@ -11,11 +11,11 @@ import time
 from pathlib import Path
 
 import pytest
-from cache_nodes import CacheNodes
 from near_reader import board_of
 
 from dss.base.errors import DssError
 from dss.client import sync
+from helpers.processes.cache_nodes import CacheNodes
 
 pytestmark = pytest.mark.slow
 

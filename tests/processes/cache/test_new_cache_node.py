@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_process import request
-from node_processes import NodeProcesses
 
 from dss.client import sync
+from helpers.processes.dss_up import request
+from helpers.processes.nodes import NodeProcesses
 
 pytestmark = pytest.mark.slow
 

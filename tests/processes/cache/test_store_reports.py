@@ -7,10 +7,10 @@ import re
 from contextlib import ExitStack
 
 import pytest
-from cluster_process import dss, request
-from node_processes import NodeProcesses
-from redis_process import RedisProcess
 
+from helpers.processes.dss_up import dss, request
+from helpers.processes.nodes import NodeProcesses
+from helpers.processes.redis_server import RedisProcess
 from tools.cluster.http import metric
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -11,10 +11,10 @@ from pathlib import Path
 from uuid import uuid4
 
 from celery_site import create_app
-from cluster_process import environment
-from waiting import wait_until
 
 from dss.client import sync
+from helpers.processes.dss_up import environment
+from helpers.waiting import wait_until
 
 TIMEOUT_S = 90
 

@@ -9,12 +9,12 @@ import pytest
 from celery import chord, group
 from celery.exceptions import ChordError, NotRegistered, Reject, TaskRevokedError, WorkerLostError
 from celery_lab import TIMEOUT_S, Lab, url_of
-from cluster_process import Cluster, request
-from free_ports import free_port
 from kombu.exceptions import EncodeError
-from waiting import wait_until
 
 from dss.client import Forbidden, Unauthenticated
+from helpers.processes.dss_up import Cluster, request
+from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 
 slow = pytest.mark.slow
 

@@ -2,15 +2,15 @@
 
 import pytest
 from celery_lab import Lab
-from cluster_process import dss
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
-from waiting import wait_until
 
 from dss.base.names import RECORDS_QUEUE
 from dss.celery import channel
 from dss.client import Cache, Indeterminate
+from helpers.processes.dss_up import dss
+from helpers.waiting import wait_until
 
 
 @pytest.fixture

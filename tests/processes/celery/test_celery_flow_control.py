@@ -7,10 +7,10 @@ from celery import chain, chord, group
 from celery.exceptions import ImproperlyConfigured
 from celery_lab import TIMEOUT_S, Lab
 from kombu.utils import json
-from waiting import wait_until
 
 from dss.celery.inbox import EXCESS_S
 from dss.client import Rate
+from helpers.waiting import wait_until
 
 
 @pytest.fixture

@@ -7,13 +7,13 @@ from celery import chord
 from celery_lab import TIMEOUT_S, Lab
 from kombu import Exchange, Queue
 from kombu.exceptions import DecodeError
-from waiting import wait_until
 
 from dss.base.control_keys import is_message_chunk
 from dss.celery.large_messages import LargeMessages
 from dss.celery.outages import Waiter, bound, waiter
 from dss.client import Indeterminate
 from dss.client import Queue as DssQueue
+from helpers.waiting import wait_until
 
 MIB = 2**20
 

@@ -10,14 +10,14 @@ from celery import chord, group
 from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery_lab import TIMEOUT_S, Lab, url_of
-from cluster_process import Cluster, dss
 from kombu.exceptions import OperationalError
-from memory_servers import redis_server
-from waiting import wait_until
 
 from dss.celery import channel
 from dss.celery.chords import Chord
 from dss.client import Unavailable
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.dss_up import Cluster, dss
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -19,8 +19,9 @@ from pathlib import Path
 
 import pytest
 from celery_lab import url_of
-from cluster_process import environment
-from memory_servers import redis_server
+
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.dss_up import environment
 
 pytestmark = pytest.mark.celery_suites
 
@@ -33,7 +34,7 @@ PLUGINS = [
     "dss_plugin", "celery.contrib.pytest", "pytest_order.plugin", "pytest_rerunfailures",
     "pytest_timeout",
 ]  # fmt: skip
-LOGS = Path(__file__).parents[2] / "build" / "celery-suites"
+LOGS = Path(__file__).parents[3] / "build" / "celery-suites"
 ADDITIONS = Path(__file__).parent / "celery_suite"
 CELERY_FILES = ("canvas", "tasks", "group_chains", "beat", "loader", "security", "inspect")
 CELERY_DESELECTED = "t/integration/test_inspect.py::test_Inspect::test_report"

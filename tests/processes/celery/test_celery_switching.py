@@ -11,12 +11,12 @@ from celery import beat
 from celery.schedules import crontab
 from celery.utils.nodenames import worker_direct
 from celery_lab import TIMEOUT_S, Lab
-from cluster_process import environment
 from kombu import Connection, Exchange, Queue
-from waiting import wait_until
 
 from dss.celery import Scheduler, ignored_options
 from dss.client import NotFound
+from helpers.processes.dss_up import environment
+from helpers.waiting import wait_until
 
 
 @pytest.fixture

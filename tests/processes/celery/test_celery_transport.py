@@ -14,15 +14,15 @@ from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.worker.consumer import Consumer
 from celery_lab import Lab
-from cluster_process import request
 from kombu import Exchange, Queue
 from kombu.exceptions import ChannelError, OperationalError
-from waiting import wait_until
 
 from dss.celery import bindings, inbox
 from dss.celery.outages import Waiter, bound, waiter
 from dss.client import NotFound, TooLarge
 from dss.client.transport.retries import Retries
+from helpers.processes.dss_up import request
+from helpers.waiting import wait_until
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ from itertools import combinations
 import pytest
 from celery import chord
 from celery_lab import TIMEOUT_S, Lab
-from waiting import wait_until
 
 from dss.base.ids import FIRST_PARTITION_GROUP
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.faults
 

@@ -17,11 +17,9 @@ import pytest
 from celery import chain, chord, group
 from celery.exceptions import TaskRevokedError
 from celery_lab import TIMEOUT_S, Lab, url_of
-from cluster_process import environment
 from dramatiq.middleware import CurrentMessage, Pipelines, Retries
 from kombu import serialization
 from kombu.utils import json
-from node_processes import NodeProcesses
 
 from dss.base.errors import Indeterminate, TooLarge, Unavailable
 from dss.base.limits import BODY_BYTES_MAX
@@ -31,6 +29,8 @@ from dss.client.queues.requests import QueueRequests
 from dss.client.transport.channel import Channel
 from dss.client.transport.send_batcher import SendBatcher
 from dss.dramatiq import DssBroker
+from helpers.processes.dss_up import environment
+from helpers.processes.nodes import NodeProcesses
 
 IDS = ["order-44", 0, 2**70, "é" * 128, "x" * 5_000, "x" * 5_001, "\udc80" * 99, "a\0\n"]
 NOT_IDS = [True, False, None, "", 1.5, ["a"], {"a": 1}]

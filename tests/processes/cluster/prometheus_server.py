@@ -7,9 +7,9 @@ from contextlib import contextmanager, suppress
 from urllib.parse import urlencode
 
 import yaml
-from free_ports import free_port
-from waiting import wait_until
 
+from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 

@@ -11,15 +11,15 @@ import time
 
 import aiohttp
 import pytest
-from cluster_process import dss, request
-from fault_proxy import PASS, FaultProxy
-from node_processes import NodeProcesses
-from raw_stream import RawStream
 
 from dss.base.limits import DISK_EXIT_MS
 from dss.server.api.queues.stream import PATH
 from dss.server.common.node_problems import MESSAGES
 from dss.server.services.queues.replicas.leadership import INTERVAL_S
+from helpers.clients.raw_stream import RawStream
+from helpers.processes.dss_up import dss, request
+from helpers.processes.fault_proxy import PASS, FaultProxy
+from helpers.processes.nodes import NodeProcesses
 from tools.cluster.host_faults import SUPPORTED
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not SUPPORTED, reason="needs Linux and cc")]

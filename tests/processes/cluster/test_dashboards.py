@@ -19,12 +19,7 @@ from typing import NamedTuple
 import prometheus_client
 import pytest
 import yaml
-from backup_lab import BackupLab
-from cluster_process import Cluster, request
-from free_ports import free_port
-from operator_lab import NS, Lab
 from prometheus_server import Prometheus, prometheus_server
-from waiting import run, wait_until
 
 from dss.client import connect
 from dss.deploy.kube.monitoring import nodes_endpoint, operator_endpoint
@@ -35,6 +30,11 @@ from dss.deploy.monitoring.render_prometheus import operator_job, render_prometh
 from dss_operator.cluster import ClusterReconciler
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
+from helpers.in_process.operator.backups import BackupLab
+from helpers.in_process.operator.reconciler import NS, Lab
+from helpers.processes.dss_up import Cluster, request
+from helpers.processes.free_ports import free_port
+from helpers.waiting import run, wait_until
 
 pytestmark = [
     pytest.mark.processes,

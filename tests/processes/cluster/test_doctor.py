@@ -14,14 +14,14 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from cluster_process import Cluster, dss, environment, request
-from free_ports import free_base_port
-from node_processes import NodeProcesses
-from waiting import wait_until
 
 from dss.cli.common.http import CliError
 from dss.cli.main import main
 from dss.local.port_owners import holder_of
+from helpers.processes.dss_up import Cluster, dss, environment, request
+from helpers.processes.free_ports import free_base_port
+from helpers.processes.nodes import NodeProcesses
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

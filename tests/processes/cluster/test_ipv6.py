@@ -3,10 +3,10 @@
 import socket
 
 import pytest
-from node_processes import NodeProcesses
 
 from dss.client import sync
 from dss.server.config.variables import PEER_LISTS
+from helpers.processes.nodes import NodeProcesses
 
 
 class OverIPv6(NodeProcesses):

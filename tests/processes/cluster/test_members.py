@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, dss, request
-from waiting import wait_until
+
+from helpers.processes.dss_up import Cluster, dss, request
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

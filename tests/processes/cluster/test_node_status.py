@@ -7,15 +7,15 @@ from unittest import mock
 
 import msgspec
 import pytest
-from cluster_process import Cluster, request
-from lock_requests import session
-from waiting import wait_until
 
 from dss.base.limits import RESTART_REASON_CHARS_MAX
 from dss.cli.main import main
 from dss.client import sync
 from dss.server.api.cluster.node_status import NodeStatus
 from dss.server.api.cluster.routes import RaftEventList
+from helpers.clients.lock_requests import session
+from helpers.processes.dss_up import Cluster, request
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -12,7 +12,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from free_ports import free_port
+from helpers.processes.free_ports import free_port
 
 FILES = 256
 

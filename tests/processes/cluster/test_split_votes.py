@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import dss, request
-from node_processes import NodeProcesses
-from waiting import wait_until
 
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local
+from helpers.processes.dss_up import dss, request
+from helpers.processes.nodes import NodeProcesses
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

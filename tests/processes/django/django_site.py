@@ -10,7 +10,7 @@ from django.core.wsgi import get_wsgi_application
 from django.http import JsonResponse
 from django.urls import path
 
-manual = (Path(__file__).parents[2] / "docs/guides/django.md").read_text()
+manual = (Path(__file__).parents[3] / "docs/guides/django.md").read_text()
 documented = {}
 for example in re.findall(r"```python.*?\n(.*?)```", manual.split("## Sessions")[0], re.DOTALL):
     exec(example, {}, documented)

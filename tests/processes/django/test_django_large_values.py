@@ -5,7 +5,6 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
-from django_caches import close_clients
 
 from dss.base.limits import MIB
 from dss.client.cache import large_values
@@ -13,6 +12,7 @@ from dss.client.sync import chunk_index
 from dss.client.sync.chunked_cache import ChunkedCache
 from dss.django import DssCache
 from dss.django.signing import MISSING
+from helpers.in_process.django_caches import close_clients
 
 LARGE = bytes(MIB)
 CHUNKS = 3

@@ -9,12 +9,12 @@ import pytest
 from django import test
 from django.core.handlers.base import BaseHandler
 from django.db import Error, connections, transaction
-from django_caches import close_clients
 from psycopg.conninfo import conninfo_to_dict
-from sql_servers import postgres_server
-from waiting import wait_until
 
 from dss.django import DssCache
+from helpers.in_process.django_caches import close_clients
+from helpers.processes.sql_servers import postgres_server
+from helpers.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Accessing the database during")]
 atomic = partial(transaction.atomic, "postgres")

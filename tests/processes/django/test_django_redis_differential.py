@@ -13,16 +13,16 @@ from asgiref.sync import async_to_sync
 from django.core.cache import CacheHandler
 from django.core.cache.backends.redis import RedisSerializer
 from django.test import override_settings
-from django_caches import close_clients
 from django_redis.cache import RedisCache
 from django_redis.client import DefaultClient
 from django_redis.pool import ConnectionFactory
-from free_ports import free_port
-from memory_servers import redis_server
-from serve_process import Serve
 
 from dss.client.cache import requests
 from dss.django import DssCache, mirror
+from helpers.in_process.django_caches import close_clients
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.dss_serve import Serve
+from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.slow
 DEFAULT_CLIENT = {"CLIENT_CLASS": "django_redis.client.DefaultClient"}

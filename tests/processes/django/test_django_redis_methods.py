@@ -6,12 +6,12 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
-from cluster_process import environment
 from django.conf import settings
 from redis.exceptions import LockError, LockNotOwnedError
 
 from dss.django import DssCache
 from dss.django import cache as dss_django
+from helpers.processes.dss_up import environment
 
 if not settings.configured:
     settings.configure(SECRET_KEY="first")

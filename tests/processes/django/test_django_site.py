@@ -11,9 +11,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from cache_nodes import CacheNodes
-from cluster_process import environment, request
-from waiting import wait_until
+
+from helpers.processes.cache_nodes import CacheNodes
+from helpers.processes.dss_up import environment, request
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_process import Cluster, environment
+
+from helpers.processes.dss_up import Cluster, environment
 
 pytestmark = pytest.mark.slow
 

@@ -6,11 +6,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_process import Cluster, environment
-from token_specs import secret_of, token_entry
 
 import dss
 from dss.client import sync
+from helpers.inputs.token_specs import secret_of, token_entry
+from helpers.processes.dss_up import Cluster, environment
 
 pytestmark = pytest.mark.slow
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from cluster_process import environment
 
 import dss
+from helpers.processes.dss_up import environment
 
 SETTINGS = """
 import os

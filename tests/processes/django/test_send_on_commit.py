@@ -4,9 +4,8 @@ import subprocess
 import sys
 from uuid import uuid4
 
-from cluster_process import environment
-
 from dss.client import sync
+from helpers.processes.dss_up import environment
 
 PROGRAM = """
 import asyncio, sys

@@ -11,10 +11,9 @@ import threading
 import time
 from collections.abc import Callable
 
-from cache_nodes import CacheNodes
-from cluster_process import request
-
 from dss.server.core.ring.ring import Ring
+from helpers.processes.cache_nodes import CacheNodes
+from helpers.processes.dss_up import request
 
 REQUEST_INTERVAL_S = 0.04
 TIMEOUT_S = 120

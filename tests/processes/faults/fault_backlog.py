@@ -7,10 +7,9 @@ import time
 from collections.abc import Iterable
 from typing import Any, Final
 
-from fault_cluster import FaultCluster
-
 from dss.base.limits import KIB, MIB
 from dss.client import DssError, NewMessage, sync
+from helpers.processes.fault_cluster import FaultCluster
 
 BODY_BYTES: Final = 4 * KIB
 MESSAGES_PER_MIB: Final = MIB // BODY_BYTES

@@ -20,9 +20,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from fault_clients import NOT_SENT, UNKNOWN, HttpClient, LockClient, StreamClient
-from fault_cluster import FaultCluster
 from fault_history import SEMAPHORE_LIMIT, check, count_unknown, tokens_increase
 
+from helpers.processes.fault_cluster import FaultCluster
 from simulation.linearize import Operation
 from simulation.locks import spec
 

@@ -9,10 +9,11 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from fault_cluster import FaultCluster
 from fault_load import LockWorkload
 from fault_monitor import AvailabilityMonitor
-from fault_report import Row, report
+
+from helpers.fault_report import Row, report
+from helpers.processes.fault_cluster import FaultCluster
 
 CONVERGED_S = 15.0
 """The recovery time expected after a heal. Tests allow twice as long, because

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from fault_clients import HttpClient
-from fault_cluster import FaultCluster
+
+from helpers.processes.fault_cluster import FaultCluster
 
 PROBE_TIMEOUT_S = 0.5
 """A probe gives up after this time, because it measures when new requests are served again, not how

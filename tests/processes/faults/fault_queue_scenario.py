@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from cluster_process import environment
 from fault_batches import BatchWorkload
-from fault_cluster import FaultCluster
 from fault_ledger import Ledger, Sent
-from waiting import wait_until
 
 from dss.client import NewMessage, sync
+from helpers.processes.dss_up import environment
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.waiting import wait_until
 
 PROGRAM: Final = Path(__file__).with_name("fault_worker.py")
 KEYS: Final = 8

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fault_cluster import FaultCluster
+from helpers.processes.fault_cluster import FaultCluster
 
 
 def levels(cluster: FaultCluster) -> set[int]:

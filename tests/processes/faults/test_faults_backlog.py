@@ -22,18 +22,24 @@ from itertools import permutations
 from pathlib import Path
 
 import pytest
-from cluster_process import environment, request
 from fault_backlog import BODY_BYTES, MESSAGES_PER_MIB, Backlog, body_of
-from fault_disk import fill, flip_bit_at, mounted_small_disk, payload_bytes, payload_files
-from fault_growing_cluster import PARTITIONS, GrowingCluster
-from fault_proxy import PASS
 from fault_restarts import levels
-from waiting import wait_until
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import KIB, MIB
 from dss.server.storage.manifest import MANIFEST_NAME
 from dss.server.storage.payloads import decode_file
+from helpers.processes.dss_up import environment, request
+from helpers.processes.fault_disk import (
+    fill,
+    flip_bit_at,
+    mounted_small_disk,
+    payload_bytes,
+    payload_files,
+)
+from helpers.processes.fault_growing_cluster import PARTITIONS, GrowingCluster
+from helpers.processes.fault_proxy import PASS
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.faults
 

@@ -18,14 +18,14 @@ from typing import Any
 import pytest
 import redis
 from cache_load import TIMEOUT_S, CacheLoad
-from cache_nodes import CacheNodes
-from cluster_process import Reply, request
-from fault_proxy import DROP, HOLD, PASS, FaultProxy
-from memory_servers import redis_server, sentinel
-from waiting import wait_until
 
 from dss.base.slots import SLOTS
 from dss.server.core.mesi.audit import AUDIT_MS
+from helpers.processes.backing_stores import redis_server, sentinel
+from helpers.processes.cache_nodes import CacheNodes
+from helpers.processes.dss_up import Reply, request
+from helpers.processes.fault_proxy import DROP, HOLD, PASS, FaultProxy
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.faults
 IDLE_KEYS = [f"resting-{n}" for n in range(12)]

@@ -9,8 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fault_cluster import FaultCluster
-from fault_disk import (
+from fault_lock_scenario import lock_scenario, running_cluster
+
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.processes.fault_disk import (
     assert_refuses_to_start,
     fill,
     replace,
@@ -19,8 +21,7 @@ from fault_disk import (
     tear_tail,
     truncate_below_durable_mark,
 )
-from fault_lock_scenario import lock_scenario, running_cluster
-from fault_proxy import DROP
+from helpers.processes.fault_proxy import DROP
 
 pytestmark = pytest.mark.faults
 

@@ -3,12 +3,12 @@
 import signal
 
 import pytest
-from cluster_process import request
-from fault_cluster import FaultCluster
 from fault_queue_scenario import queue_scenario
 from fault_restarts import levels, rolling_restart
 
 from dss.base.levels import FEATURE_LEVEL
+from helpers.processes.dss_up import request
+from helpers.processes.fault_cluster import FaultCluster
 
 TWO = ["queue-4", "queue-5"]
 

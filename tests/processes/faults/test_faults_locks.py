@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fault_cluster import FaultCluster
-from fault_disk import assert_refuses_to_start, flip_bit, replace, start_empty
 from fault_lock_scenario import lock_scenario, running_cluster
-from fault_proxy import HOLD
+
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.processes.fault_disk import assert_refuses_to_start, flip_bit, replace, start_empty
+from helpers.processes.fault_proxy import HOLD
 
 pytestmark = pytest.mark.faults
 

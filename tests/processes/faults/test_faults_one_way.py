@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_process import Reply, request
-from fault_cluster import FaultCluster
 from fault_lock_scenario import running_cluster
-from fault_proxy import DROP, HOLD
-from fault_report import Row, report
+
+from helpers.fault_report import Row, report
+from helpers.processes.dss_up import Reply, request
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.processes.fault_proxy import DROP, HOLD
 
 pytestmark = pytest.mark.faults
 FAIL_FAST_S = 2.0

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_process import request
-from fault_cluster import FaultCluster
 from fault_lock_scenario import lock_scenario, running_cluster
-from fault_proxy import DROP, HOLD, PASS
 
 from dss.client import sync
+from helpers.processes.dss_up import request
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.processes.fault_proxy import DROP, HOLD, PASS
 
 pytestmark = pytest.mark.faults
 

@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from fault_cluster import FaultCluster
-from fault_disk import tear_tail
 from fault_lock_scenario import lock_scenario, running_cluster
+
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.processes.fault_disk import tear_tail
 
 pytestmark = pytest.mark.faults
 

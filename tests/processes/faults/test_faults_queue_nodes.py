@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_process import request
-from fault_disk import fill
-from fault_growing_cluster import PARTITIONS, GrowingCluster
 from fault_queue_scenario import queue_scenario
 
 from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.base.levels import FEATURE_LEVEL
+from helpers.processes.dss_up import request
+from helpers.processes.fault_disk import fill
+from helpers.processes.fault_growing_cluster import PARTITIONS, GrowingCluster
 
 pytestmark = pytest.mark.faults
 

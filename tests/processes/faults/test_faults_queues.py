@@ -17,10 +17,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import request
 from fault_clients import NOT_SENT, HttpClient
-from fault_cluster import FaultCluster
-from fault_disk import (
+from fault_queue_scenario import QueueScenario, queue_scenario
+from fault_restarts import levels, rolling_restart
+
+from dss.base.levels import FEATURE_LEVEL
+from dss.client import sync
+from helpers.processes.dss_up import request
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.processes.fault_disk import (
     assert_refuses_to_start,
     fill,
     flip_bit,
@@ -29,12 +34,7 @@ from fault_disk import (
     tear_tail,
     truncate_below_durable_mark,
 )
-from fault_proxy import DROP, HOLD, PASS
-from fault_queue_scenario import QueueScenario, queue_scenario
-from fault_restarts import levels, rolling_restart
-
-from dss.base.levels import FEATURE_LEVEL
-from dss.client import sync
+from helpers.processes.fault_proxy import DROP, HOLD, PASS
 
 pytestmark = pytest.mark.faults
 

@@ -7,12 +7,12 @@ import signal
 from contextlib import contextmanager
 
 import pytest
-from cluster_process import dss, request
-from fault_proxy import DROP, FaultProxy
-from node_processes import NodeProcesses
 
 from dss.client import sync
 from dss.client.transport.discovery import Nodes
+from helpers.processes.dss_up import dss, request
+from helpers.processes.fault_proxy import DROP, FaultProxy
+from helpers.processes.nodes import NodeProcesses
 
 pytestmark = pytest.mark.faults
 

@@ -6,8 +6,6 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster_process import dss, request
-from fault_cluster import FaultCluster
 from fault_restarts import levels, rolling_restart
 
 from dss.base.levels import FEATURE_LEVEL
@@ -15,10 +13,12 @@ from dss.client.sync import connect
 from dss.server.backup.locations import Folder
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
+from helpers.processes.dss_up import dss, request
+from helpers.processes.fault_cluster import FaultCluster
 
 pytestmark = pytest.mark.faults
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 HOUR_S = 3_600
 LATE_S = 5
 

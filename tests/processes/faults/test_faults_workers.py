@@ -8,13 +8,13 @@ from contextlib import AsyncExitStack
 from itertools import count
 
 import pytest
-from queue_stats import counts
-from waiting import run, until, wait_until
 
 from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.client import Worker, connect
 from dss.client.queues.leases import retry_during_outage
 from dss.client.worker import sending
+from helpers.clients.queue_stats import counts
+from helpers.waiting import run, until, wait_until
 
 pytestmark = pytest.mark.faults
 

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_process import request
-from fault_cluster import FaultCluster
 from fault_lock_scenario import lock_scenario
 
 from dss.base.errors import EXIT_CONFIG
 from dss.base.levels import FEATURE_LEVEL
+from helpers.processes.dss_up import request
+from helpers.processes.fault_cluster import FaultCluster
 
 pytestmark = pytest.mark.faults
 

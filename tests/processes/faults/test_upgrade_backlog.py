@@ -8,18 +8,18 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
-from cluster_process import request
 from fault_backlog import MESSAGES_PER_MIB, Backlog
-from fault_cluster import FaultCluster
-from fault_disk import payload_bytes
 from fault_restarts import levels
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import MIB
+from helpers.processes.dss_up import request
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.processes.fault_disk import payload_bytes
 
 pytestmark = pytest.mark.faults
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 RELEASED_LEVEL = 3
 PARTITIONS = 6
 BACKLOG_MIB = 150

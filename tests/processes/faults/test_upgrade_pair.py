@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 import redis
-from cluster_process import environment, request
-from node_processes import NodeProcesses
-from redis_process import RedisProcess
 
 from dss.base.levels import FEATURE_LEVEL
+from helpers.processes.dss_up import environment, request
+from helpers.processes.nodes import NodeProcesses
+from helpers.processes.redis_server import RedisProcess
 
 CACHES = ("cache-1", "cache-2")
 

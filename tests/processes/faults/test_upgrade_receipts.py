@@ -10,15 +10,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster_process import environment, request
-from fault_cluster import FaultCluster
 from fault_restarts import levels
 
 from dss.base.levels import FEATURE_LEVEL
+from helpers.processes.dss_up import environment, request
+from helpers.processes.fault_cluster import FaultCluster
 
 pytestmark = pytest.mark.faults
 
-CURRENT = Path(__file__).parents[2] / "nodes"
+CURRENT = Path(__file__).parents[3] / "nodes"
 RELEASED_LEVEL = 3
 LEASE_MS = 3_600_000
 SDK_PROGRAM = """

@@ -14,10 +14,11 @@ from pathlib import Path
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 import pytest
-from cluster_process import environment
-from free_ports import free_port
-from serve_process import Serve
-from token_specs import secret_of, token_entry
+
+from helpers.inputs.token_specs import secret_of, token_entry
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import environment
+from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.slow
 

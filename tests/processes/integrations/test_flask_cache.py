@@ -9,15 +9,15 @@ from uuid import uuid4
 
 import pytest
 import redis
-from cluster_process import environment
 from flask import Flask, request
 from flask_caching import Cache
 from flask_limiter import Limiter
-from free_ports import free_port
 
 import dss.limits  # noqa: F401 (registers dss://)
 from dss.base.errors import DssError, Invalid
 from dss.client.sync import shared
+from helpers.processes.dss_up import environment
+from helpers.processes.free_ports import free_port
 
 CACHELIB = "0.17.2"
 SUITE = """

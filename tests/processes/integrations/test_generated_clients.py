@@ -11,8 +11,9 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from cluster_process import Cluster, request
-from npm import needs_npm, npm_install
+
+from helpers.processes.dss_up import Cluster, request
+from helpers.processes.npm import needs_npm, npm_install
 
 pytestmark = pytest.mark.slow
 

@@ -14,12 +14,12 @@ from limits.aio.strategies import STRATEGIES as ASYNC_STRATEGIES
 from limits.errors import ConfigurationError, StorageError
 from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
-from serve_process import Serve
-from token_specs import secret_of, token_entry
 
 from dss.base.errors import DssError, Forbidden, Overloaded
 from dss.limits import storage as storages
 from dss.limits import urls
+from helpers.inputs.token_specs import secret_of, token_entry
+from helpers.processes.dss_serve import Serve
 
 each_strategy = pytest.mark.parametrize("strategy", STRATEGIES)
 ONE = parse("1/month")

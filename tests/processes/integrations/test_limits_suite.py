@@ -11,7 +11,8 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from cluster_process import environment
+
+from helpers.processes.dss_up import environment
 
 pytestmark = pytest.mark.limits_suite
 

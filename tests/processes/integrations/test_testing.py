@@ -12,11 +12,11 @@ from pathlib import Path
 
 import psutil
 import pytest
-from waiting import run, wait_until
 
 import dss.client
 from dss.client import sync
 from dss.testing import Cluster, run_until_empty
+from helpers.waiting import run, wait_until
 
 
 @pytest.fixture(scope="module")

@@ -12,9 +12,10 @@ from contextlib import suppress
 from uuid import uuid4
 
 import pytest
-from blocking_calls import io_thread_stopped, warm_up
-from cluster_process import environment
-from waiting import run, until, wait_until
+
+from helpers.clients.blocking_calls import io_thread_stopped, warm_up
+from helpers.processes.dss_up import environment
+from helpers.waiting import run, until, wait_until
 
 pytest.importorskip("opentelemetry.sdk", reason="opentelemetry-sdk is not installed")
 

@@ -20,9 +20,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import Cluster
-from free_ports import free_port
-from waiting import wait_until
+
+from helpers.processes.dss_up import Cluster
+from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

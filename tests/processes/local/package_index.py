@@ -14,7 +14,7 @@ import tomllib
 import zipfile
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 FILES = 40
 """The number of files per package: enough to interrupt an installation in the middle of one."""
 

@@ -11,10 +11,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import other_platforms
 import pytest
-from cluster_process import Cluster, environment
-from other_platforms import python_on
+
+from helpers.fakes import other_platforms
+from helpers.fakes.other_platforms import python_on
+from helpers.processes.dss_up import Cluster, environment
 
 
 def run_on_windows(*words: str, endpoints: str = "", stdin: str = "") -> tuple[int, str, str]:

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cluster_process import Cluster, alive, dss, environment, request
-from free_ports import free_base_port
-from waiting import wait_until
 
 from dss.local.datadir import DataDir
+from helpers.processes.dss_up import Cluster, alive, dss, environment, request
+from helpers.processes.free_ports import free_base_port
+from helpers.waiting import wait_until
 
 
 @pytest.fixture

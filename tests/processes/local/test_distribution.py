@@ -11,11 +11,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_process import Cluster, environment, request
-from manual import ROOT, commands, examples
-from tutorial_reader import follow_tutorial
 
 from dss import __version__
+from helpers.manual.examples import ROOT, commands, examples
+from helpers.manual.tutorial_reader import follow_tutorial
+from helpers.processes.dss_up import Cluster, environment, request
 from tools.check_dist import WHEEL, wheel_problems
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]

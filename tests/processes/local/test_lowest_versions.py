@@ -12,7 +12,7 @@ import pytest
 
 from dss.server.backing_store import REDIS_LIBRARIES_MIN
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 LOWEST_KOMBU = "kombu==5.3.0"
 """The lowest version that the lowest Celery allows."""
@@ -53,12 +53,12 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
     run_tests(
         tmp_path,
         [*pins, *(f"{name}=={major}" for name, major in REDIS_LIBRARIES_MIN.items()), LOWEST_KOMBU],
-        "tests/processes/test_cache.py",
-        "tests/processes/test_celery.py",
-        "tests/processes/test_celery_transport.py",
-        "tests/processes/test_limits_storage.py",
-        "tests/processes/test_queues.py",
-        "tests/processes/test_sdk_locks.py",
+        "tests/processes/cache/test_cache.py",
+        "tests/processes/celery/test_celery.py",
+        "tests/processes/celery/test_celery_transport.py",
+        "tests/processes/integrations/test_limits_storage.py",
+        "tests/processes/queues/test_queues.py",
+        "tests/processes/locks/test_sdk_locks.py",
         "tests/unit/server/api/common/test_problem.py",
         "tests/unit/server/backup/test_archive.py",
         "tests/unit/cli/test_cli.py",
@@ -75,7 +75,7 @@ def test_lowest_redis_libraries__run_django_and_a_cluster_on_sqlite(tmp_path: Pa
     run_tests(
         tmp_path,
         [*lowest("django"), "django-redis"],
-        "tests/processes/test_django_redis_methods.py",
+        "tests/processes/django/test_django_redis_methods.py",
         "tests/unit/django/test_redis_leftovers.py",
     )
 

@@ -20,15 +20,15 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cluster_process import Cluster, dss
-from manual import ROOT
-from openssl_ca import OpensslCa
 from prometheus_client.parser import text_string_to_metric_families
-from serve_process import Serve
-from waiting import run, wait_until
 
 from dss.base.limits import KIB, MIB, QUEUES_MAX, SERVE_SHARE_DIVISOR
 from dss.client import Overloaded, connect, sync
+from helpers.manual.examples import ROOT
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import Cluster, dss
+from helpers.processes.openssl_ca import OpensslCa
+from helpers.waiting import run, wait_until
 from tools.cluster.http import http
 
 

@@ -8,10 +8,11 @@ import socket
 from pathlib import Path
 
 import pytest
-from cluster_process import Cluster, alive, dss, request
-from free_ports import free_base_port
-from marks import linux_only
-from waiting import wait_until
+
+from helpers.marks import linux_only
+from helpers.processes.dss_up import Cluster, alive, dss, request
+from helpers.processes.free_ports import free_base_port
+from helpers.waiting import wait_until
 
 
 def test_up__prints_a_node_table_and_example_commands(cluster: Cluster) -> None:

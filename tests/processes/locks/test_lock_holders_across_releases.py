@@ -9,11 +9,11 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from cluster_process import dss, environment, request
-from fault_cluster import FaultCluster
-from waiting import wait_until
 
 from dss.client import sync
+from helpers.processes.dss_up import dss, environment, request
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.waiting import wait_until
 
 FORKS = """
 import os, sys

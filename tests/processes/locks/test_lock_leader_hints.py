@@ -7,12 +7,11 @@ import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster_process import Cluster, request
-from waiting import until, wait_until
-
 from dss.base.ids import LOCK_GROUP
 from dss.client import connect, sync
 from dss.client.transport import lock_router
+from helpers.processes.dss_up import Cluster, request
+from helpers.waiting import until, wait_until
 
 
 def transfer_leadership(cluster: Cluster) -> str:

@@ -14,13 +14,13 @@ from uuid import uuid4
 
 import psutil
 import pytest
-from cluster_process import alive, environment, request
-from marks import linux_only
-from process_shapes import POLITE, SHAPES, Shapes
-from serve_process import Serve
-from waiting import wait_until
 
 from dss.client import sync
+from helpers.inputs.process_shapes import POLITE, SHAPES, Shapes
+from helpers.marks import linux_only
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import alive, environment, request
+from helpers.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, linux_only]
 

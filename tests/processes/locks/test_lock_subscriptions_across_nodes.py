@@ -10,9 +10,10 @@ from typing import Any
 
 import aiohttp
 import msgspec
-from cluster_process import Cluster, request
-from lock_requests import events, newest, session
-from waiting import wait_until
+
+from helpers.clients.lock_requests import events, newest, session
+from helpers.processes.dss_up import Cluster, request
+from helpers.waiting import wait_until
 
 Event = dict[str, Any]
 

@@ -13,9 +13,10 @@ from typing import Any
 
 import aiohttp
 import msgspec
-from cluster_process import Cluster, dss, request
-from lock_requests import session
-from waiting import wait_until
+
+from helpers.clients.lock_requests import session
+from helpers.processes.dss_up import Cluster, dss, request
+from helpers.waiting import wait_until
 
 
 def test_any_lock_node__forwards_requests_to_the_leader(cluster: Cluster) -> None:

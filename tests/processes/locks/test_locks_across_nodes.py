@@ -6,9 +6,9 @@ import threading
 import time
 from typing import Any
 
-from cluster_process import Cluster, Reply, request
-from lock_requests import events, newest, session
-from waiting import wait_until
+from helpers.clients.lock_requests import events, newest, session
+from helpers.processes.dss_up import Cluster, Reply, request
+from helpers.waiting import wait_until
 
 
 class BackgroundRequest(threading.Thread):

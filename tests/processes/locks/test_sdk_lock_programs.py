@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 import uvicorn
-from cluster_process import Cluster, request
 from fastapi import Depends, FastAPI
-from waiting import wait_until
 
 from dss.base.limits import SEQUENCE_WINDOW
 from dss.client import LockLost, connect, sync
 from dss.client.locks.wait_slots import SESSION_WAITS
+from helpers.processes.dss_up import Cluster, request
+from helpers.waiting import wait_until
 
 
 def test_standby_service__its_other_locks_work_while_it_campaigns(cluster: Cluster) -> None:

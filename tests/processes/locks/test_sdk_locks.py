@@ -17,15 +17,15 @@ import aiohttp
 import pytest
 import yarl
 from aiohttp import web
-from cluster_process import Cluster, request
-from cluster_process import dss as dss_command
-from waiting import wait_until
 
 import dss.client
 from dss.client import DeadlockError, LockLost, clock_s, connect
 from dss.client import client as client_module
 from dss.client.errors import Closed
 from dss.client.transport.stream import Stream
+from helpers.processes.dss_up import Cluster, request
+from helpers.processes.dss_up import dss as dss_command
+from helpers.waiting import wait_until
 
 
 def test_broken_lock__stops_its_guarded_task_at_once(cluster: Cluster) -> None:

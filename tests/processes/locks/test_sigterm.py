@@ -16,8 +16,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, request
-from waiting import wait_until
+
+from helpers.processes.dss_up import Cluster, request
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from cluster_process import Cluster, dss, environment, request
-from free_ports import free_base_port
-from waiting import wait_until
 
 from dss.cli.demo.cache import KEYS
 from dss.cli.demo.queues import NAMES, fault
 from dss.client import sync
+from helpers.processes.dss_up import Cluster, dss, environment, request
+from helpers.processes.free_ports import free_base_port
+from helpers.waiting import wait_until
 
 PREFIX = "demo-shop."
 

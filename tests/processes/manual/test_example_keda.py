@@ -6,15 +6,15 @@ from urllib.parse import urlsplit
 
 import pytest
 import yaml
-from cluster_process import request
-from serve_process import Serve
-from token_specs import bearer_of, secret_of, token_entry
 
 from dss.client.sync import connect
 from dss.deploy.kube.names import ClusterRef, resource_name
 from dss.deploy.model import HTTP_PORT
+from helpers.inputs.token_specs import bearer_of, secret_of, token_entry
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import request
 
-AUTH, SCALED = yaml.safe_load_all((Path(__file__).parents[2] / "examples/keda.yaml").read_text())
+AUTH, SCALED = yaml.safe_load_all((Path(__file__).parents[3] / "examples/keda.yaml").read_text())
 [TRIGGER], [SECRET] = SCALED["spec"]["triggers"], AUTH["spec"]["secretTargetRef"]
 URL = urlsplit(TRIGGER["metadata"]["url"])
 

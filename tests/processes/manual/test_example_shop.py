@@ -7,9 +7,10 @@ import threading
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from cluster_process import environment, request
-from manual import ROOT
-from waiting import wait_until
+
+from helpers.manual.examples import ROOT
+from helpers.processes.dss_up import environment, request
+from helpers.waiting import wait_until
 
 TIMEOUT_S = 120
 

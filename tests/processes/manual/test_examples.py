@@ -20,14 +20,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, environment, request
-from free_ports import free_port
-from manual import ROOT
-from waiting import wait_until
 
 from dss.client import sync
 from dss.guards import StaleToken
 from examples import scheduler
+from helpers.manual.examples import ROOT
+from helpers.processes.dss_up import Cluster, environment, request
+from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 
 TIMEOUT_S = 30
 

@@ -9,11 +9,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_process import Cluster, environment
-from marks import slow_after
-from waiting import wait_until
 
-SCENARIOS = Path(__file__).parents[2] / "loadtest/load_test_scenarios.py"
+from helpers.marks import slow_after
+from helpers.processes.dss_up import Cluster, environment
+from helpers.waiting import wait_until
+
+SCENARIOS = Path(__file__).parents[3] / "loadtest/load_test_scenarios.py"
 REQUESTS = 3_000
 KINDS = (
     "lock: acquire", "lock: contended", "lock: release", "session: keepalive",

@@ -1,7 +1,7 @@
 """Run the examples of README.md and docs/, one page at a time.
 
 Each page gets one shell, one directory that looks like a checkout, and one Python namespace.
-All pages use the shared test cluster. tests/helpers/manual.py explains how an
+All pages use the shared test cluster. tests/helpers/manual/examples.py explains how an
 example declares that it cannot run here.
 """
 
@@ -21,12 +21,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, alive, environment, request
-from manual import GUIDES, PAGES, ROOT, RUN, TUTORIAL, Example, examples
-from manual_shell import PATH, TIMEOUT_S, Shell, assert_printed, rewrite_ports, run_shell, save
-from waiting import wait_until
 
 from dss.client import sync
+from helpers.manual.examples import GUIDES, PAGES, ROOT, RUN, TUTORIAL, Example, examples
+from helpers.manual.shell import (
+    PATH,
+    TIMEOUT_S,
+    Shell,
+    assert_printed,
+    rewrite_ports,
+    run_shell,
+    save,
+)
+from helpers.processes.dss_up import Cluster, alive, environment, request
+from helpers.waiting import wait_until
 
 SETUP = ("installation", "docker", "kubernetes")
 """The requirements of the commands that start a cluster, which may precede a first example."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from cluster_process import Cluster, request
 from prometheus_client.parser import text_string_to_metric_families
 
+from helpers.processes.dss_up import Cluster, request
 from tools.generate.render_metrics import node_metrics
 
 pytestmark = pytest.mark.processes

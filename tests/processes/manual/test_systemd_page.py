@@ -15,13 +15,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_process import ROLE_OFFSET, environment, request
-from manual import ROOT, examples
-from node_processes import NodeProcesses
-from redis_process import RedisProcess
 
 from dss.base.limits import STOP_GRACE_MS
 from dss.client import sync
+from helpers.manual.examples import ROOT, examples
+from helpers.processes.dss_up import ROLE_OFFSET, environment, request
+from helpers.processes.nodes import NodeProcesses
+from helpers.processes.redis_server import RedisProcess
 
 PAGE = ROOT / "docs/operations/systemd.md"
 PEER = re.compile(r'"10\.0\.0\.(\d)", "port": (\d+), "peer_port": (\d+)')

@@ -6,7 +6,8 @@ import re
 from pathlib import Path
 
 import pytest
-from tutorial_reader import follow_tutorial
+
+from helpers.manual.tutorial_reader import follow_tutorial
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.processes]
 

@@ -10,11 +10,11 @@ from contextlib import contextmanager, suppress
 from uuid import uuid4
 
 import redis
-from cluster_process import environment
-from memory_servers import redis_server
-from waiting import wait_until
 
 from dss.client.sync import connect
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.dss_up import environment
+from helpers.waiting import wait_until
 
 APP = """
 import json, os, time

@@ -12,11 +12,11 @@ import pytest
 import redis
 from flask import Flask, request, session
 from flask_session import Session
-from free_ports import free_port
-from memory_servers import redis_server
 
 from dss.base.errors import Conflict, Invalid
 from dss.flask import DssCache, MirroredSessions
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.free_ports import free_port
 
 pytestmark = pytest.mark.slow
 

@@ -15,11 +15,11 @@ from django.conf import settings
 from django.core.cache import CacheHandler
 from django.core.management.base import CommandError
 from django.test import override_settings
-from memory_servers import redis_server
 
 from dss.django import cache as dss_django
 from dss.django import mirror
 from dss.django.management.commands import dss_mirror
+from helpers.processes.backing_stores import redis_server
 
 if not settings.configured:
     settings.configure(SECRET_KEY="first")

@@ -10,9 +10,9 @@ from datetime import datetime
 
 import pytest
 from cutover_site import kill, open_site
-from waiting import wait_until
 
 from dss.celery.transfer import outcomes
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,9 @@ from contextlib import ExitStack
 
 import pytest
 from cutover_site import kill, open_site, stop
-from memory_servers import sentinel
-from waiting import wait_until
+
+from helpers.processes.backing_stores import sentinel
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -6,15 +6,15 @@ import json
 from pathlib import Path
 
 import pytest
-from cluster_process import dss
-from fault_growing_cluster import PARTITIONS, GrowingCluster
-from node_processes import NodeProcesses
 
 from dss.client import NewMessage, Rate
 from dss.client.sync import connect
 from dss.server.backup.locations import Folder
 from dss.server.backup.restore import write_seed
 from dss.server.config.config import load_node_config
+from helpers.processes.dss_up import dss
+from helpers.processes.fault_growing_cluster import PARTITIONS, GrowingCluster
+from helpers.processes.nodes import NodeProcesses
 
 pytestmark = pytest.mark.slow
 

@@ -1,11 +1,11 @@
 """A queue node that has missed the recreation of a queue accepts no send that would be lost."""
 
 import pytest
-from cluster_process import request
-from node_processes import NodeProcesses
 
 from dss.server.core.metadata.commands import State
 from dss.server.services.metadata.copy_file import read_copy
+from helpers.processes.dss_up import request
+from helpers.processes.nodes import NodeProcesses
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

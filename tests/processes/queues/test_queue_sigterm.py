@@ -7,9 +7,9 @@ import signal
 
 import aiohttp
 import pytest
-from node_processes import NodeProcesses
 
 from dss.client import connect
+from helpers.processes.nodes import NodeProcesses
 from tools.cluster.http import metric
 
 pytestmark = pytest.mark.slow

@@ -9,8 +9,9 @@ import urllib.request
 from typing import Any
 
 import pytest
-from cluster_process import Cluster, request
-from waiting import wait_until
+
+from helpers.processes.dss_up import Cluster, request
+from helpers.waiting import wait_until
 
 
 def make_queue(cluster: Cluster, name: str, **settings: Any) -> list[str]:

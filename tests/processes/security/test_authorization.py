@@ -13,10 +13,11 @@ from urllib.parse import quote
 import aiohttp
 import msgspec
 import pytest
-from cluster_process import Cluster, request
-from raw_stream import RawStream
-from token_specs import bearer_of, token_entry
-from waiting import run
+
+from helpers.clients.raw_stream import RawStream
+from helpers.inputs.token_specs import bearer_of, token_entry
+from helpers.processes.dss_up import Cluster, request
+from helpers.waiting import run
 
 pytestmark = pytest.mark.slow
 

@@ -10,12 +10,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from blocking_calls import pools, warm_up
-from cluster_process import Cluster, dss, request
-from waiting import wait_until
 
 from dss.base.errors import Unauthenticated
 from dss.client import connect, sync
+from helpers.clients.blocking_calls import pools, warm_up
+from helpers.processes.dss_up import Cluster, dss, request
+from helpers.waiting import wait_until
 
 ADMIN, CLIENT, NEW = "admin-token-1", "client-token-1", "client-token-2"
 

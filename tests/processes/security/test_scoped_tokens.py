@@ -14,14 +14,14 @@ from urllib.parse import quote
 import aiohttp
 import pytest
 import redis
-from blocking_calls import io_thread_stopped, warm_up
-from cluster_process import Cluster, dss, request
-from memory_servers import redis_server
-from raw_stream import RawStream
-from token_specs import bearer_of, secret_of, token_entry
-from waiting import run, until, wait_until
 
 from dss.client import Forbidden, Unauthenticated, Worker, connect, sync
+from helpers.clients.blocking_calls import io_thread_stopped, warm_up
+from helpers.clients.raw_stream import RawStream
+from helpers.inputs.token_specs import bearer_of, secret_of, token_entry
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.dss_up import Cluster, dss, request
+from helpers.waiting import run, until, wait_until
 
 pytestmark = pytest.mark.slow
 

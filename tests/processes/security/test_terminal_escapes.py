@@ -14,9 +14,9 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
-from cluster_process import Cluster, request
 
 from dss.cli.main import build_parser, main
+from helpers.processes.dss_up import Cluster, request
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -17,16 +17,16 @@ from pathlib import Path
 
 import pytest
 import uvloop
-from cluster_process import Cluster, dss, environment, request
-from node_processes import NodeProcesses
-from tls_files import subject
-from waiting import run
 
 from dss.client import DssError, sync
 from dss.client.transport.http import CONNECT_S
 from dss.local.certificates import CertificateDirectory
+from helpers.inputs.tls_files import subject
+from helpers.processes.dss_up import Cluster, dss, environment, request
+from helpers.processes.nodes import NodeProcesses
+from helpers.waiting import run
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 class Switchable(NodeProcesses):

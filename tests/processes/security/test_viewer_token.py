@@ -11,10 +11,10 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 import pytest
-from cluster_process import Cluster, Reply, request
-from waiting import wait_until
 
 from dss.server.api.http_server.reference.catalog import routes_by_role
+from helpers.processes.dss_up import Cluster, Reply, request
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

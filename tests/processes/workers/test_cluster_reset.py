@@ -12,14 +12,14 @@ import kombu
 import pytest
 from consumer_lab import TIMEOUT_S, Site
 from limits.storage import storage_from_string
-from memory_servers import redis_server
-from serve_process import Serve
-from waiting import wait_until
 
 import dss.limits  # noqa: F401 - registers the storage
 from dss.cli.main import main
 from dss.client import sync
 from dss.client.transport.channel import Channel
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.dss_serve import Serve
+from helpers.waiting import wait_until
 from tools.cluster.http import request
 
 pytestmark = pytest.mark.slow

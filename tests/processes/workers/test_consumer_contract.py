@@ -10,14 +10,14 @@ from collections import Counter
 from contextlib import contextmanager
 
 import pytest
-from cluster_process import Cluster
 from consumer_lab import TIMEOUT_S, Site
-from memory_servers import redis_server
-from waiting import wait_until
 
 from dss.client import Rate
 from dss.client.queues.leases import Leases
 from dss.client.queues.queue import requests_of
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.dss_up import Cluster
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -13,15 +13,15 @@ from uuid import uuid4
 import psutil
 import pytest
 from celery import Celery
-from cluster_process import alive, environment
-from marks import linux_only
-from process_shapes import POLITE, Shapes
-from serve_process import Serve
-from waiting import wait_until
 
 import dss.celery  # noqa: F401 - registers dss://
 from dss.cli.main import main
 from dss.client import sync
+from helpers.inputs.process_shapes import POLITE, Shapes
+from helpers.marks import linux_only
+from helpers.processes.dss_serve import Serve
+from helpers.processes.dss_up import alive, environment
+from helpers.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, linux_only]
 

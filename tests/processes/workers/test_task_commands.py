@@ -8,13 +8,13 @@ import time
 from uuid import uuid4
 
 import pytest
-from fault_cluster import FaultCluster
-from queue_stats import counts
-from waiting import run
 
 from dss.cli.main import main
 from dss.client import TaskFailed, Worker, connect
 from dss.client.worker.schedules import Scheduler
+from helpers.clients.queue_stats import counts
+from helpers.processes.fault_cluster import FaultCluster
+from helpers.waiting import run
 
 HOUR = 3_600
 

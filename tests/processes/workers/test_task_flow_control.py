@@ -14,9 +14,7 @@ from uuid import uuid4
 
 import dramatiq
 import pytest
-from cluster_process import environment
 from dramatiq.middleware import Pipelines, Retries
-from waiting import wait_until
 
 from dss.client.queues import subscription
 from dss.client.queues.requests import QueueRequests
@@ -24,6 +22,8 @@ from dss.client.queues.slots import SLOT_WAIT_S
 from dss.client.sync import Conflict, Invalid, NewMessage, Rate, Worker, connect
 from dss.dramatiq import DssBroker
 from dss.testing import run_until_empty
+from helpers.processes.dss_up import environment
+from helpers.waiting import wait_until
 
 TIMEOUT_S = 60
 HOUR = 3_600

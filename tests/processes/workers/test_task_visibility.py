@@ -5,12 +5,12 @@ import os
 import signal
 
 import pytest
-from cluster_process import Cluster
 from consumer_lab import TIMEOUT_S, Site
-from memory_servers import redis_server
-from waiting import wait_until
 
 from dss.cli.main import main
+from helpers.processes.backing_stores import redis_server
+from helpers.processes.dss_up import Cluster
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

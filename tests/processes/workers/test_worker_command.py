@@ -11,10 +11,10 @@ from unittest.mock import ANY
 from uuid import uuid4
 
 import pytest
-from cluster_process import alive, dss, environment
-from waiting import wait_until
 
 from dss.client import sync
+from helpers.processes.dss_up import alive, dss, environment
+from helpers.waiting import wait_until
 
 PROGRAM = """
 import asyncio, ctypes, os, pathlib, subprocess, time

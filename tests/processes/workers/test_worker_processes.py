@@ -14,10 +14,10 @@ from uuid import uuid4
 
 import psutil
 import pytest
-from cluster_process import Cluster, alive, environment
-from waiting import wait_until
 
 from dss.client import sync
+from helpers.processes.dss_up import Cluster, alive, environment
+from helpers.waiting import wait_until
 
 PROGRAM = """
 import ctypes, multiprocessing, os, pathlib, subprocess, sys, threading, time

@@ -9,12 +9,12 @@ from datetime import date, timedelta
 from uuid import uuid4
 
 import pytest
-from queue_stats import counts
-from waiting import run, until
 
 from dss.client import Invalid, TaskFailed, Unavailable, Worker, connect
 from dss.client.worker.schedules import Scheduler
 from dss.client.worker.shared_leases import LeaseKeeper, Receipt, TimeLimit
+from helpers.clients.queue_stats import counts
+from helpers.waiting import run, until
 
 HOUR = 3_600
 DAY = 24 * HOUR

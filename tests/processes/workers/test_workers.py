@@ -6,10 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster_process import Cluster, environment
-from waiting import wait_until
-
 from dss.client import sync
+from helpers.processes.dss_up import Cluster, environment
+from helpers.waiting import wait_until
 
 PROGRAM = """
 import os, pathlib, sys, time

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from queue_servers import run_with_queue_servers
 
 from dss.base import error_text
 from dss.server.core.locks import rejections
 from dss.server.core.queues.views import suggest_remedy
 from dss.server.services.queues.types import unknown_queue
+from helpers.in_process.queue_servers import run_with_queue_servers
 
 
 def test_messages_of_released_nodes__are_recognized() -> None:

@@ -1,6 +1,6 @@
 """Secrets stay out of messages, reprs and tracebacks, and everything else stays in.
 
-tests/processes/test_error_reports.py checks the integrations with real reporters.
+tests/processes/integrations/test_error_reports.py checks the integrations with real reporters.
 """
 
 import asyncio
@@ -8,7 +8,6 @@ import pickle
 import traceback
 
 import pytest
-from free_ports import free_port
 
 from dss.base.errors import Invalid
 from dss.base.redaction import conceal, redact, scrubbed
@@ -24,6 +23,7 @@ from dss.server.pki.authority import KeyPair
 from dss.server.pki.pem import Identity, parse_identity
 from dss_operator.changes.remediator import Target
 from dss_operator.state import Action, Observed
+from helpers.processes.free_ports import free_port
 
 SECRET = "zq7marked".ljust(32, "0")
 S3_KEYS = {"AWS_ACCESS_KEY_ID": SECRET, "AWS_SECRET_ACCESS_KEY": SECRET}

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from waiting import run
-
 from dss.base.tasks import TaskSet
+from helpers.waiting import run
 
 
 def test_failed_task__reaches_the_exception_handler_while_still_referenced():

@@ -5,10 +5,10 @@ import itertools
 import shutil
 
 import pytest
-from waiting import run
 
 from benchmarks.load import manual, open_loop, targets
 from dss.client import Overloaded
+from helpers.waiting import run
 
 
 def test_open_loop__keeps_its_schedule_and_counts_only_successes_after_the_ramp():

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from fake_node import Node
+
+from helpers.fakes.http_node import Node
 
 
 @pytest.fixture

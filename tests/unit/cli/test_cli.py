@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_node import Node, Reply, dss
-from marks import linux_only
 
 from dss.cli.cluster import status as cluster
 from dss.cli.common.http import HttpClient
 from dss.cli.common.live import LiveOutput
 from dss.cli.common.output import BAD, GOOD, Output, Styled, duration, style_of
 from dss.cli.main import main
+from helpers.fakes.http_node import Node, Reply, dss
+from helpers.marks import linux_only
 
 LOCKS: dict[str, Any] = {
     "POST /v1/sessions": (201, {"session": "s1", "ttl_ms": 1000}),

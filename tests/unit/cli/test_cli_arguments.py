@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_node import Node, dss
 
 from dss.base.limits import WAIT_MS_MAX
 from dss.cli.main import build_parser, main
+from helpers.fakes.http_node import Node, dss
 
 
 @pytest.mark.parametrize(

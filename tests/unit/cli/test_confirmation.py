@@ -7,7 +7,8 @@ import sys
 from contextlib import ExitStack
 
 import pytest
-from fake_node import dss
+
+from helpers.fakes.http_node import dss
 
 STREAMS = ("stdin", "stdout", "stderr")
 QUESTIONS = {

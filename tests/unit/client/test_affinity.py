@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, run_with_fake_cluster
 
 from dss.client import Client, Closed, Invalid, connect
+from helpers.fakes.cluster import FakeCluster, run_with_fake_cluster
 
 Use = Callable[[Client], Awaitable[Any]]
 
@@ -66,7 +66,7 @@ def test_use_in_another_loop__error_names_the_clients_loop_and_the_client_still_
             error = await asyncio.to_thread(run_in_other_loop, USES[use], client)
             assert isinstance(error, Closed), error
             assert "belongs to the event loop of thread 'MainThread'" in str(error)
-            assert "fake_cluster.py:" in str(error)
+            assert "cluster.py:" in str(error)
             async with client.lock("a", wait=0):
                 pass
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from free_ports import free_port
 
 from dss.base.errors import Invalid
 from dss.client import Client, connect
 from dss.client.checks import check_permits, check_priority, check_wait
+from helpers.processes.free_ports import free_port
 
 WRONG: list[tuple[Callable[[Any], Any], str]] = [
     (lambda c: c.lock("a", ttl=0.01), r"ttl is 0\.1 to 86400 seconds, not 0\.01"),

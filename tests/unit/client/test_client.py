@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 import pytest
-from fake_cluster import FakeCluster, run_with_fake_cluster, running
-from free_ports import free_port
 
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.client import Client, LockTimeout, connect
+from helpers.fakes.cluster import FakeCluster, run_with_fake_cluster, running
+from helpers.processes.free_ports import free_port
 
 
 def test_lock__tokens_increase_and_it_is_free_afterwards() -> None:

@@ -7,10 +7,10 @@ import os
 import subprocess
 
 import pytest
-from fake_cluster import FakeCluster, run_with_fake_cluster
-from other_platforms import python_on
 
 from dss.client import Client
+from helpers.fakes.cluster import FakeCluster, run_with_fake_cluster
+from helpers.fakes.other_platforms import python_on
 
 PROGRAM = """
 import asyncio, time

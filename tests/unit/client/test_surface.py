@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from fake_cluster import FakeCluster, running
 
 import dss.client
 import dss.client.sync
 import dss.guards
 from dss.base.errors import DssError
+from helpers.fakes.cluster import FakeCluster, running
 
 CONSTANTS = {"TOKEN_HEADER"}
 SHOWN_BY_DSS_ERROR = {kind.__name__ for kind in DssError.__subclasses__()} - {"Closed"}

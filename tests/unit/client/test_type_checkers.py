@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from npm import needs_npm, npm_install
 
 import dss
 from dss.client import Cache, Queue, Worker, connect, keywords
 from dss.client.worker.options import WorkerOptions
 from dss.server.core.queues.commands import QueueSettings
+from helpers.processes.npm import needs_npm, npm_install
 
 PYRIGHT = "pyright@1.1.414"
 PROGRAMS = Path(__file__).with_name("typed_programs")

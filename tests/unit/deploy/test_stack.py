@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from config_examples import RAFT_EXAMPLE, peers
-
 from dss.deploy.stack import check_env_file, env_file_warnings
 from dss.server.config.envfile import parse_env
+from helpers.inputs.config_examples import RAFT_EXAMPLE, peers
 
 EXAMPLE = (Path(__file__).parents[3] / ".env.example").read_text()
 

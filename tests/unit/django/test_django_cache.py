@@ -1,4 +1,4 @@
-"""Tests of `dss.django` that add to Django's own suite (tests/processes/test_django_suite.py)."""
+"""Tests of `dss.django` that add to Django's own suite, which test_django_suite.py runs."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from traceback import TracebackException
 from typing import Any
 
 import pytest
-from cache_client import run_blocking
-from free_ports import free_port
+
+from helpers.in_process.cache_client import run_blocking
+from helpers.processes.free_ports import free_port
 
 pytest.importorskip("django", reason="the extra `django` is not installed")
 

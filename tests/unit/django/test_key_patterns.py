@@ -3,9 +3,9 @@
 import random
 
 import redis
-from memory_servers import redis_server
 
 from dss.django.key_patterns import KeyPattern
+from helpers.processes.backing_stores import redis_server
 
 TOKENS = ["a", "b", ".", "]", "*", "*", "?", "[ab]", "[^a]", "[c-a]", "[!a]", "[\\]]", "\\*", "[]"]
 

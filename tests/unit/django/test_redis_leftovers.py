@@ -8,14 +8,14 @@ import pytest
 import redis
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
-from django_caches import close_clients
-from free_ports import free_port
 
 from dss.base.errors import Unavailable
 from dss.django import DssCache
 from dss.django.checks import check_caches
 from dss.django.options import review
 from dss.django.raw_redis import CACHE_ATTRIBUTES
+from helpers.in_process.django_caches import close_clients
+from helpers.processes.free_ports import free_port
 
 
 @pytest.fixture(autouse=True)

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from manual import ROOT
 
 from dss.server.core.mesi import agent, directory
 from dss.server.core.mesi.states import Phase, State
+from helpers.manual.examples import ROOT
 
 PAGE = "docs/internals/cache-protocol.md"
 

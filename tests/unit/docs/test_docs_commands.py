@@ -1,7 +1,7 @@
 """Check the manual's shell commands without running them.
 
 Every program must be a known tool, every `dss` option must exist, and so must the files and make
-targets that a command names. tests/processes/test_manual.py runs the commands.
+targets that a command names. tests/processes/manual/test_manual.py runs the commands.
 """
 
 from __future__ import annotations
@@ -11,9 +11,19 @@ import shlex
 from pathlib import Path
 
 import pytest
-from manual import GUIDES, NEEDS, PAGES, READ, ROOT, RUN, Example, commands, examples
 
 from dss.cli.main import build_parser
+from helpers.manual.examples import (
+    GUIDES,
+    NEEDS,
+    PAGES,
+    READ,
+    ROOT,
+    RUN,
+    Example,
+    commands,
+    examples,
+)
 
 TARGETS = set(re.findall(r"^([a-z][a-z0-9-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 TOOLS = {

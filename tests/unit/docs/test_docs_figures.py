@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from manual import ROOT
+from helpers.manual.examples import ROOT
 
 NUMBER = re.compile(r"\d[\d,]*")
 QUEUES = ("DSS SDK", "NATS JetStream")

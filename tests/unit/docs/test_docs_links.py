@@ -8,7 +8,8 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from manual import PAGES, ROOT
+
+from helpers.manual.examples import PAGES, ROOT
 
 CODE = re.compile(r"```.*?```", re.DOTALL)
 FILE = re.compile(r"`((?:[\w-]+/)+(?:[\w.-]+\.(?:py|md|yaml|yml))?)`")

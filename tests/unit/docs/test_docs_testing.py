@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from manual import ROOT
+from helpers.manual.examples import ROOT
 
 PAGE = ROOT / "docs/internals/testing.md"
 

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Any
 
 import dramatiq
-from queue_servers import Setting, run_with_queue_servers
 
 from dss.client import DeadLetter, sync
 from dss.dramatiq import DssBroker
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
 
 
 def with_broker(scenario: Callable[[DssBroker], None], **options: Any) -> None:

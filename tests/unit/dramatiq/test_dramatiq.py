@@ -18,9 +18,6 @@ from aiohttp import web
 from dramatiq.broker import MessageProxy
 from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
 from dramatiq_scenarios import RunningWorker, assert_stats, dead_letters, with_broker
-from free_ports import free_port
-from queue_servers import Setting, run_with_queue_servers
-from waiting import until, wait_until
 
 import dss.dramatiq
 from dss.client import sync
@@ -28,6 +25,9 @@ from dss.client.queues import leases
 from dss.dramatiq import DssBroker
 from dss.server.api.http_server.app import KEEP_ALIVE_S
 from dss.server.api.http_server.connections import Site
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
+from helpers.processes.free_ports import free_port
+from helpers.waiting import until, wait_until
 
 WEEK_MS = 7 * 24 * 3_600_000
 

@@ -9,7 +9,6 @@ from typing import Any
 import dramatiq
 import pytest
 from dramatiq_scenarios import RunningWorker, assert_stats, dead_letters, with_broker
-from waiting import wait_until
 
 from dss.base.backoff import Backoff
 from dss.base.errors import Overloaded
@@ -17,6 +16,7 @@ from dss.client import Queue
 from dss.client.queues import poison
 from dss.dramatiq import DssBroker
 from dss.dramatiq import broker as dramatiq_broker
+from helpers.waiting import wait_until
 
 FAST = {"min_backoff": 1, "max_backoff": 1}
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import redis
 import redis.asyncio
-from memory_servers import redis_server
 
 from dss.guards import AsyncRedisGuard, RedisGuard, StaleToken
+from helpers.processes.backing_stores import redis_server
 
 
 def test_redis__paused_old_holder_writes_nothing(tmp_path: Path) -> None:

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 import psycopg
 import pymysql
 import pytest
-from sql_servers import mariadb_server, postgres_server
 
 from dss.guards import SqlGuard, StaleToken
+from helpers.processes.sql_servers import mariadb_server, postgres_server
 
 WORKERS = 8
 

@@ -10,14 +10,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster_process import alive
 from local_nodes import SLEEPS, node
-from marks import linux_only
-from waiting import until
 
 from dss.base import limits
 from dss.local import supervisor
 from dss.local.supervisor import NodeCommand, Supervisor, backoff_s, describe_exit, last_line
+from helpers.marks import linux_only
+from helpers.processes.dss_up import alive
+from helpers.waiting import until
 
 IGNORES_TERM = (
     "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); "
@@ -145,7 +145,7 @@ def test_supervisor_killed__its_nodes_end_too(tmp_path: Path) -> None:
 import asyncio, pathlib, sys
 sys.path[:0] = {sys.path!r}
 from local_nodes import SLEEPS, node
-from waiting import until
+from helpers.waiting import until
 from dss.local.supervisor import Supervisor, last_line
 
 async def main():

@@ -7,9 +7,9 @@ import socket
 from pathlib import Path
 
 import pytest
-from marks import linux_only
 
 from dss.local.port_owners import Holder, first_taken, holder_of, reserved
+from helpers.marks import linux_only
 
 
 @linux_only

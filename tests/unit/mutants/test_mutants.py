@@ -9,8 +9,8 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from manual import ROOT
 
+from helpers.manual.examples import ROOT
 from tools.mutants.judge import Result, batches, find_killer, score
 from tools.mutants.probes import instrument
 from tools.mutants.sample import Mutant, draw, exempt

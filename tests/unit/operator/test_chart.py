@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 import yaml
-from helm_cli import HelmFailed, helm, helm_command, notes, templates
 
 from dss.base.errors import ConfigProblem
 from dss.deploy.kube import rbac
@@ -18,6 +17,7 @@ from dss.deploy.monitoring.alerts import shared_alerts
 from dss.deploy.monitoring.render_grafana import render_dashboards
 from dss.deploy.monitoring.render_prometheus import rule_groups
 from dss_operator.settings import load_settings
+from helpers.processes.helm import HelmFailed, helm, helm_command, notes, templates
 from tools.generate.chart_values import SETTINGS, render_table
 from tools.generate.render_chart import CHART, values_of_chart
 

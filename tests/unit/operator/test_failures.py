@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from fake_api import Killed
-from operator_lab import Lab
-from waiting import run
+
+from helpers.fakes.kube_api import Killed
+from helpers.in_process.operator.reconciler import Lab
+from helpers.waiting import run
 
 SPEC: dict[str, Any] = {"ingress": {"enabled": True, "host": "dss.local"}}
 

@@ -18,10 +18,7 @@ from typing import Any
 import kopf
 import pytest
 from aiohttp import web
-from fake_api import FakeApi
 from kmock import KubernetesScaffold, Server
-from operator_lab import FakeNodes
-from waiting import run, until
 
 from dss_operator import handlers
 from dss_operator.clients.kube import Kube, connect
@@ -29,6 +26,9 @@ from dss_operator.clients.node_client import RESPONSE_BYTES_MAX, HttpNodeClient,
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
 from dss_operator.state import GROUP, PLURAL, VERSION
+from helpers.fakes.kube_api import FakeApi
+from helpers.in_process.operator.reconciler import FakeNodes
+from helpers.waiting import run, until
 
 
 class KmockApi(KubernetesScaffold):

@@ -5,14 +5,14 @@ import json
 from itertools import pairwise
 
 import pytest
-from changes_lab import scenario
-from operator_lab import NS, Lab
-from waiting import until
 
 from dss_operator.clients.kube import LIST_PAGES_MAX, NODES, ApiError, Kube, Response
 from dss_operator.cluster import RECONCILE_INTERVAL_MIN_S
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
+from helpers.in_process.operator.changes import scenario
+from helpers.in_process.operator.reconciler import NS, Lab
+from helpers.waiting import until
 
 GARBAGE = [b"<html>Sign in</html>", b"", b"[]", b'{"status": "ok"}', b"[" * 100_000]
 GARBAGE_IDS = ["html", "empty", "array", "other-json", "nested"]

@@ -8,9 +8,6 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from fake_api import FakeApi
-from operator_lab import Clock, FakeNodes, Lab
-from waiting import run, until
 
 from dss_operator.clients.events import DEDUP_WINDOW_S, Event, EventRecorder
 from dss_operator.clients.kube import Kube
@@ -18,6 +15,9 @@ from dss_operator.cluster import RECONCILE_INTERVAL_MIN_S
 from dss_operator.observe.observe import BATCH_CLUSTERS_MAX, Observer, parse_resource
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
+from helpers.fakes.kube_api import FakeApi
+from helpers.in_process.operator.reconciler import Clock, FakeNodes, Lab
+from helpers.waiting import run, until
 
 LISTED_KINDS = 10
 """The kinds that a reconcile lists: seven managed ones, pods, and ServiceMonitors until a 404."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from backup_lab import BackupLab
-from operator_lab import Lab
-from resources_lab import resources_lab
-from waiting import run
 
 from dss.deploy.kube.crd_protection import OPERATOR_POLICY
 from dss.deploy.kube.rbac import GRANTS
 from dss_operator.plan.crd_protection import protect_crd
+from helpers.in_process.operator.backups import BackupLab
+from helpers.in_process.operator.reconciler import Lab
+from helpers.in_process.operator.resources import resources_lab
+from helpers.waiting import run
 
 WATCHES = {("watch", "dssclusters"), ("list", "dssclusters"), ("watch", "statefulsets")}
 """The permissions that only kopf uses (see test_http.py). The operator also lists StatefulSets."""

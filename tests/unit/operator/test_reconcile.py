@@ -7,8 +7,9 @@ import json
 from typing import Any
 
 import pytest
-from operator_lab import Lab
-from waiting import run
+
+from helpers.in_process.operator.reconciler import Lab
+from helpers.waiting import run
 
 Object = dict[str, Any]
 

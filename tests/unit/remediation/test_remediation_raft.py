@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from raft_cluster import GROUP, Cluster
 
 from dss.remediation import (
     Action,
@@ -23,6 +22,7 @@ from dss.remediation import (
     parse_status,
 )
 from dss.server.core.raft import effects as fx
+from helpers.in_process.raft_cores import GROUP, Cluster
 
 TIMEOUT_MS = 300
 POLICY = Policy(window_ms=10 * TIMEOUT_MS)

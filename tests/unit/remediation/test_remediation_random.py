@@ -12,7 +12,6 @@ import random
 from collections import deque
 
 import pytest
-from marks import slow_after
 
 from dss.remediation import (
     DISRUPTIVE,
@@ -26,6 +25,7 @@ from dss.remediation import (
     failed_sample,
     parse_status,
 )
+from helpers.marks import slow_after
 
 GROUPS = (0, 1)
 TICK_S = 5

@@ -11,12 +11,12 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 
 import pytest
-from marks import linux_only
 
 from dss.cli.cluster import remedies
 from dss.cli.cluster.remedies import Remediator
 from dss.cli.common.http import HttpClient, Problem
 from dss.remediation import Action
+from helpers.marks import linux_only
 
 STUB = """
 import http.server, json, os, sys

@@ -5,7 +5,8 @@ its parent has died. The reaper runs no tasks, so it can act in both cases:
 
 * When the parent dies, the reaper gives the child KILL_S seconds to exit, and then kills it.
 * When the child dies, the reaper stops the child's subprocesses. It is a subreaper
-  (dss/client_common/processes/linux.py), so it finds them on Linux. On other systems, they keep running.
+  (dss/client_common/processes/linux.py), so it finds them on Linux. On other systems, they keep
+  running.
 
 To kill the child, the reaper suspends it and stops its subprocesses first. A dead child would break
 the pipes to which their cleanup writes.

@@ -47,7 +47,8 @@ COLON_ROUTES: Final = {
 }
 """Maps each API route that contains a colon to the node role that serves it.
 
-This package may not import the routes from dss.server.api, so a test checks that the two lists agree.
+This package may not import the routes from dss.server.api, so a test checks that the two lists
+agree.
 """
 STREAMS: Final = tuple(path for path in COLON_ROUTES if path.endswith(":stream"))
 

@@ -1,1 +1,1 @@
-"""Definitions that the server's packages share with each other and with the operator and the CLI."""
+"""Definitions that the server's packages share with each other, the operator and the CLI."""

@@ -1,7 +1,8 @@
 """Makes a data directory safe to copy in two passes: while its node runs, and after a stop.
 
 Such a copy has two pitfalls. Without `--delete`, it keeps *leftovers*, which are files that were
-deleted between the passes. And `rsync` skips a file that looks unchanged (server/common/file_times.py).
+deleted between the passes. And `rsync` skips a file that looks unchanged
+(server/common/file_times.py).
 
 Leftover segments are handled in recovery.py, and leftover payload files in payloads.py.
 """

@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from fake_api import Object
-from operator_lab import NS, Lab
-
 from dss_operator.backup.controller import BackupController
 from dss_operator.state import timestamp
 from dss_operator.status.ready import State, state_of
+from helpers.fakes.kube_api import Object
+from helpers.in_process.operator.reconciler import NS, Lab
 
 
 class BackupLab:

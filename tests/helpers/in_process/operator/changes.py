@@ -9,13 +9,13 @@ import functools
 import hashlib
 import json
 
-from fake_api import Killed
 from msgspec.structs import replace
-from operator_lab import FakeNodes, Lab
-from waiting import run
 
 from dss_operator.clients.node_client import NodeError
 from dss_operator.plan.plan import decoded_secret
+from helpers.fakes.kube_api import Killed
+from helpers.in_process.operator.reconciler import FakeNodes, Lab
+from helpers.waiting import run
 
 OLD, NEW, BROKEN = "dss-node:0.1.0", "dss-node:0.2.0", "dss-node:0.2.1"
 PAIRED, CURRENT = "dss-node:0.2.2", "dss-node:0.2.3"

@@ -9,7 +9,6 @@ from itertools import count
 from typing import Any
 
 import msgspec
-from fake_api import FakeApi
 
 from dss.server.core.metadata.commands import Origin, State
 from dss_operator.clients.kube import Kube
@@ -19,6 +18,7 @@ from dss_operator.cluster import ClusterReconciler, Deps
 from dss_operator.metrics import Metrics
 from dss_operator.observe.observe import Observer
 from dss_operator.settings import Settings
+from helpers.fakes.kube_api import FakeApi
 
 NS = "ns"
 HOSTNAME = "kubernetes.io/hostname"
@@ -163,7 +163,7 @@ class Lab:
     """An operator with a fake API server, clock and nodes. `process()` restarts the operator."""
 
     redis_replicas: int | None = 1
-    """The default of `spec.redis.replicas`. Only the fake nodes of pair_lab.py support a pair."""
+    """The default of `spec.redis.replicas`. Only the fake nodes of redis_pair.py support a pair."""
 
     def __init__(self, **spec: Any) -> None:
         self.api = FakeApi()

@@ -5,13 +5,13 @@ earlier writes, and that no cache node has the single URL while there is a stand
 """
 
 import msgspec
-from changes_lab import PAIRED, RELEASES
-from tls_lab import TlsLab, TlsMembers
 
 from dss.deploy.kube.nodes import uses_pair_url
 from dss.deploy.kube.rbac import GRANTS
 from dss.deploy.kube.redis import has_pair_settings
 from dss.server.common.store_status import PairServer, PairStatus
+from helpers.in_process.operator.changes import PAIRED, RELEASES
+from helpers.in_process.operator.tls import TlsLab, TlsMembers
 
 FIRST, SECOND = SERVERS = ("redis-1", "redis-2")
 CLAIMS = "persistentvolumeclaims"

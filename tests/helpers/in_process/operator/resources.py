@@ -3,9 +3,6 @@
 from urllib.parse import unquote
 
 import msgspec
-from changes_lab import CURRENT, RELEASES, ChangesLab
-from fake_api import Killed
-from operator_lab import NS
 
 from dss.base.levels import MANAGED_LEVEL
 from dss.server.api.queues.schemas import parse_settings, render_detail
@@ -16,6 +13,9 @@ from dss_operator.plan.plan import decoded_secret
 from dss_operator.resources.controller import ResourceController
 from dss_operator.state import timestamp
 from dss_operator.status.ready import state_of
+from helpers.fakes.kube_api import Killed
+from helpers.in_process.operator.changes import CURRENT, RELEASES, ChangesLab
+from helpers.in_process.operator.reconciler import NS
 
 
 class QueueApi:

@@ -8,14 +8,13 @@ URL of every cache node.
 import base64
 from datetime import UTC, datetime
 
-from changes_lab import NEW, RELEASES, ChangesLab, Members
-
 from dss.deploy.kube.names import tls_mode_of
 from dss.deploy.kube.redis import mounts_identity
 from dss.server.pki import authority, pem
 from dss.server.pki.validator import Purpose, name_problem
 from dss_operator.clients.node_client import NodeError
 from dss_operator.plan.plan import decoded_secret
+from helpers.in_process.operator.changes import NEW, RELEASES, ChangesLab, Members
 
 
 class TlsMembers(Members):

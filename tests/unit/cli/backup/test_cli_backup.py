@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from fake_node import Node
 
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.cli.backup.group_states import StateFetcher
 from dss.cli.common.http import CliError, HttpClient
 from dss.server.storage.manifest import digest
 from dss.server.storage.payloads import encode_file
+from helpers.fakes.http_node import Node
 
 GROUP = 16
 STATUS = "GET /v1/raft/status"

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cache_cluster import cluster
-from cache_http import http
-from fake_node import Node, dss
-from waiting import run
 
 from dss.cli.main import main
+from helpers.fakes.http_node import Node, dss
+from helpers.in_process.cache_cluster import cluster
+from helpers.in_process.cache_http import http
+from helpers.waiting import run
 
 
 @pytest.mark.parametrize(

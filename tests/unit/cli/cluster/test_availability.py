@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from fake_node import dss
+
+from helpers.fakes.http_node import dss
 
 QUEUES = ["queue-1", "queue-2", "queue-3"]
 FULL = {"problems": {"disk_full": "its disk is full"}}

@@ -5,12 +5,12 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from tls_files import subject
 
 from dss.cli.cluster.tls_summary import tls_problems
 from dss.cli.main import main
 from dss.server.config.variables import PEERS_EXAMPLE
 from dss.server.pki import authority
+from helpers.inputs.tls_files import subject
 
 EXAMPLE = str(Path(__file__).parents[4] / ".env.example")
 

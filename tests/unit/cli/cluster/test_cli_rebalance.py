@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from fake_node import Node, dss
 
 from dss.cli.cluster import rebalance
+from helpers.fakes.http_node import Node, dss
 
 OLD = ["queue-1", "queue-2", "queue-3"]
 NEW = ["queue-4", "queue-2", "queue-3"]

@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from token_specs import token_entry
 
 from dss.cli.cluster.tokens import _add_to_file
 from dss.cli.main import main
 from dss.server.api.common.auth import Guard
 from dss.server.config.tokens import parse_tokens
+from helpers.inputs.token_specs import token_entry
 
 
 def test_file__gains_one_entry_per_token_and_never_the_token(tmp_path, capsys):

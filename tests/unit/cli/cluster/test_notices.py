@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from fake_node import dss
+
+from helpers.fakes.http_node import dss
 
 LIST = r"GET /v1/queues\?sort=(dead|age)&limit=\d+"
 IDLE = {"name": "jobs", "ready": 0, "dead": 0, "consumers": 0, "oldest_ready_age_ms": 9_000}

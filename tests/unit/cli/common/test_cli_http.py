@@ -10,9 +10,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_node import Node, dss
 
 from dss.cli.main import main
+from helpers.fakes.http_node import Node, dss
 
 WRITES = [("cache", "incr", "k"), ("cache", "put", "k", "v"), ("queue", "send", "q", "a", "b")]
 

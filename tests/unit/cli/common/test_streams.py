@@ -8,7 +8,6 @@ import sys
 from contextlib import redirect_stderr, redirect_stdout
 
 import pytest
-from fake_node import dss
 
 from dss.base.errors import ConfigProblem
 from dss.cli.common.live import LiveOutput
@@ -18,6 +17,7 @@ from dss.cli.kube.kubectl import Kubectl
 from dss.cli.main import main
 from dss.client.worker.base import log_to_terminal
 from dss.local.screen import Screen
+from helpers.fakes.http_node import dss
 
 TEXT = "é\x1b[2J\r\x9b"
 SHOWN = "é\\u001b[2J\\r\\u009b"

@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from waiting import wait_until
 
+from helpers.waiting import wait_until
 from tools.cluster.http import http
 
 KUBECTL = """

@@ -8,9 +8,9 @@ import json
 import sys
 
 import pytest
-from queue_servers import Setting, run_with_queue_servers
 
 from dss.cli.main import main
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
 
 
 async def dss(setting: Setting, *words: str) -> int:

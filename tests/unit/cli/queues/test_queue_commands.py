@@ -9,9 +9,9 @@ import sys
 from collections.abc import Awaitable, Callable
 
 import pytest
-from queue_servers import Setting, run_with_queue_servers
 
 from dss.cli.main import main
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
 
 Dss = Callable[..., Awaitable[tuple[int, str, str]]]
 """Runs `dss` with the given arguments, and returns (exit code, standard output, standard error)."""

@@ -9,12 +9,12 @@ import json
 import sys
 
 import pytest
-from queue_servers import Setting, run_with_queue_servers
 
 from dss.base.errors import Invalid
 from dss.cli.common.json_bodies import dumps
 from dss.cli.main import main
 from dss.cli.queues.input import BodyParser, stdin_lines
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
 
 RECORDS = ['{"to": "Zoë"}', '{"to": "李\u2028"}', "[1]"]
 FILE = "\n".join(RECORDS) + "\n"

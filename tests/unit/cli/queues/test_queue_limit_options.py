@@ -6,10 +6,10 @@ import json
 import re
 
 import pytest
-from queue_servers import run_with_queue_servers
 
 from dss.cli.main import main
 from dss.cli.queues.rates import format_setting, rate_or_empty
+from helpers.in_process.queue_servers import run_with_queue_servers
 
 
 @pytest.fixture

@@ -12,13 +12,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from queue_servers import Setting, run_with_queue_servers
-from queue_stats import counts
 
 from dss.celery.envelope import Envelope, encode
 from dss.cli.main import main
 from dss.client import Client, Reject, Worker, connect
 from dss.client_common.celery_results import PREFIX_HEADER, result_key
+from helpers.clients.queue_stats import counts
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
 
 Dss = Callable[..., Awaitable[tuple[int, str, str]]]
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from stream_node import FakeNode, run_with_fake_node
-
 from dss.client.cache.cache import SINGLE_READS_MAX, Cache
 from dss.client.transport.channel import Channel
+from helpers.fakes.stream_node import FakeNode, run_with_fake_node
 
 TOO_LARGE = (413, {"code": "too_large", "message": "ask for fewer keys"})
 BUSY = {"ok": False, "code": "overloaded", "message": "too many"}

@@ -20,7 +20,6 @@ from typing import Any, TypedDict
 from unittest import mock
 
 import pytest
-from cache_client import run_blocking, run_with_cache_clients
 
 import dss
 from dss.base.errors import Invalid
@@ -28,6 +27,7 @@ from dss.client import Client, sync
 from dss.client.cache import cache
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.sync import cache as sync_cache
+from helpers.in_process.cache_client import run_blocking, run_with_cache_clients
 
 
 class Row(TypedDict):

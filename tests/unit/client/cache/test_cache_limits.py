@@ -6,13 +6,13 @@ import asyncio
 from typing import Any
 
 import pytest
-from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Indeterminate, Invalid, Unavailable
 from dss.client.cache import requests
 from dss.client.cache.cache import Cache
 from dss.client.cache.requests import CacheLimits
 from dss.client.transport.channel import Channel
+from helpers.fakes.stream_node import FakeNode, run_with_fake_node
 
 UNAVAILABLE = (
     503,

@@ -9,11 +9,11 @@ from datetime import UTC, datetime
 from decimal import Decimal
 
 import pytest
-from cache_client import run_with_cache_clients
 from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr, computed_field
 
 from dss.client.cache.values import TypeMismatch, stored, value_of
 from dss.client.json_text import convert
+from helpers.in_process.cache_client import run_with_cache_clients
 
 
 class Item(BaseModel):

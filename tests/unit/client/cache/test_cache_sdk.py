@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cache_client import run_blocking, run_with_cache_clients
 
 from dss.base.errors import Conflict, Invalid
 from dss.client import Client, sync
+from helpers.in_process.cache_client import run_blocking, run_with_cache_clients
 
 KEYS = [
     "plain",

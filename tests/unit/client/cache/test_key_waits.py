@@ -8,15 +8,15 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
-from cache_client import run_blocking, run_with_cache_clients
-from cache_cluster import cluster
-from cache_http import http
-from waiting import run, until
 
 from dss.base import limits
 from dss.base.errors import Invalid
 from dss.client import Closed, connect
 from dss.client.cache import waits
+from helpers.in_process.cache_client import run_blocking, run_with_cache_clients
+from helpers.in_process.cache_cluster import cluster
+from helpers.in_process.cache_http import http
+from helpers.waiting import run, until
 
 
 @asynccontextmanager

@@ -7,10 +7,10 @@ import inspect
 from datetime import timedelta
 
 import pytest
-from cache_client import run_blocking, run_with_cache_clients
-from waiting import run
 
 from dss.client import Invalid, cached
+from helpers.in_process.cache_client import run_blocking, run_with_cache_clients
+from helpers.waiting import run
 
 HOUR = 3_600
 loads = []

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Indeterminate, Unavailable
 from dss.client.cache.cache import Cache
 from dss.client.cache.requests import CacheLimits
 from dss.client.transport.channel import Channel
+from helpers.fakes.stream_node import FakeNode, run_with_fake_node
 
 HOME_UNAVAILABLE = {"ok": False, "code": "home_unavailable", "message": "its home is not reachable"}
 BUSY = {"ok": False, "code": "overloaded", "message": "too many requests wait for this key"}

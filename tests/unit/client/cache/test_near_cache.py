@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cache_cluster import Cluster, cluster
-from cache_http import http
-from waiting import run, until
 
 from dss.client import Client, connect, sync
 from dss.server.api.cache.near import NearCacheOps
+from helpers.in_process.cache_cluster import Cluster, cluster
+from helpers.in_process.cache_http import http
+from helpers.waiting import run, until
 
 
 @asynccontextmanager

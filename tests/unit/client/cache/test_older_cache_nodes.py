@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 from aiohttp import web
-from stream_node import FakeNode, run_with_fake_node
-from waiting import until
 
 from dss.base.errors import Conflict
 from dss.client import connect
 from dss.client.cache.cache import Cache
 from dss.client.transport.channel import Channel
+from helpers.fakes.stream_node import FakeNode, run_with_fake_node
+from helpers.waiting import until
 
 UNKNOWN_OP = (422, {"code": "invalid", "message": "unknown op 'x'; known: get"})
 MISSING = (404, {"code": "not_found", "message": "no such key"})

@@ -7,15 +7,15 @@ import time
 import uuid
 
 import pytest
-from cache_client import run_with_cache_clients
-from cache_cluster import cluster
-from stream_node import run_with_fake_node
-from waiting import run
 
 from dss.base import limits
 from dss.client import Cache, Conflict, Indeterminate, Invalid
 from dss.client.cache import request_ids
 from dss.server.core.mesi.messages import INCR
+from helpers.fakes.stream_node import run_with_fake_node
+from helpers.in_process.cache_client import run_with_cache_clients
+from helpers.in_process.cache_cluster import cluster
+from helpers.waiting import run
 
 
 @pytest.fixture(autouse=True)

@@ -13,15 +13,15 @@ from typing import Any
 from unittest.mock import Mock, create_autospec
 
 import pytest
-from cache_client import run_blocking, run_with_cache_clients
-from free_ports import free_port
-from waiting import until, wait_until
 
 from dss.base.errors import Conflict, Invalid, Unavailable
 from dss.client import Client, connect, sync
 from dss.client.cache import single_flight
 from dss.client.transport import stream
 from dss.server.core.mesi.load_leases import LoadLeaseTable
+from helpers.in_process.cache_client import run_blocking, run_with_cache_clients
+from helpers.processes.free_ports import free_port
+from helpers.waiting import until, wait_until
 
 
 @dataclass

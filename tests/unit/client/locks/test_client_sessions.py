@@ -6,13 +6,13 @@ import asyncio
 from typing import Any, cast
 
 import pytest
-from fake_cluster import FakeCluster, run_with_fake_cluster
 
 from dss.base.errors import Indeterminate, Invalid
 from dss.client import Client
 from dss.client.locks import sessions as sessions_module
 from dss.client.locks.channel import LockChannel
 from dss.client.locks.sessions import Session
+from helpers.fakes.cluster import FakeCluster, run_with_fake_cluster
 
 
 class Share(float):

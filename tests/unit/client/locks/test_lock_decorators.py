@@ -6,9 +6,9 @@ import asyncio
 from datetime import timedelta
 
 import pytest
-from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
 
 from dss.client import Client, Invalid, LockTimeout, sync
+from helpers.fakes.cluster import FakeCluster, in_thread, run_with_fake_cluster
 
 
 def test_decorated_coroutines__exclude_each_other_and_release_after_an_error() -> None:

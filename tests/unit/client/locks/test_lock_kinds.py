@@ -7,12 +7,12 @@ import threading
 
 import msgspec
 import pytest
-from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
-from waiting import until, wait_until
 
 from dss.base.errors import Conflict, Indeterminate
 from dss.client import Client, DeadlockError, Held, Leader, LockLost, clock_s, connect, sync
 from dss.client.locks.sessions import DRIFT
+from helpers.fakes.cluster import FakeCluster, in_thread, run_with_fake_cluster
+from helpers.waiting import until, wait_until
 
 
 def end_session(fake: FakeCluster, held: Held) -> None:

@@ -8,10 +8,10 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
-from waiting import until, wait_until
 
 from dss.client import Client, DeadlockError, LockHandle, LockTimeout, connect, sync
+from helpers.fakes.cluster import FakeCluster, in_thread, run_with_fake_cluster
+from helpers.waiting import until, wait_until
 
 
 async def enter(handle: LockHandle) -> None:

@@ -4,7 +4,6 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
-from instant_timers import instant
 
 from dss.base.errors import Overloaded
 from dss.client.clock import clock_s
@@ -12,6 +11,7 @@ from dss.client.locks import window
 from dss.client.locks.channel import LockChannel
 from dss.client.locks.sessions import Session
 from dss.client.transport.stream import Stream
+from helpers.instant_timers import instant
 
 CAPACITY_PER_S = 100
 

@@ -8,11 +8,11 @@ import threading
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
-from waiting import until, wait_until
 
 from dss.base.errors import Conflict, Forbidden, NoQuorum
 from dss.client import Client, LockLost, connect, sync
+from helpers.fakes.cluster import FakeCluster, in_thread, run_with_fake_cluster
+from helpers.waiting import until, wait_until
 
 NO_QUORUM = (503, {"code": "no_quorum", "message": "electing", "retry_after_ms": 20})
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from fake_cluster import FakeCluster, run_with_fake_cluster
-from waiting import until
 
 from dss.base.limits import SEQUENCE_WINDOW
 from dss.client import Client, DeadlockError, LockTimeout, connect
 from dss.client.locks import wait_slots as slots_module
 from dss.client.locks.wait_slots import SESSION_WAITS
+from helpers.fakes.cluster import FakeCluster, run_with_fake_cluster
+from helpers.waiting import until
 
 
 def test_election_standby__does_not_block_other_locks_of_its_session() -> None:

@@ -8,12 +8,12 @@ from contextlib import suppress
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from instant_timers import instant
 
 from dss.base.errors import Conflict, Indeterminate, Unavailable
 from dss.client.clock import clock_s
 from dss.client.locks.held import Held, LockLost
 from dss.client.locks.sessions import END_S, RESOLVE_S, Session
+from helpers.instant_timers import instant
 
 
 def new_session(ttl_s=300):

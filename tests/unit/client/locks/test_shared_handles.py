@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
-from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
-from waiting import until, wait_until
 
 from dss.base.errors import Conflict
 from dss.client import Client, DeadlockError, LockLost, LockTimeout, connect, sync
+from helpers.fakes.cluster import FakeCluster, in_thread, run_with_fake_cluster
+from helpers.waiting import until, wait_until
 
 
 def test_handle_entered_by_many_tasks__they_wait_for_each_other() -> None:

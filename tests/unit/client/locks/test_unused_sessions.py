@@ -2,10 +2,9 @@
 
 import asyncio
 
-from fake_cluster import run_with_fake_cluster
-from waiting import until
-
 from dss.client.locks import session_pool
+from helpers.fakes.cluster import run_with_fake_cluster
+from helpers.waiting import until
 
 
 def open_sessions(fake):

@@ -7,11 +7,11 @@ from collections.abc import Coroutine
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, run_with_fake_cluster
-from waiting import until
 
 from dss.base.errors import NoQuorum
 from dss.client import Client, DeadlockError, Held, LockLost, LockTimeout, connect
+from helpers.fakes.cluster import FakeCluster, run_with_fake_cluster
+from helpers.waiting import until
 
 STOPPING = (503, {"code": "stopping", "message": "this node stops", "retry_after_ms": 20})
 FORBIDDEN = (403, {"code": "forbidden", "message": "the token does not allow this lock"})

@@ -3,12 +3,12 @@
 import asyncio
 
 import pytest
-from instant_timers import instant
-from scripted_queue import ScriptedQueue, message
 
 from dss.client.queues.leases import Leases
 from dss.client.queues.subscription import Subscription
 from dss.client.transport import health
+from helpers.fakes.scripted_queue import ScriptedQueue, message
+from helpers.instant_timers import instant
 
 
 async def process(queue, count):

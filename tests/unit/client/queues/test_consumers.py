@@ -10,15 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from queue_servers import Setting, run_with_queue_servers
-from queue_stats import counts
-from waiting import until
 
 from dss.base.errors import Invalid, NotFound
 from dss.client import Client, Queue, connect, sync
 from dss.client.queues import consumer, leases
 from dss.client.queues.requests import QueueRequests
 from dss.client.queues.subscription import START_LINGER_S
+from helpers.clients.queue_stats import counts
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
+from helpers.waiting import until
 
 NEVER_S = 60.0
 """A duration that no test reaches."""

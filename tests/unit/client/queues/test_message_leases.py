@@ -6,8 +6,6 @@ from asyncio import all_tasks, create_task, sleep
 from unittest.mock import AsyncMock
 
 import pytest
-from instant_timers import instant
-from scripted_queue import ScriptedQueue, message
 
 from dss.base.errors import Conflict, Forbidden, Invalid, Overloaded, Unavailable
 from dss.base.limits import VISIBILITY_MS_MAX
@@ -15,6 +13,8 @@ from dss.client.clock import clock_s
 from dss.client.errors import Closed
 from dss.client.queues.leases import OLDER_NODE_S, Leases, lease_seconds, retry_during_outage
 from dss.client.transport.older_nodes import OlderNode
+from helpers.fakes.scripted_queue import ScriptedQueue, message
+from helpers.instant_timers import instant
 
 A, B, C = map(message, "abc")
 DOWN, DENIED, STALE = Unavailable("down"), Forbidden("denied"), Conflict("stale_receipt", "stale")

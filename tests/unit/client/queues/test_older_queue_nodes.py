@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Conflict, Invalid
 from dss.client.queues.queue import Queue
 from dss.client.transport.channel import Channel
+from helpers.fakes.stream_node import FakeNode, run_with_fake_node
 
 UNKNOWN = (422, {"code": "invalid", "message": "unknown op 'x'; known: send"})
 OLD = {"name": "q", "visibility_ms": 5, "max_deliveries": 20, "max_length": 6, "version": 3}

@@ -8,7 +8,6 @@ from uuid import UUID
 
 import dramatiq
 import pytest
-from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Forbidden, Indeterminate, Unavailable
 from dss.client import NewMessage
@@ -16,6 +15,7 @@ from dss.client.queues import batches
 from dss.client.queues.queue import Queue
 from dss.client.transport.channel import Channel
 from dss.dramatiq import DssBroker
+from helpers.fakes.stream_node import FakeNode, run_with_fake_node
 
 UNKNOWN = {"ok": False, "status": 504, "code": "indeterminate", "message": "who knows"}
 UNAVAILABLE = {"ok": False, "status": 503, "code": "unavailable", "message": "an election"}

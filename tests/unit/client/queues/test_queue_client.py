@@ -8,12 +8,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from queue_servers import LONG_MS, Setting, run_with_queue_servers
-from queue_stats import counter
-from waiting import until
 
 from dss.base.errors import Conflict, Invalid, NotFound, Overloaded
 from dss.client import Message, NewMessage, Queue, connect, sync
+from helpers.clients.queue_stats import counter
+from helpers.in_process.queue_servers import LONG_MS, Setting, run_with_queue_servers
+from helpers.waiting import until
 
 LONG_S = LONG_MS / 1_000
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from queue_servers import run_with_queue_servers
-from waiting import until
 
 from dss.base.ids import partition_group
 from dss.client import connect
 from dss.client.transport.discovery import Nodes
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.waiting import until
 
 
 @pytest.fixture

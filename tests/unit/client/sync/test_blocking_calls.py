@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from blocking_calls import TimeLimitError, interrupted_at
-from cache_client import run_blocking
-from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
-from waiting import until, wait_until
 
 from dss.client import Client, Closed, DssError, Invalid, connect, sync
 from dss.client.sync.loop_thread import _Call
+from helpers.clients.blocking_calls import TimeLimitError, interrupted_at
+from helpers.fakes.cluster import FakeCluster, in_thread, run_with_fake_cluster
+from helpers.in_process.cache_client import run_blocking
+from helpers.waiting import until, wait_until
 
 
 def test_iterables__are_consumed_in_the_callers_thread(tmp_path: Path) -> None:

@@ -6,11 +6,11 @@ import subprocess
 import sys
 
 import pytest
-from fake_cluster import FakeCluster, in_thread
-from waiting import wait_until
 
 from dss.client import Closed, sync
 from dss.client.sync import loop_thread
+from helpers.fakes.cluster import FakeCluster, in_thread
+from helpers.waiting import wait_until
 
 PRELUDE = """
 import atexit, sys, threading, time

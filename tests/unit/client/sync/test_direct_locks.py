@@ -13,12 +13,17 @@ from types import FrameType
 from typing import Any
 
 import pytest
-from blocking_calls import TimeLimitError, interrupted_at, io_thread_stopped, warm_up
-from fake_cluster import FakeCluster, in_thread
-from waiting import wait_until
 
 from dss.client import DeadlockError, Held, LockLost, LockTimeout, sync
 from dss.client.locks import fast_path, window
+from helpers.clients.blocking_calls import (
+    TimeLimitError,
+    interrupted_at,
+    io_thread_stopped,
+    warm_up,
+)
+from helpers.fakes.cluster import FakeCluster, in_thread
+from helpers.waiting import wait_until
 
 NO_QUORUM = (503, {"code": "no_quorum", "message": "electing", "retry_after_ms": 20})
 

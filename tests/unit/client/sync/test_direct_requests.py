@@ -21,16 +21,22 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import web
-from blocking_calls import TimeLimitError, interrupted_at, io_thread_stopped, pools, warm_up
-from cache_client import run_blocking
-from tls_files import shared_directory, shared_settings
-from waiting import run, wait_until
 
 from dss.base.limits import VALUE_BYTES_MAX
 from dss.client import Closed, Indeterminate, Invalid, Unavailable, sync
 from dss.client.cache.requests import CacheLimits
 from dss.client.sync import pool
 from dss.client.transport import health
+from helpers.clients.blocking_calls import (
+    TimeLimitError,
+    interrupted_at,
+    io_thread_stopped,
+    pools,
+    warm_up,
+)
+from helpers.in_process.cache_client import run_blocking
+from helpers.inputs.tls_files import shared_directory, shared_settings
+from helpers.waiting import run, wait_until
 
 
 class Node:
@@ -184,7 +190,7 @@ def test_tls__large_values_need_no_io_thread() -> None:
 GEVENT_AND_FORK = """
 from gevent import monkey; monkey.patch_all()
 import os, sys, gevent
-from blocking_calls import pools, warm_up
+from helpers.clients.blocking_calls import pools, warm_up
 from dss.client import sync
 
 def read(name):
@@ -218,8 +224,8 @@ def test_gevent_and_fork__each_greenlet_and_process_gets_its_own_responses() -> 
 GEVENT_TIMEOUT = """
 from gevent import monkey; monkey.patch_all()
 import gc, sys, weakref, gevent
-from blocking_calls import pools, warm_up
-from waiting import wait_until
+from helpers.clients.blocking_calls import pools, warm_up
+from helpers.waiting import wait_until
 from dss.client import sync
 
 client = sync.connect(sys.argv[1])

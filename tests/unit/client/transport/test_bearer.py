@@ -8,7 +8,6 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from free_ports import free_port
 
 from dss.base.bearer import authorization
 from dss.base.errors import Invalid
@@ -16,6 +15,7 @@ from dss.cli.common.http import CliError, HttpClient
 from dss.cli.main import main
 from dss.client.client import connect
 from dss.client.transport import discovery as sdk_nodes
+from helpers.processes.free_ports import free_port
 
 TOKEN = "alice-token-0123456789abcdef"
 

@@ -7,14 +7,14 @@ from typing import Any
 
 import msgspec
 import pytest
-from stream_node import FakeNode, run_with_fake_node
-from waiting import until
 
 from dss.base.errors import Forbidden, Indeterminate, NotFound
 from dss.client.errors import Closed
 from dss.client.transport import channel as channel_module
 from dss.client.transport.channel import Channel
 from dss.client.transport.health import REFUSALS_MAX
+from helpers.fakes.stream_node import FakeNode, run_with_fake_node
+from helpers.waiting import until
 
 MESSAGE = {"queue": "a", "body_json": b'{"n":1}'}
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import pytest
-from waiting import run
 
 from dss.base.errors import Indeterminate, Unavailable
 from dss.client.transport import channel, detours
 from dss.client.transport.discovery import Nodes
+from helpers.waiting import run
 
 OK = 200, {}
 

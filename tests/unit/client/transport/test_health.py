@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import WSMsgType, web
-from waiting import run, until
 
 from dss.client import Client, Indeterminate, Unauthenticated, Unavailable, connect
 from dss.client.clock import clock_s
@@ -19,6 +18,7 @@ from dss.client.transport.link import Link
 from dss.client.transport.operations import CACHE
 from dss.client.transport.retries import RETRY_S, Retries
 from dss.client.transport.throttle import Throttle
+from helpers.waiting import run, until
 
 PAUSE_S = 4
 

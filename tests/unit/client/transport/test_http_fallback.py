@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 from aiohttp import web
-from waiting import run
 
 from dss.client.client import Client, connect
+from helpers.waiting import run
 
 SESSION = "5" * 32
 GRANT = {"token": 7, "mode": "exclusive", "expires_in_ms": 10_000}

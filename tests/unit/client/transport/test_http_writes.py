@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable
 import aiohttp
 import pytest
 from aiohttp import web
-from stream_node import FakeNode, run_with_fake_node
-from waiting import run, until
 
 from dss.client import Client, Closed, Indeterminate, Invalid, Unavailable, connect
 from dss.client.clock import clock_s
@@ -18,6 +16,8 @@ from dss.client.queues.queue import Queue
 from dss.client.transport import channel as channel_module
 from dss.client.transport.channel import Channel
 from dss.server.services.queues.types import unknown_queue
+from helpers.fakes.stream_node import FakeNode, run_with_fake_node
+from helpers.waiting import run, until
 
 DROP = "drop the connection"
 

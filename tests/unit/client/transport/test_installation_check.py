@@ -6,9 +6,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import aiohttp
-import fake_node
 import pytest
-from waiting import run
 
 from dss.base.errors import Unavailable
 from dss.cli.common.http import HttpClient, Problem
@@ -24,6 +22,8 @@ from dss.server.api.common.stream import close_streams, evict_foreign_streams, s
 from dss.server.api.http_server.app import build_app, serve
 from dss.server.config.nodes import NodeConfig
 from dss.server.observe.metrics import Registry
+from helpers.fakes import http_node
+from helpers.waiting import run
 
 STREAM = "/v1/queues:stream"
 each_transport = pytest.mark.parametrize("transport", ["stream", "http"])
@@ -200,9 +200,9 @@ def test_random_outages__never_move_a_client_but_a_reset_of_all_endpoints_does()
 
 @pytest.mark.parametrize("is_given", [True, False])
 def test_command__sends_its_first_endpoints_id_to_other_nodes(is_given, request):
-    queue = fake_node.Node({"POST /v1/queues": (200, {})})
+    queue = http_node.Node({"POST /v1/queues": (200, {})})
     view = {"installation_id": "a", "nodes": [{"id": "q", "role": "queue", "url": queue.url}]}
-    lock = fake_node.Node({"GET /v1/cluster": (200, view)})
+    lock = http_node.Node({"GET /v1/cluster": (200, view)})
     if is_given:
         lock.replies = {"POST .*": (421, {"code": "wrong_role", "installation_id": "a"})}
     for node in (queue, lock):
@@ -216,7 +216,7 @@ def test_command__sends_its_first_endpoints_id_to_other_nodes(is_given, request)
 def test_watching_command__follows_a_reset_of_all_endpoints(second, follows, request):
     views = [{"installation_id": one, "nodes": []} for one in ("a", second)]
     refusal = 421, {"code": "wrong_installation"}
-    nodes = [fake_node.Node({"GET /v1/cluster": (200, view), ".*": refusal}) for view in views]
+    nodes = [http_node.Node({"GET /v1/cluster": (200, view), ".*": refusal}) for view in views]
     for node in nodes:
         request.addfinalizer(node.server_close)
         request.addfinalizer(node.shutdown)

@@ -6,11 +6,11 @@ import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from instant_timers import instant
 
 from dss.client.transport import connector, health
 from dss.client.transport.discovery import LATE_REFRESH_S, Nodes
 from dss.client.transport.stream import Stream
+from helpers.instant_timers import instant
 
 URLS = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]
 

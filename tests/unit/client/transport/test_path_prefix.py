@@ -2,12 +2,12 @@
 
 import aiohttp
 import pytest
-from controlled_clock import external_server
-from fake_node import Node
-from waiting import run
 
 from dss.cli.common.http import HttpClient
 from dss.client.transport.discovery import Nodes
+from helpers.controlled_clock import external_server
+from helpers.fakes.http_node import Node
+from helpers.waiting import run
 
 
 @pytest.mark.parametrize("path", ["/staging", "/staging/nodes/lock-1"])

@@ -7,7 +7,6 @@ from asyncio import sleep
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from instant_timers import instant
 
 from dss.base.errors import Forbidden, Indeterminate, Invalid, Unavailable
 from dss.client.clock import clock_s
@@ -16,6 +15,7 @@ from dss.client.transport import channel as channels
 from dss.client.transport.channel import HTTP_FALLBACK_S, CallTimeoutError, Channel
 from dss.client.transport.operations import Operation
 from dss.client.transport.retries import RETRY_S, Retries
+from helpers.instant_timers import instant
 
 READ, WRITE = Operation("GET", "/", idempotent=True), Operation("POST", "/")
 DOWN, LOST, OK = Unavailable("down"), Indeterminate("lost"), (200, {})

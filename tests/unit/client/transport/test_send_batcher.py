@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from stream_node import FakeNode, run_with_fake_node
 
 from dss.base.errors import Indeterminate, Invalid, Overloaded
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
@@ -13,6 +12,7 @@ from dss.client import Closed
 from dss.client.queues.queue import Queue
 from dss.client.transport import send_batcher
 from dss.client.transport.channel import Channel
+from helpers.fakes.stream_node import FakeNode, run_with_fake_node
 
 TEN = [b"%d" % number for number in range(10)]
 IDS = [f"3-{number}" for number in range(7, 17)]

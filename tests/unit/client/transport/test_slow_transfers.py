@@ -8,10 +8,6 @@ import os
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from cache_cluster import cluster
-from cache_http import http
-from queue_servers import run_with_queue_servers
-from waiting import run
 
 from dss.client import connect
 from dss.client.sync.connection import REQUEST_ID, BlockingConnection
@@ -19,6 +15,10 @@ from dss.client.transport import health
 from dss.client.transport import http as http_transport
 from dss.client.transport.link import encode_request
 from dss.server.api.common import stream as node_stream
+from helpers.in_process.cache_cluster import cluster
+from helpers.in_process.cache_http import http
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.waiting import run
 
 pytestmark = pytest.mark.slow
 

@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import WSMsgType, web
-from free_ports import free_port
 
 from dss.base.errors import Forbidden, Indeterminate, Unauthenticated, Unavailable
 from dss.base.limits import STREAM_IN_FLIGHT_MAX
 from dss.client.errors import Closed
 from dss.client.transport.stream import MOVES_MAX, Stream
+from helpers.processes.free_ports import free_port
 
 Items = list[tuple[int, str, Any]]
 Reply = Callable[[web.WebSocketResponse, Items], Awaitable[None]]

@@ -11,14 +11,14 @@ from typing import Any
 
 import msgspec
 import pytest
-from free_ports import free_port
-from waiting import run
 
 from dss.base.errors import Indeterminate, TooLarge, Unavailable
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
 from dss.base.websocket import BINARY, CLOSE, WebSocketConnection, frame
 from dss.client.transport import stream as stream_module
 from dss.client.transport.stream import Stream
+from helpers.processes.free_ports import free_port
+from helpers.waiting import run
 
 GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]

@@ -6,11 +6,11 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
-from instant_timers import instant
 
 from dss.base.errors import Overloaded
 from dss.client.clock import clock_s
 from dss.client.transport.channel import Channel
+from helpers.instant_timers import instant
 
 SERVICE_S = 0.2
 

@@ -6,11 +6,11 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tls_files import subject
 
 from dss.base.trust import client_context
 from dss.client.transport.http import http_session
 from dss.local.certificates import CertificateDirectory
+from helpers.inputs.tls_files import subject
 
 
 def test_request_cancelled_and_client_closed__the_socket_is_closed(tmp_path, monkeypatch):

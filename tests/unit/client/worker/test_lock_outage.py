@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import closing
 
-from queue_servers import Setting, run_with_queue_servers
-from worker_scenarios import running
-
 from dss.client import Worker, connect, sync
 from dss.dramatiq import DssBroker
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
+from helpers.in_process.worker_scenarios import running
 
 
 async def create_queue_and_lose_lock_node(setting: Setting) -> None:

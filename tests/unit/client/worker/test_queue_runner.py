@@ -9,8 +9,6 @@ from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from instant_timers import instant
-from scripted_queue import ScriptedQueue, message
 
 from dss.base.errors import Forbidden, Invalid, Unavailable
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
@@ -25,6 +23,8 @@ from dss.client.worker.options import WorkerOptions
 from dss.client.worker.runner import CLEANUP_S, WorkerContext, run_queues
 from dss.client.worker.shared_leases import ChildTables, Receipt, SharedLeases
 from dss.client.worker.tasks import RetryPolicy, TaskBase
+from helpers.fakes.scripted_queue import ScriptedQueue, message
+from helpers.instant_timers import instant
 
 OPTIONS = WorkerOptions(None, 2, 30, None, 0, 1, None, None)
 DOWN = Unavailable("down")

@@ -5,13 +5,13 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 
 import pytest
-from queue_servers import Setting, run_with_queue_servers
-from queue_stats import counts
-from worker_scenarios import running, with_worker
 
 from dss.base.backoff import Backoff
 from dss.client import Queue, Rate, Worker, connect
 from dss.client.queues import deferrals
+from helpers.clients.queue_stats import counts
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
+from helpers.in_process.worker_scenarios import running, with_worker
 
 pytestmark = pytest.mark.slow
 

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
-from instant_timers import instant
 
 from dss.base.errors import Conflict, Forbidden, Unavailable
 from dss.client.worker import schedules
 from dss.client.worker.cron import Cron
 from dss.client.worker.schedules import Schedule, Scheduler, Schedulers, _Marker
+from helpers.instant_timers import instant
 
 CRON = Cron("*/5 * * * *", "UTC")
 RUN = 1_800_000_000

@@ -7,8 +7,6 @@ from asyncio import sleep
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from instant_timers import instant
-from scripted_queue import ScriptedQueue, message
 
 from dss.base.errors import Unavailable
 from dss.client.queues.leases import POSTPONED_MAX
@@ -21,6 +19,8 @@ from dss.client.worker.shared_leases import (
     TimeLimit,
 )
 from dss.client.worker.tasks import RetryPolicy
+from helpers.fakes.scripted_queue import ScriptedQueue, message
+from helpers.instant_timers import instant
 
 A, B, UNSTARTED = Receipt(1, "a"), Receipt(1, "b"), Receipt(1, "c", started=False)
 

@@ -10,8 +10,6 @@ from datetime import UTC, datetime, timedelta
 from email.utils import formatdate
 
 import pytest
-from queue_stats import counts
-from worker_scenarios import running, with_worker
 
 from dss.base.errors import Unavailable
 from dss.celery.outcomes import run_task
@@ -21,6 +19,8 @@ from dss.client.queues.queue import requests_of
 from dss.client.queues.requests import QueueRequests
 from dss.client.queues.slots import Slots
 from dss.client.queues.subscription import Subscription
+from helpers.clients.queue_stats import counts
+from helpers.in_process.worker_scenarios import running, with_worker
 
 
 @pytest.mark.parametrize(

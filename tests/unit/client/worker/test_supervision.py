@@ -10,12 +10,12 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
-from instant_timers import instant
 
 from dss.base.errors import Forbidden
 from dss.client.worker import processes
 from dss.client.worker.processes import KILL_S, RECYCLE, STOP, Parent, Processes
 from dss.client.worker.shared_leases import Receipt, TimeLimit
+from helpers.instant_timers import instant
 
 GRACE_S = 10
 HELD = Receipt(0, "a")

@@ -13,11 +13,11 @@ from typing import Any
 
 import pydantic
 import pytest
-from queue_stats import counts
-from worker_scenarios import dead_letter_reasons, running, with_worker
 
 from dss.client import Indeterminate, Invalid, Queue, Worker
 from dss.client.transport.queue_router import QueueRouter
+from helpers.clients.queue_stats import counts
+from helpers.in_process.worker_scenarios import dead_letter_reasons, running, with_worker
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,10 @@ from contextlib import ExitStack
 from subprocess import Popen
 
 import pytest
-from marks import linux_only
-from waiting import run
 
 from dss.client.worker.attempts import Attempt
+from helpers.marks import linux_only
+from helpers.waiting import run
 
 
 @pytest.mark.parametrize("platform", [sys.platform, "darwin"])

@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 import uvloop
-from queue_servers import Setting, run_with_queue_servers
-from queue_stats import counter, counts
-from waiting import run, until
-from worker_scenarios import dead_letter_reasons, running, with_worker
 
 from dss.client import Queue, Worker, connect
 from dss.client.queues import deferrals, leases, poison
 from dss.client.queues.requests import QueueRequests
 from dss.client.worker import attempts
+from helpers.clients.queue_stats import counter, counts
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
+from helpers.in_process.worker_scenarios import dead_letter_reasons, running, with_worker
+from helpers.waiting import run, until
 
 
 class Panic(BaseException):

@@ -7,10 +7,10 @@ import threading
 from datetime import timedelta
 
 import pytest
-from queue_stats import counts
-from worker_scenarios import dead_letter_reasons, running, with_worker
 
 from dss.client import Invalid, Reject, Retry, Worker, sync
+from helpers.clients.queue_stats import counts
+from helpers.in_process.worker_scenarios import dead_letter_reasons, running, with_worker
 
 
 def test_retry_and_reject__replace_the_backoff_and_the_remaining_attempts():

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from queue_stats import counts
-from waiting import until
-from worker_scenarios import running, with_worker
 
 from dss.client import NotFound
 from dss.client.queues import slots
+from helpers.clients.queue_stats import counts
+from helpers.in_process.worker_scenarios import running, with_worker
+from helpers.waiting import until
 
 
 def test_backlogs__the_queues_take_turns_within_one_concurrency_limit():

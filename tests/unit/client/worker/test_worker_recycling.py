@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from queue_stats import counts
-from waiting import until
-from worker_scenarios import with_worker
-
 from dss.client import Worker
 from dss.client.queues.leases import Leases
 from dss.client.queues.queue import requests_of
 from dss.client.worker.runner import run_queues
+from helpers.clients.queue_stats import counts
+from helpers.in_process.worker_scenarios import with_worker
+from helpers.waiting import until
 
 
 def test_message_arrives_while_the_process_is_being_replaced__it_is_requeued_unstarted():

@@ -10,16 +10,16 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from free_ports import free_port
-from queue_servers import Setting, run_with_queue_servers
-from queue_stats import counter, counts
-from waiting import until
-from worker_scenarios import dead_letter_reasons, with_worker
 
 from dss.base.errors import Invalid, NotFound
 from dss.client import Queue, Worker, connect, sync
 from dss.client.queues import leases
 from dss.client.worker import runner
+from helpers.clients.queue_stats import counter, counts
+from helpers.in_process.queue_servers import Setting, run_with_queue_servers
+from helpers.in_process.worker_scenarios import dead_letter_reasons, with_worker
+from helpers.processes.free_ports import free_port
+from helpers.waiting import until
 
 NEVER_S = 60.0
 """A duration that no test reaches."""

@@ -8,12 +8,12 @@ import time
 from contextlib import ExitStack
 
 import pytest
-from marks import linux_only
-from process_shapes import POLITE, SHAPES, Shapes
-from waiting import wait_until
 
 from dss.client_common.processes.linux import marking, new_mark
 from dss.client_common.processes.trees import ProcessTree
+from helpers.inputs.process_shapes import POLITE, SHAPES, Shapes
+from helpers.marks import linux_only
+from helpers.waiting import wait_until
 
 pytestmark = linux_only
 

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 import yaml
-from alertmanager import alertmanager, running
-from free_ports import free_port
 from kube_rendering import pod_of, rendered
-from tls_files import shared_settings
-from waiting import wait_until
+
+from helpers.inputs.tls_files import shared_settings
+from helpers.processes.alertmanager import alertmanager, running
+from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 
 SESAME_BCRYPT = "$2b$04$jb0Y/2pD1NhDuRB0UAGrh.ISZ2Fn/lgSX6tRHAyA3XdXxAeF9jngO"
 

@@ -6,10 +6,11 @@ from itertools import count
 from typing import Any
 
 import pytest
-from backup_lab import BackupLab
-from fake_api import Killed
-from operator_lab import NS, Lab
-from waiting import run
+
+from helpers.fakes.kube_api import Killed
+from helpers.in_process.operator.backups import BackupLab
+from helpers.in_process.operator.reconciler import NS, Lab
+from helpers.waiting import run
 
 FIRST, SECOND = "b-backup-1", "b-backup-2"
 

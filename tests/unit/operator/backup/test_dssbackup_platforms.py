@@ -7,13 +7,13 @@ from itertools import count
 from typing import Any
 
 import pytest
-from backup_lab import BackupLab
-from fake_api import Killed
-from operator_lab import NS, Lab
-from waiting import run
 
 from dss_operator.backup.adoption import LAST_SUCCESS
 from dss_operator.state import timestamp
+from helpers.fakes.kube_api import Killed
+from helpers.in_process.operator.backups import BackupLab
+from helpers.in_process.operator.reconciler import NS, Lab
+from helpers.waiting import run
 
 JOB, CRON_JOB = "b-backup-1", "b-backup"
 STORED = {"exitCode": 0, "message": json.dumps({"name": "made", "bytes": 12})}

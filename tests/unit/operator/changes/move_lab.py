@@ -5,11 +5,10 @@ The fixture checks the safety rules of moves.py whenever the operator evicts a p
 
 from collections import Counter
 
-from operator_lab import HOSTNAME
-from pair_lab import CLAIMS, PairLab, PairMembers
-
 from dss.deploy.kube.move import MOVE_TO, is_guide, recorded_move
 from dss.deploy.kube.overrides import REQUIRED
+from helpers.in_process.operator.reconciler import HOSTNAME
+from helpers.in_process.operator.redis_pair import CLAIMS, PairLab, PairMembers
 
 HELPER = "demo-move"
 COPY_ROUNDS = 8

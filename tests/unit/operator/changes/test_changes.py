@@ -5,8 +5,6 @@ import subprocess
 import sys
 
 import pytest
-from changes_lab import BROKEN, NEW, OLD, ChangesLab, scenario, serving
-from operator_lab import NS
 
 import dss
 from dss.base.levels import FEATURE_LEVEL
@@ -14,6 +12,8 @@ from dss.deploy.kube.redis import get_maxmemory
 from dss.deploy.kube.trial import PROGRAM
 from dss.server.config.tokens import parse_tokens
 from dss_operator.plan.plan import decoded_secret, encoded_secret
+from helpers.in_process.operator.changes import BROKEN, NEW, OLD, ChangesLab, scenario, serving
+from helpers.in_process.operator.reconciler import NS
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 

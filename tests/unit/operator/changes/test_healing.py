@@ -1,11 +1,11 @@
 """The operator deletes a volume only if the machine that holds it is provably gone."""
 
 import pytest
-from changes_lab import scenario, serving
-from operator_lab import HOSTNAME, SCHEDULER
 
 from dss.base.errors import ConfigProblem
 from dss.server.storage.identity import REVERTED_NAME, DataDir
+from helpers.in_process.operator.changes import scenario, serving
+from helpers.in_process.operator.reconciler import HOSTNAME, SCHEDULER
 
 CLAIMS = "persistentvolumeclaims"
 OUT_OF_SERVICE = {"ready": False, "taint": "out-of-service"}

@@ -4,10 +4,10 @@ import os
 import random
 
 import pytest
-from changes_lab import scenario
 from move_lab import CLAIMS, HELPER, HOSTNAME, serving
 
 from dss_operator.changes.moves import FAILURES_MAX
+from helpers.in_process.operator.changes import scenario
 
 pytestmark = pytest.mark.slow
 

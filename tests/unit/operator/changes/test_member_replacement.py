@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_api import Killed
-from operator_lab import Lab
-from waiting import run
 
 from dss_operator.changes.replacement import plan_replacement
 from dss_operator.clients.node_client import MemberStatus, NodeError
+from helpers.fakes.kube_api import Killed
+from helpers.in_process.operator.reconciler import Lab
+from helpers.waiting import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 

@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from step_scene import Scene
-from waiting import run
 
 from dss_operator.changes import roller
 from dss_operator.changes.replacer import LOCK_NODES, QUEUE_NODES, MemberReplacer
@@ -16,6 +15,7 @@ from dss_operator.changes.scaling import scale
 from dss_operator.clients.kube import ApiError
 from dss_operator.clients.node_client import NodeError
 from dss_operator.plan.last_applied import Stage
+from helpers.waiting import run
 
 UP = {"up": True, "lost_disk": False, "role": "voter", "partitions": 1}
 DOWN, LOST, LEARNER = UP | {"up": False}, UP | {"lost_disk": True}, UP | {"role": "learner"}

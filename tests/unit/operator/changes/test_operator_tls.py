@@ -1,15 +1,16 @@
 """The operator turns TLS on and off, and replaces certificates, CAs and the cluster secret.
 
-tls_lab.py checks after every reconcile that all pods can still talk to each other.
+helpers/in_process/operator/tls.py checks after every reconcile that all pods can still talk to each
+other.
 """
 
 import pytest
-from changes_lab import NEW, OLD, scenario
 from msgspec.structs import replace
-from tls_lab import TlsLab, serving, user_secret
 
 from dss.deploy import kube
 from dss.server.pki import authority, pem
+from helpers.in_process.operator.changes import NEW, OLD, scenario
+from helpers.in_process.operator.tls import TlsLab, serving, user_secret
 
 ON = {"enabled": True, "caOverlap": "1m"}
 DAY_S = 86_400

@@ -5,12 +5,12 @@ import threading
 from datetime import timedelta
 
 import pytest
-from certificate_chains import SERVER_ONLY, ca, intermediate, leaf, rsa_key
-from changes_lab import scenario
 from cryptography import x509
-from tls_lab import serving
 
 from dss.server.pki import pem, validator
+from helpers.in_process.operator.changes import scenario
+from helpers.in_process.operator.tls import serving
+from helpers.inputs.certificate_chains import SERVER_ONLY, ca, intermediate, leaf, rsa_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 

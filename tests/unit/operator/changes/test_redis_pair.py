@@ -1,12 +1,15 @@
-"""The operator creates, migrates, restarts and heals a Redis pair. pair_lab.py checks the data."""
+"""The operator creates, migrates, restarts and heals a Redis pair.
+
+helpers/in_process/operator/redis_pair.py checks the data.
+"""
 
 import msgspec
 import pytest
-from changes_lab import NEW, PAIRED, scenario
-from pair_lab import CLAIMS, FIRST, SECOND, PairLab, host_of, serving
-from tls_lab import user_secret
 
 from dss.server.pki import authority
+from helpers.in_process.operator.changes import NEW, PAIRED, scenario
+from helpers.in_process.operator.redis_pair import CLAIMS, FIRST, SECOND, PairLab, host_of, serving
+from helpers.in_process.operator.tls import user_secret
 
 ONE, TWO = {"replicas": 1}, {"replicas": 2}
 REPLICATED = {"replicas": 2, "state": "replicated", "primary": FIRST}

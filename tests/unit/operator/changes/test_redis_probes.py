@@ -5,16 +5,16 @@ import subprocess
 
 import pytest
 import redis
-from certificate_chains import intermediate, leaf
-from free_ports import free_port
-from memory_servers import redis_server, server_program
-from waiting import wait_until
 
 from dss.deploy.kube import ClusterRef
 from dss.deploy.kube.redis import PASSWORD_PATH, redis_stateful_set
 from dss.deploy.kube.tls import ANCHORS, BUNDLE, REDIS_TLS_PORT, TLS_PATH
 from dss.deploy.model import DSSCluster
 from dss.server.pki import pem
+from helpers.inputs.certificate_chains import intermediate, leaf
+from helpers.processes.backing_stores import redis_server, server_program
+from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 
 
 class Server:

@@ -8,12 +8,12 @@ from typing import Any
 
 import msgspec
 import pytest
-from fake_api import Killed
-from operator_lab import Lab
-from waiting import run
 
 from dss.server.api.cluster.routes import RestartReport
 from dss_operator.clients.node_client import NodeError
+from helpers.fakes.kube_api import Killed
+from helpers.in_process.operator.reconciler import Lab
+from helpers.waiting import run
 
 
 def _stuck(lab: Lab) -> None:

@@ -1,9 +1,9 @@
 """Partial `resources` keep the other defaults, and unsafe limits cause a warning."""
 
 import pytest
-from changes_lab import scenario, serving
 
 from dss.deploy.kube.redis import get_maxmemory
+from helpers.in_process.operator.changes import scenario, serving
 
 pytestmark = pytest.mark.slow
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import subprocess
 
 import pytest
-from backup_lab import BackupLab
-from fake_api import READS, Killed, Object
-from operator_lab import Lab
-from waiting import run
 
 from dss_operator.observe.pod_problems import describe_pod
+from helpers.fakes.kube_api import READS, Killed, Object
+from helpers.in_process.operator.backups import BackupLab
+from helpers.in_process.operator.reconciler import Lab
+from helpers.waiting import run
 
 CLAIM = {"claimName": "backups", "path": "ns/b/made"}
 BUCKET = {"s3": {"bucket": "bucket", "secretName": "keys"}, "path": "ns/b/made"}

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fake_api import REVISION, Killed, revision_of
-from operator_lab import NS, SCHEDULER, Lab
-from waiting import run
 
 from dss_operator.observe.observe import api_of
 from dss_operator.observe.pod_problems import SLOW_START_S
+from helpers.fakes.kube_api import REVISION, Killed, revision_of
+from helpers.in_process.operator.reconciler import NS, SCHEDULER, Lab
+from helpers.waiting import run
 
 Object = dict[str, Any]
 ROLES = {"lock": 3, "queue": 3, "cache": 2}

@@ -7,7 +7,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 from step_scene import EPOCH, Scene
-from waiting import run
 
 from dss.base.levels import PAIR_LEVEL
 from dss_operator.changes import healing
@@ -15,6 +14,7 @@ from dss_operator.changes.machines import Machine
 from dss_operator.changes.redis import RedisStep, current_stage, switch_over
 from dss_operator.clients.kube import PODS, PVCS
 from dss_operator.clients.node_client import NodeError
+from helpers.waiting import run
 
 HEALING = {"afterSeconds": 100}
 

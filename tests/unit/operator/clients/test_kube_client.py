@@ -8,9 +8,6 @@ import sys
 from typing import Any
 
 import pytest
-from fake_api import FakeApi
-from operator_lab import Clock
-from waiting import run
 
 from dss_operator.clients.kube import (
     CLUSTERS,
@@ -24,6 +21,9 @@ from dss_operator.clients.kube import (
     LeaseNotHeld,
     Response,
 )
+from helpers.fakes.kube_api import FakeApi
+from helpers.in_process.operator.reconciler import Clock
+from helpers.waiting import run
 
 CONFIG_MAPS = Api("v1", "ConfigMap", "configmaps")
 
@@ -215,7 +215,7 @@ def test_lease_not_held__writes_are_blocked_except_to_the_lease() -> None:
 KILL = """
 import asyncio, sys
 sys.path[:0] = {path!r}
-from fake_api import FakeApi
+from helpers.fakes.kube_api import FakeApi
 from dss_operator.clients.kube import Kube, SECRETS
 class Loud(FakeApi):
     async def send(self, *args):

@@ -6,12 +6,12 @@ import asyncio
 from typing import Any
 
 import pytest
-from fake_api import FakeApi
-from operator_lab import Clock
-from waiting import run
 
 from dss_operator.clients.kube import SECRETS, Kube, LeaseNotHeld
 from dss_operator.clients.lease import Leadership
+from helpers.fakes.kube_api import FakeApi
+from helpers.in_process.operator.reconciler import Clock
+from helpers.waiting import run
 
 
 class Two:

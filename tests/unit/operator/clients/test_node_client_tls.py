@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 
 import pytest
 from aiohttp import web
-from waiting import run
 
 from dss.server.pki import authority, pem
 from dss_operator.clients.node_client import HttpNodeClient, NodeError, Trust
+from helpers.waiting import run
 
 HOST, NAME = "127.0.0.1", "demo-lock-1.demo-lock-nodes.ns.svc"
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from operator_lab import Lab
-from waiting import run
 
 from dss_operator.observe.ownership import Ownership
 from dss_operator.settings import Settings
 from dss_operator.state import Resource
+from helpers.in_process.operator.reconciler import Lab
+from helpers.waiting import run
 
 
 def _other(lab: Lab, *, namespace: str = "dss-two", watches: str = "") -> Lab:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from operator_lab import NS, Lab
-from waiting import run
+
+from helpers.in_process.operator.reconciler import NS, Lab
+from helpers.waiting import run
 
 Object = dict[str, Any]
 QUOTA = 'pods "demo-lock-2" is forbidden: exceeded quota: few'

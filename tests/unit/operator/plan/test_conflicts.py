@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from operator_lab import Lab
-from waiting import run
 
 from dss_operator.plan.apply import CONFLICT_WINDOW_S
+from helpers.in_process.operator.reconciler import Lab
+from helpers.waiting import run
 
 
 def _set_port(obj: dict[str, Any]) -> None:

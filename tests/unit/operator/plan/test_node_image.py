@@ -1,11 +1,11 @@
 """An operator with a newer default image upgrades no cluster that did not ask for it."""
 
 import pytest
-from changes_lab import BROKEN, NEW, OLD, scenario, serving
 from msgspec.structs import replace
-from operator_lab import Lab
 
 from dss_operator.plan.node_image import NODE_IMAGE
+from helpers.in_process.operator.changes import BROKEN, NEW, OLD, scenario, serving
+from helpers.in_process.operator.reconciler import Lab
 
 OFF = {"enabled": False}
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from backup_lab import BackupLab
-from operator_lab import Lab
-from waiting import run
 
 from dss_operator.observe.members import is_idle
+from helpers.in_process.operator.backups import BackupLab
+from helpers.in_process.operator.reconciler import Lab
+from helpers.waiting import run
 
 
 def _containers(obj):

@@ -1,10 +1,10 @@
 """With `spec.reclaim: Retain`, the generated Secrets outlive the DSSCluster like its PVCs."""
 
 import pytest
-import tls_lab
-from changes_lab import NEW, scenario, serving
 
 from dss.deploy.kube.names import INSTANCE_LABEL
+from helpers.in_process.operator import tls
+from helpers.in_process.operator.changes import NEW, scenario, serving
 
 TLS = {"image": NEW, "lock": {"replicas": 1}, "tls": {"enabled": True}}
 
@@ -19,7 +19,7 @@ def metadata(lab):
 
 @scenario
 async def test_cluster_recreated__keeps_its_secrets_and_ca():
-    lab = await tls_lab.serving(**TLS)
+    lab = await tls.serving(**TLS)
     before, bundle = secrets(lab), lab.bundle()
     assert {"demo-tokens", "demo-cluster", "demo-redis", "demo-ca-key"} <= before.keys()
     assert not any(INSTANCE_LABEL in meta["labels"] for meta in metadata(lab))
@@ -33,7 +33,7 @@ async def test_cluster_recreated__keeps_its_secrets_and_ca():
 
 @scenario
 async def test_volumes_retained_without_the_secrets__each_replacement_is_reported():
-    lab = await tls_lab.serving(**TLS)
+    lab = await tls.serving(**TLS)
     for name in lab.api.names("secrets"):
         lab.api.remove("secrets", name)
     lab.recreate(**TLS)

@@ -1,12 +1,12 @@
 """DSSQueues: settings, adoption, drift, conflicts and deletion."""
 
 import pytest
-from changes_lab import PAIRED, scenario
-from operator_lab import NS
-from resources_lab import ResourcesLab, resources_lab
 
 from dss.server.core.queues.commands import Rate
 from dss_operator.clients.node_client import NodeError
+from helpers.in_process.operator.changes import PAIRED, scenario
+from helpers.in_process.operator.reconciler import NS
+from helpers.in_process.operator.resources import ResourcesLab, resources_lab
 
 QUEUES = "dssqueues"
 LIMITED = {"rate": {"count": 600, "perMs": 60_000}}

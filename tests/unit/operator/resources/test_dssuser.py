@@ -4,14 +4,14 @@ import json
 import random
 
 import pytest
-from changes_lab import CURRENT, PAIRED, scenario
 from msgspec.structs import replace
-from operator_lab import NS
-from resources_lab import resources_lab
 
 from dss.server.config.scopes import Rule
 from dss.server.config.tokens import parse_tokens
 from dss_operator.plan.plan import decoded_secret
+from helpers.in_process.operator.changes import CURRENT, PAIRED, scenario
+from helpers.in_process.operator.reconciler import NS
+from helpers.in_process.operator.resources import resources_lab
 
 USERS = "dssusers"
 TEAM = {"namespaces": [{"name": "team", "prefixes": ["team/"]}]}

@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 import yaml
-from backup_lab import BackupLab
-from changes_lab import NEW, ChangesLab, scenario, serving
 from lupa.lua51 import LuaRuntime
-from operator_lab import Lab
+
+from helpers.in_process.operator.backups import BackupLab
+from helpers.in_process.operator.changes import NEW, ChangesLab, scenario, serving
+from helpers.in_process.operator.reconciler import Lab
 
 SAMPLE = Path(__file__).parents[4] / "manifests/samples/argocd-health.yaml"
 SCRIPTS = yaml.safe_load(SAMPLE.read_text())["data"]

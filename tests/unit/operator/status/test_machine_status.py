@@ -1,14 +1,14 @@
 """The conditions and metrics name lost members, unresponsive machines and shared machines."""
 
 import pytest
-from changes_lab import ChangesLab, scenario, serving
-from operator_lab import NS, Lab
-from pair_lab import PairLab
-from waiting import until
 
 from dss_operator.clients.node_client import NodeError, _no_response
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
+from helpers.in_process.operator.changes import ChangesLab, scenario, serving
+from helpers.in_process.operator.reconciler import NS, Lab
+from helpers.in_process.operator.redis_pair import PairLab
+from helpers.waiting import until
 
 ON_M2 = {"lock-2", "queue-2", "cache-2"}
 TAINT = "kubectl taint node m2 node.kubernetes.io/out-of-service="

@@ -7,12 +7,12 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from operator_lab import NS, Lab
-from waiting import run
 
 from dss.server.common.node_problems import MESSAGES
 from dss_operator.clients.node_client import NodeError
 from dss_operator.settings import Settings
+from helpers.in_process.operator.reconciler import NS, Lab
+from helpers.waiting import run
 
 
 async def _formed(**spec: Any) -> Lab:

@@ -9,14 +9,14 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 import pytest
-from cache_cluster import Cluster
-from memory_servers import RedisKeys, SqliteRows, redis_server, tampered
-from waiting import run
 
 from dss.base.slots import slot_of
 from dss.server.backing_store import open_store
 from dss.server.backing_store.ports import BackingStore, OwnershipLost, Stored
 from dss.server.core.mesi.messages import PUT
+from helpers.in_process.cache_cluster import Cluster
+from helpers.processes.backing_stores import RedisKeys, SqliteRows, redis_server, tampered
+from helpers.waiting import run
 
 
 @pytest.fixture(params=["sqlite", "redis"])

@@ -1,4 +1,4 @@
-"""The contract of `dss.server.backing_store.ports`, tested against real SQLite, Redis and Valkey."""
+"""The contract of `backing_store.ports`, tested against real SQLite, Redis and Valkey."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from memory_servers import VALKEY, redis_server, run_with_memory, tampered
 
 from dss.base.errors import ConfigProblem
 from dss.base.slots import SLOTS, slot_of
@@ -24,6 +23,7 @@ from dss.server.backing_store.redis.store import RedisStore
 from dss.server.backing_store.sqlite import library as sqlite_library
 from dss.server.backing_store.sqlite.store import SqliteStore
 from dss.server.config.memory_url import RedisLocation, parse_memory_url
+from helpers.processes.backing_stores import VALKEY, redis_server, run_with_memory, tampered
 
 Scenario = Callable[[BackingStore], Awaitable[None]]
 needs_valkey = pytest.mark.skipif(not VALKEY, reason="valkey-server is not installed")

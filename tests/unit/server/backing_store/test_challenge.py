@@ -6,8 +6,6 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
 
 import pytest
 import redis
-from memory_servers import redis_server, sentinel
-from waiting import run, until
 
 from dss.base.errors import Conflict
 from dss.server.backing_store import challenge, open_store
@@ -15,6 +13,8 @@ from dss.server.backing_store.challenge import check_stopped
 from dss.server.backing_store.ports import Stored, StoreUnavailable
 from dss.server.backing_store.tenancy import UNMARKED, Marking, Tenancy
 from dss.server.core.metadata.commands import InstallationId
+from helpers.processes.backing_stores import redis_server, sentinel
+from helpers.waiting import run, until
 
 LIVE, DRILL = InstallationId("aaaa"), InstallationId("bbbb", is_restored=True)
 DOCUMENTED_ACL = (

@@ -5,12 +5,12 @@ import itertools
 
 import pytest
 import redis
-from memory_servers import redis_server, run_with_memory
-from waiting import until
 
 from dss.base import limits
 from dss.server.backing_store.ports import Stored, StoreFull, Usage
 from dss.server.backing_store.redis import store as redis_memory
+from helpers.processes.backing_stores import redis_server, run_with_memory
+from helpers.waiting import until
 
 REVOKED = "celery/revoked/1"
 

@@ -3,11 +3,11 @@
 import tomllib
 
 import pytest
-from manual import ROOT
 from packaging.requirements import Requirement
 
 from dss.base.errors import ConfigProblem
 from dss.server.backing_store import open_store
+from helpers.manual.examples import ROOT
 
 
 @pytest.mark.parametrize(("name", "version"), [("redis", "4.5.5"), ("hiredis", "2.3.2")])

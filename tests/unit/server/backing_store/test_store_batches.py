@@ -8,13 +8,13 @@ import random
 
 import pytest
 import redis
-from memory_servers import redis_server, run_with_memory, tampered
-from waiting import run
 
 from dss.base import limits
 from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.server.backing_store.batching import OperationQueue
 from dss.server.backing_store.ports import Stored, StoreUnknown
+from helpers.processes.backing_stores import redis_server, run_with_memory, tampered
+from helpers.waiting import run
 
 LARGE = bytes(400_000)
 

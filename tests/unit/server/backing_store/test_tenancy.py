@@ -4,13 +4,13 @@ import random
 from contextlib import ExitStack
 
 import pytest
-from memory_servers import redis_server
-from waiting import run
 
 from dss.server.backing_store import open_store
 from dss.server.backing_store.ports import Stored, StoreUnavailable
 from dss.server.backing_store.tenancy import EMPTY, UNMARKED, Tenancy, parse_mark
 from dss.server.core.metadata.commands import InstallationId
+from helpers.processes.backing_stores import redis_server
+from helpers.waiting import run
 
 LIVE, DRILL = InstallationId("aaaa"), InstallationId("bbbb", is_restored=True)
 

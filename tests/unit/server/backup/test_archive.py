@@ -8,7 +8,6 @@ import secrets
 import pytest
 from backup_states import LOG_MS, SpilledStates, States
 from msgspec.structs import replace
-from s3_server import BUCKET, s3_server
 
 from dss.base.errors import (
     ConfigProblem,
@@ -26,6 +25,7 @@ from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.queues.commands import Message, Send, Withdraw
 from dss.server.storage.manifest import MANIFEST_NAME, decode_manifest, encode_manifest
 from dss.server.storage.payloads import decode_file
+from helpers.processes.s3_server import BUCKET, s3_server
 
 
 @pytest.fixture(scope="module")

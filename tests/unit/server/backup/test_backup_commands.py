@@ -11,7 +11,6 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from backup_states import States
-from fake_node import Node, dss
 
 from dss.base.errors import (
     EXIT_CONFIG,
@@ -33,6 +32,7 @@ from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.storage import files
 from dss.server.storage.cache_files import CACHE_SEED_NAME, SavedValue
 from dss.server.storage.seed import SEED_NAME
+from helpers.fakes.http_node import Node, dss
 
 MEMBERS, KEYS, STATE = (
     "GET /v1/raft/members",

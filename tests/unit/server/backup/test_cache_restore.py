@@ -8,10 +8,6 @@ from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
-from cache_cluster import cluster
-from fake_transport import FakeTransport
-from instant_timers import instant
-from waiting import run
 
 from dss.base import limits
 from dss.base.errors import Conflict, DssError, Unavailable
@@ -20,6 +16,10 @@ from dss.server.core.metadata.commands import Origin
 from dss.server.services.cache.backups import Importer, export
 from dss.server.services.cache_restore import POLL_S, RESTORE, WARN_AFTER_FAILURES, CacheRestore
 from dss.server.storage.cache_files import SavedValue
+from helpers.fakes.transport import FakeTransport
+from helpers.in_process.cache_cluster import cluster
+from helpers.instant_timers import instant
+from helpers.waiting import run
 
 REVOKED = "celery/revoked/1"
 

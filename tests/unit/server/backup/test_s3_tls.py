@@ -6,12 +6,12 @@ import re
 
 import pytest
 from backup_states import States
-from openssl_ca import OpensslCa
-from s3_server import BUCKET, KEY, SECRET, s3_server
 
 from dss.base.errors import ConfigProblem, StorageFailed
 from dss.server.backup.archive import create_backup, verify
 from dss.server.backup.locations import open_location
+from helpers.processes.openssl_ca import OpensslCa
+from helpers.processes.s3_server import BUCKET, KEY, SECRET, s3_server
 
 URL = f"s3://{BUCKET}/team"
 

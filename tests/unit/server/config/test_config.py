@@ -6,12 +6,12 @@ import json
 from pathlib import Path
 
 import pytest
-from config_examples import RAFT_EXAMPLE, good, peers
 
 from dss.base.errors import ConfigProblem
 from dss.base.levels import FEATURE_LEVEL
 from dss.server.config.config import check, load_node_config, report
 from dss.server.config.variables import VARIABLES
+from helpers.inputs.config_examples import RAFT_EXAMPLE, good, peers
 
 PEERS_SHAPE = "a JSON array of 1 to 9 {id, host, port, peer_port}"
 ONE = '{"id": "lock-1", "host": "h1", "port": 8000, "peer_port": 9000}'

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from envfile_cases import SHELL, VALUES
 
 from dss.server.config.envfile import parse_env, read_env_file
+from helpers.inputs.envfile_cases import SHELL, VALUES
 
 
 @pytest.mark.parametrize(("text", "value"), VALUES, ids=[text for text, _ in VALUES])

@@ -8,13 +8,13 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from config_examples import good
 
 from dss.base.errors import ConfigProblem
 from dss.server.config.config import check, load_node_config, parse_watched
 from dss.server.config.nodes import TokenSpec
 from dss.server.config.scopes import Rule
 from dss.server.config.tokens import parse_tokens
+from helpers.inputs.config_examples import good
 
 DIGEST = sha256(b"correct horse").hexdigest()
 

@@ -1,8 +1,5 @@
 """Three lock nodes in one process, with real links and data directories, for membership tests."""
 
-from raft_world import SETTINGS, make_links, specs
-from waiting import run
-
 from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.server.config.nodes import NodeConfig
@@ -12,6 +9,8 @@ from dss.server.consensus.members import RaftMembers
 from dss.server.storage.identity import DataDir
 from dss.server.storage.snapshots import SnapshotStore
 from dss.server.storage.wal import Wal
+from helpers.in_process.raft_nodes import SETTINGS, make_links, specs
+from helpers.waiting import run
 from simulation.tally import Tally
 
 NAMES = ("lock-1", "lock-2", "lock-3")

@@ -3,11 +3,10 @@
 import asyncio
 from contextlib import asynccontextmanager
 
-from raft_world import GROUP, Sink, run_with_hosts
-from waiting import until
-
 from dss.server.consensus import bridge
 from dss.server.consensus.bridge import MISSED_ROUNDS_MAX, PING_INTERVAL_S, BridgeMonitor
+from helpers.in_process.raft_nodes import GROUP, Sink, run_with_hosts
+from helpers.waiting import until
 
 
 def cut(world, *names):

@@ -12,14 +12,14 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
-from raft_world import GROUP, SETTINGS, Process, Sink, run_with_hosts, specs
-from waiting import run, until
 
 from dss.server.consensus.cycle_scheduler import LINGER_FROM_SUBMISSIONS, LINGER_ITERATIONS
 from dss.server.consensus.sync_policy import SyncPolicy
 from dss.server.core.raft.messages import AppendRequest, Configuration, Heartbeat, Member
 from dss.server.services.admission.control import AdmissionControl
 from dss.server.services.admission.flows import Flow, Job
+from helpers.in_process.raft_nodes import GROUP, SETTINGS, Process, Sink, run_with_hosts, specs
+from helpers.waiting import run, until
 
 
 class Clients:
@@ -170,7 +170,9 @@ def record_sends(host, monkeypatch):
 def test_node_queues_and_sheds_requests_for_longer_than_an_election__heartbeats_continue(
     connections, is_quiescent, advance, monkeypatch
 ):
-    monkeypatch.setattr("raft_world.SETTINGS", replace(SETTINGS, quiesce_after=2 * is_quiescent))
+    monkeypatch.setattr(
+        "helpers.in_process.raft_nodes.SETTINGS", replace(SETTINGS, quiesce_after=2 * is_quiescent)
+    )
 
     async def scenario(world):
         host, admission, refusals = world.leader.host, AdmissionControl(), []
@@ -202,7 +204,9 @@ def test_node_queues_and_sheds_requests_for_longer_than_an_election__heartbeats_
 def test_loop_has_not_seen_the_end_of_a_sync__only_a_hung_disk_silences_the_leader(
     is_hung, advance, monkeypatch
 ):
-    monkeypatch.setattr("raft_world.SETTINGS", replace(SETTINGS, quiesce_after=1_000))
+    monkeypatch.setattr(
+        "helpers.in_process.raft_nodes.SETTINGS", replace(SETTINGS, quiesce_after=1_000)
+    )
 
     async def scenario(world):
         host, synced = world.leader.host, asyncio.get_running_loop().create_future()

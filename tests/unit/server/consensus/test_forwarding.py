@@ -4,8 +4,6 @@ import asyncio
 
 import msgspec
 import pytest
-from raft_world import Sink
-from waiting import run, until
 
 from dss.base import limits
 from dss.base.errors import NoQuorum, RemoteError
@@ -17,6 +15,8 @@ from dss.server.core.machine import Wake, join_items
 from dss.server.engine.group import NULL_SINK, Proposal
 from dss.server.engine.waits import UNMATCHED_WAKES_MAX, Waits
 from dss.server.transport.ports import Peer
+from helpers.in_process.raft_nodes import Sink
+from helpers.waiting import run, until
 from simulation.tally import Add, Tally
 
 GROUP = 1

@@ -3,12 +3,12 @@
 import random
 
 import pytest
-from marks import slow_after
 
 from dss.server.common.node_problems import DISK_SLOW, NETWORK_SLOW, PROCESS_SLOW
 from dss.server.consensus.delay_meter import ROUND_TRIPS, DelayMeter
 from dss.server.consensus.handover_policy import THRESHOLDS_MS, HandoverPolicy, Situation
 from dss.server.transport.heartbeats import DiskSample, Vitals
+from helpers.marks import slow_after
 
 SEEDS = slow_after(2, range(40))
 

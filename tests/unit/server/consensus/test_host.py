@@ -5,12 +5,12 @@ import errno
 import threading
 
 import pytest
-from raft_world import GROUP, Sink, run_with_hosts
-from waiting import until
 
 from dss.base.errors import DssError, NoQuorum
 from dss.server.core.raft.messages import Configuration, Member, SnapshotChunk
 from dss.server.storage.wal import Wal
+from helpers.in_process.raft_nodes import GROUP, Sink, run_with_hosts
+from helpers.waiting import until
 from simulation.disk import SimFiles, _Inode
 from simulation.tally import Add, Tally
 

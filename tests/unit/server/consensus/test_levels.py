@@ -7,8 +7,6 @@ from typing import ClassVar
 import msgspec
 import pytest
 from lock_world import run_with_lock_nodes, serves
-from raft_world import GROUP, Process, Sink, Trio, specs
-from waiting import until
 
 from dss.base.errors import ConfigProblem, DssError
 from dss.base.ids import LOCK_GROUP
@@ -25,6 +23,8 @@ from dss.server.engine import levels
 from dss.server.engine.levels import check_recovered
 from dss.server.storage.group_logs import GroupState
 from dss.server.storage.wal import Wal
+from helpers.in_process.raft_nodes import GROUP, Process, Sink, Trio, specs
+from helpers.waiting import until
 from simulation.tally import Add, Tally
 
 NODES = ("n1", "n2", "n3")

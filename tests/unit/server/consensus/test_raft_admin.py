@@ -3,11 +3,11 @@
 import asyncio
 
 import pytest
-from raft_world import GROUP, SETTINGS, run_with_hosts
-from waiting import until
 
 from dss.base.errors import Conflict, Invalid, NotFound
 from dss.server.consensus.admin import RaftAdmin
+from helpers.in_process.raft_nodes import GROUP, SETTINGS, run_with_hosts
+from helpers.waiting import until
 
 
 def admin_of(member, **flags):

@@ -7,7 +7,6 @@ import shutil
 import msgspec
 import pytest
 from lock_world import run_with_lock_nodes, serves
-from waiting import until
 
 from dss.base.errors import NoQuorum
 from dss.base.ids import LOCK_GROUP
@@ -15,6 +14,7 @@ from dss.server.consensus.bootstrap import GROUPS
 from dss.server.core.raft.messages import Configuration, Member
 from dss.server.storage.identity import DataDir
 from dss.server.storage.wal import Wal
+from helpers.waiting import until
 from simulation.disk import SimFiles
 from simulation.tally import Add
 

@@ -2,11 +2,10 @@
 
 from itertools import count
 
-from raft_world import GROUP, run_with_hosts
-from waiting import until
-
 from dss.base.limits import PARTITION_EVENTS_MAX, RAFT_EVENTS_MAX
 from dss.server.consensus.events import RaftEvents
+from helpers.in_process.raft_nodes import GROUP, run_with_hosts
+from helpers.waiting import until
 
 
 def ticking_events(terms=None):

@@ -3,12 +3,12 @@
 import asyncio
 
 import pytest
-from raft_world import GROUP, Process, Sink, run_with_hosts, specs
-from waiting import until
 
 from dss.server.consensus import graceful_shutdown
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.messages import Configuration, Member
+from helpers.in_process.raft_nodes import GROUP, Process, Sink, run_with_hosts, specs
+from helpers.waiting import until
 
 
 @pytest.fixture

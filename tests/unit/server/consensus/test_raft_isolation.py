@@ -3,11 +3,10 @@
 import asyncio
 from contextlib import asynccontextmanager
 
-from raft_world import GROUP, SETTINGS, Sink, run_with_hosts
-from waiting import until
-
 from dss.base.errors import Indeterminate
 from dss.server.consensus.isolation import IsolationMonitor
+from helpers.in_process.raft_nodes import GROUP, SETTINGS, Sink, run_with_hosts
+from helpers.waiting import until
 
 ELECTION_S = SETTINGS.election_max_ms / 1_000
 

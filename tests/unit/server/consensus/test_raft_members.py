@@ -6,14 +6,14 @@ import shutil
 import msgspec
 import pytest
 from lock_world import LockNode, run_with_lock_nodes, serves
-from raft_world import specs
-from waiting import until
 
 from dss.base.errors import Conflict, DssError, Invalid, NotFound, Unavailable
 from dss.base.ids import LOCK_GROUP
 from dss.server.consensus.bootstrap import GROUPS
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.messages import Configuration
+from helpers.in_process.raft_nodes import specs
+from helpers.waiting import until
 from simulation.tally import Add
 
 

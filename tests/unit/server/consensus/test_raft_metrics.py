@@ -1,10 +1,9 @@
 """The Raft metrics on which the alerts about leaders and elections depend."""
 
-from raft_world import GROUP, run_with_hosts
-from waiting import until
-
 from dss.server.consensus import metrics
 from dss.server.observe.metrics import Registry
+from helpers.in_process.raft_nodes import GROUP, run_with_hosts
+from helpers.waiting import until
 
 
 def test_has_leader__is_0_on_a_learner_whose_leader_is_silent():

@@ -3,12 +3,11 @@
 import asyncio
 import random
 
-from raft_world import GROUP, trio
-from waiting import until
-
 from dss.server.consensus.split_vote import BOOTSTRAP_PHASE, SplitVote, split_vote_settings
 from dss.server.core.raft.messages import Heartbeat, VoteRequest
 from dss.server.core.raft.settings import RaftSettings
+from helpers.in_process.raft_nodes import GROUP, trio
+from helpers.waiting import until
 
 PERIOD_MS = 2_000
 

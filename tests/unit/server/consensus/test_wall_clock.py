@@ -5,11 +5,11 @@ import time
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
-from raft_world import Process, specs
-from waiting import run, until
 
 from dss.server.consensus import wall_clock
 from dss.server.consensus.wall_clock import WallClock
+from helpers.in_process.raft_nodes import Process, specs
+from helpers.waiting import run, until
 
 HOUR_MS = 3_600_000
 

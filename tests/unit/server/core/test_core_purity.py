@@ -1,9 +1,9 @@
 """Checks that the cores are pure: no clock, randomness, I/O or hash-dependent order.
 
 The engine must be pure too, apart from logging, because the simulator runs it unchanged. The test
-inspects the syntax trees of nodes/dss/server/core and nodes/dss/server/engine. It bans imports such as `asyncio`
-and `time` (also inside functions), iteration over sets (membership tests are fine), and `hash()`,
-which differs between processes.
+inspects the syntax trees of nodes/dss/server/core and nodes/dss/server/engine. It bans imports such
+as `asyncio` and `time` (also inside functions), iteration over sets (membership tests are fine),
+and `hash()`, which differs between processes.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 from engine_world import CONFIGURATION, GROUP, WaitingTally, World
-from raft_world import Sink
 
 from dss.base import limits
 from dss.server.core.raft import effects as fx
@@ -18,6 +17,7 @@ from dss.server.core.raft.messages import (
 )
 from dss.server.engine.group import NULL_SINK
 from dss.server.engine.snapshotter import SNAPSHOTS_PER_RECLAIM
+from helpers.in_process.raft_nodes import Sink
 
 ALONE = Configuration((Member("a", "inc-a"),))
 

@@ -2,9 +2,9 @@
 
 import pytest
 from engine_world import GROUP, WaitingTally, World
-from raft_world import Sink
 
 from dss.server.core.raft.messages import Configuration, Member
+from helpers.in_process.raft_nodes import Sink
 
 LEFT_AT = 62
 """An index at or after the entry that removes the node."""

@@ -1,10 +1,10 @@
 """One memory budget for the logs of all groups, and the engine's admission hook."""
 
 from engine_world import CONFIGURATION, GROUP, WaitingTally, World
-from raft_world import Sink
 
 from dss.server.core.raft.messages import Configuration, Member
 from dss.server.engine import log_budget
+from helpers.in_process.raft_nodes import Sink
 from simulation.tally import Add
 
 ALONE = Configuration((Member("a", "inc-a"),))

@@ -2,9 +2,9 @@
 
 import pytest
 from engine_world import GROUP, World
-from raft_world import Sink
 
 from dss.server.core.raft import messages as msg
+from helpers.in_process.raft_nodes import Sink
 
 
 @pytest.fixture

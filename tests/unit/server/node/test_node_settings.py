@@ -6,12 +6,12 @@ from functools import partial
 
 import aiohttp
 import pytest
-from raft_world import make_links, specs
-from waiting import until
 
 from dss.server.config.config import load_node_config
 from dss.server.node.node import Node
 from dss.server.services import watched_file
+from helpers.in_process.raft_nodes import make_links, specs
+from helpers.waiting import until
 
 
 def mounted(folder, name, text):

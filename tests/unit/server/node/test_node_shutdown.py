@@ -4,12 +4,12 @@ import asyncio
 
 import aiohttp
 import pytest
-from raft_world import specs
-from waiting import run, until
 
 from dss.base.ids import LOCK_GROUP
 from dss.server.config.nodes import NodeConfig
 from dss.server.node.node import Node
+from helpers.in_process.raft_nodes import specs
+from helpers.waiting import run, until
 
 
 def run_with_node(folder, scenario):

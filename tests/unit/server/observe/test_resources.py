@@ -7,11 +7,11 @@ import os
 import shutil
 
 import pytest
-from marks import linux_only
-from waiting import run, until
 
 from dss.base.limits import MIB
 from dss.server.observe.resources import ResourceMonitor, memory_limit
+from helpers.marks import linux_only
+from helpers.waiting import run, until
 
 HALF_OF_THE_MACHINE = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
 LIMIT = 300 * MIB

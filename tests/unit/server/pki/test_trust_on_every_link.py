@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from certificate_chains import ca, intermediate, leaf
 
 import dss
+from helpers.inputs.certificate_chains import ca, intermediate, leaf
 
 # In TLS 1.3, the server's handshake ends only after the client has accepted the certificate.
 PROGRAM = """

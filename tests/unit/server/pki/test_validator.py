@@ -5,7 +5,13 @@ import subprocess
 from datetime import UTC, datetime
 
 import pytest
-from certificate_chains import (
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from dss.base.errors import ConfigProblem
+from dss.server.pki import pem, validator
+from dss.server.pki.validator import Purpose, validate
+from helpers.inputs.certificate_chains import (
     CLIENT_ONLY,
     SERVER_ONLY,
     Issued,
@@ -15,12 +21,6 @@ from certificate_chains import (
     leaf,
     rsa_key,
 )
-from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec
-
-from dss.base.errors import ConfigProblem
-from dss.server.pki import pem, validator
-from dss.server.pki.validator import Purpose, validate
 
 HOSTS = ("demo-lock.ns.svc",)
 NODE, REDIS = Purpose(HOSTS, "lock"), Purpose(HOSTS)

@@ -3,13 +3,13 @@
 from types import SimpleNamespace
 
 import pytest
-from waiting import run
 
 from dss.server.core.metadata.commands import VACANT, Member, RegisterNode
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.services.installation import Installation
 from dss.server.storage.lineage import SavedLineage, read_lineage, write_lineage
 from dss.server.transport.ports import NO_LINEAGE, Lineage
+from helpers.waiting import run
 
 
 def gate_of(path, role, recoveries=""):

@@ -4,14 +4,14 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from fake_transport import FakeTransport
-from waiting import run, until
 
 from dss.base.ids import LOCK_GROUP
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.services.installation import Installation
 from dss.server.services.rollback.witness import Witness
 from dss.server.transport.ports import Lineage, Peer
+from helpers.fakes.transport import FakeTransport
+from helpers.waiting import run, until
 
 ID = "5f3a9c0e7b21d846"
 

@@ -4,10 +4,9 @@ import asyncio
 import logging
 import os
 
-from waiting import run, until
-
 from dss.base.errors import ConfigProblem
 from dss.server.services.watched_file import WatchedFile
+from helpers.waiting import run, until
 
 
 def run_with_watched_file(scenario, path):

@@ -4,12 +4,12 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from instant_timers import instant
 
 from dss.base.errors import Indeterminate
 from dss.base.limits import PEER_TRANSFER_MS_MAX
 from dss.server.transport.calls import PendingCalls
 from dss.server.transport.rpc import stall_timeout
+from helpers.instant_timers import instant
 
 
 @instant

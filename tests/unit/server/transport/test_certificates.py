@@ -11,7 +11,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.x509.oid import ExtendedKeyUsageOID
-from tls_files import subject, tls_config
 
 from dss.base.errors import ConfigProblem
 from dss.local.certificates import CertificateDirectory
@@ -19,6 +18,7 @@ from dss.server.config.nodes import NodeSpec
 from dss.server.pki import authority
 from dss.server.pki.names import identity_problem
 from dss.server.transport.tls import Tls
+from helpers.inputs.tls_files import subject, tls_config
 
 ME = NodeSpec("lock-1", "127.0.0.1", 1, 2)
 NOW = datetime.now(UTC)

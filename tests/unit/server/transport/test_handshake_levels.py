@@ -4,10 +4,10 @@ import hmac
 
 import msgspec
 import pytest
-from raft_world import identity
 
 from dss.server.transport import handshake
 from dss.server.transport.handshake import Acceptor, Dialer, HandshakeRefused, Hello, Welcome
+from helpers.in_process.raft_nodes import identity
 
 SECRET = b"s" * 32
 

@@ -9,9 +9,6 @@ from functools import partial
 import msgspec
 import pytest
 import uvloop
-from free_ports import free_port
-from raft_world import identity, make_links, specs
-from waiting import run, until
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, Invalid, RemoteError, Unavailable
@@ -21,6 +18,9 @@ from dss.server.transport import link as link_module
 from dss.server.transport import links as links_module
 from dss.server.transport.links import Links
 from dss.server.transport.wire import Cast, decode_messages, encode_frames
+from helpers.in_process.raft_nodes import identity, make_links, specs
+from helpers.processes.free_ports import free_port
+from helpers.waiting import run, until
 
 LOOPS = pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 """The event loops to test. uvloop and asyncio treat writes to a closed transport differently."""

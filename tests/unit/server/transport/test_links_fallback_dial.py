@@ -3,12 +3,12 @@
 import asyncio
 
 import msgspec
-from free_ports import free_port
-from raft_world import make_links, specs
-from waiting import run, until
 
 from dss.server.transport import links as links_module
 from dss.server.transport.wire import Cast
+from helpers.in_process.raft_nodes import make_links, specs
+from helpers.processes.free_ports import free_port
+from helpers.waiting import run, until
 
 
 async def stop(*every):

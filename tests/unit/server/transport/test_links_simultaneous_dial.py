@@ -4,11 +4,11 @@ import asyncio
 from itertools import combinations
 
 import pytest
-from raft_world import make_links, specs
-from waiting import until
 
 from dss.server.transport import link as link_module
 from dss.server.transport.link import Link
+from helpers.in_process.raft_nodes import make_links, specs
+from helpers.waiting import until
 
 STEPS = 4
 """The steps of one connection: connect, then the delivery of Hello, Welcome and Proof."""

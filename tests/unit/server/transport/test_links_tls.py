@@ -8,11 +8,7 @@ import shutil
 import psutil
 import pytest
 import uvloop
-from free_ports import free_port
 from msgspec.structs import replace
-from raft_world import identity, specs
-from tls_files import subject, tls_config
-from waiting import run, until
 
 from dss.base.errors import DssError
 from dss.base.limits import PEER_HANDSHAKES_MAX
@@ -22,6 +18,10 @@ from dss.server.transport import links as links_module
 from dss.server.transport import renewal
 from dss.server.transport.links import Links
 from dss.server.transport.tls import Tls
+from helpers.in_process.raft_nodes import identity, specs
+from helpers.inputs.tls_files import subject, tls_config
+from helpers.processes.free_ports import free_port
+from helpers.waiting import run, until
 
 NAMES = ("lock-1", "lock-2", "cache-1")
 NEW_SECRET = b"n" * 32

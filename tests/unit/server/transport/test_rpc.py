@@ -6,13 +6,13 @@ import warnings
 
 import msgspec
 import pytest
-from raft_world import make_links, specs
-from waiting import run, until
 
 from dss.base.errors import Conflict, RemoteError
 from dss.base.tasks import TaskSet
 from dss.server.transport import reachability
 from dss.server.transport.rpc import Method
+from helpers.in_process.raft_nodes import make_links, specs
+from helpers.waiting import run, until
 
 LENGTHS = Method[list[str], dict[str, int]]("test.lengths", 30_000)
 RAW = Method[bytes, bytes]("test.raw", 30_000)

@@ -9,8 +9,8 @@ Terms used throughout this package:
   home's *directory* orders the key's operations and tracks which nodes hold a copy (the *sharers*).
 * The *agent* is the requester's side of a node. It holds cached copies in cache *lines*, one per
   key, and sends requests to the keys' homes.
-* The *backing store* is Redis or SQLite (`dss.server.backing_store`). Names that contain "memory" refer to
-  it.
+* The *backing store* is Redis or SQLite (`dss.server.backing_store`). Names that contain "memory"
+  refer to it.
 * A *boot id* (`boot`) identifies one process of a node. It changes at every restart.
 * A *copy lease* bounds how long a node may read the cached copies that one home granted.
 * An *ownership lease* bounds how long a home may assume that no other node serves its keys.

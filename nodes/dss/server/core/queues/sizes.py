@@ -1,8 +1,8 @@
 """Sizes of messages, and estimates of a partition's memory for admission control.
 
 The estimates are not replicated state. No command's result depends on them, so the formulas may
-change between releases. tests/unit/server/core/queues/test_queue_memory.py compares the estimates with
-what CPython allocates.
+change between releases. tests/unit/server/core/queues/test_queue_memory.py compares the estimates
+with what CPython allocates.
 """
 
 from __future__ import annotations

@@ -9,13 +9,13 @@ from urllib.parse import quote
 
 import pytest
 from aiohttp import ClientSession
-from cache_cluster import Cluster, cluster
-from cache_http import Call, http
-from waiting import run
 
 from dss.base.errors import Unavailable
 from dss.base.limits import VALUE_BYTES_MAX
 from dss.base.names import has_dot_segment
+from helpers.in_process.cache_cluster import Cluster, cluster
+from helpers.in_process.cache_http import Call, http
+from helpers.waiting import run
 
 
 def run_with_http(

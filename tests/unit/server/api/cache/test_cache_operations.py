@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cache_streams import Setting, run_with_cache_streams
-from raw_stream import RawStream
 
 from dss.server.core.mesi.messages import TAGS
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.cache_streams import Setting, run_with_cache_streams
 
 
 def test_tags_over_http__work_and_the_stored_generations_stay_hidden(tmp_path: Path) -> None:

@@ -8,10 +8,6 @@ from typing import Any
 
 import aiohttp
 import pytest
-from cache_streams import Setting, run_with_cache_streams
-from packed_commands import requests_of
-from raw_stream import RawStream
-from waiting import until
 
 from dss.base import limits
 from dss.base.errors import TooLarge
@@ -20,6 +16,10 @@ from dss.client import connect
 from dss.server.api.cache.stream import PATH, CacheStream
 from dss.server.api.common.audit import AuditLog
 from dss.server.api.common.callers import Caller
+from helpers.clients.packed_commands import requests_of
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.cache_streams import Setting, run_with_cache_streams
+from helpers.waiting import until
 
 
 def test_set_get_delete__bytes_type_and_version_travel_between_nodes(tmp_path: Path) -> None:

@@ -6,8 +6,6 @@ from contextlib import AsyncExitStack
 
 import pytest
 from aiohttp import ClientSession
-from raft_world import GROUP, trio
-from waiting import run, until
 
 from dss.base.ids import partition_group
 from dss.base.levels import UNIQUE_IDS_LEVEL
@@ -20,6 +18,8 @@ from dss.server.core.queues.commands import Configure, Message, QueueSettings, S
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.observe.metrics import Registry
 from dss.server.storage.payloads import decode_file
+from helpers.in_process.raft_nodes import GROUP, trio
+from helpers.waiting import run, until
 
 PARTITION = partition_group(0)
 MESSAGES = tuple(Message(bytes([n]) * 1_000) for n in range(1, 21))

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
-from instant_timers import instant
 
 from dss.base.limits import MIB
 from dss.client.transport.link import Link
@@ -16,6 +15,7 @@ from dss.client.transport.stream import UNSENT_BYTES_MAX, Stream
 from dss.server.api.common.stream_admission import StreamFlow
 from dss.server.api.http_server import connections
 from dss.server.services.admission.control import AdmissionControl
+from helpers.instant_timers import instant
 
 
 def new_flow(admission):

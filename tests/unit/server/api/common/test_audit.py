@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from token_specs import audit_lines, token_spec
-from waiting import run, until
 
 from dss.base.errors import Indeterminate
 from dss.base.limits import AUDIT_LINES_MAX
@@ -12,6 +10,8 @@ from dss.server.api.common import audit
 from dss.server.api.common.auth import Token
 from dss.server.api.common.callers import Caller
 from dss.server.api.queues.browsing import Count
+from helpers.inputs.token_specs import audit_lines, token_spec
+from helpers.waiting import run, until
 
 
 def test_flood__is_summarized_and_hides_no_other_token_or_event(caplog, monkeypatch):

@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from aiohttp import ClientSession, WSServerHandshakeError, web
-from waiting import run
 
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.server.api.common.auth import Guard, authorize
@@ -24,6 +23,7 @@ from dss.server.api.http_server.app import build_app, serve
 from dss.server.api.http_server.reference.catalog import routes_by_role
 from dss.server.config.nodes import NodeConfig, NodeSpec, TokenSpec
 from dss.server.observe.metrics import Registry
+from helpers.waiting import run
 
 
 def spec(name: str, token: str, role: str) -> TokenSpec:

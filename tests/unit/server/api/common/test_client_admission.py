@@ -11,11 +11,6 @@ from collections import Counter
 from unittest.mock import patch
 
 import pytest
-from cache_client import run_with_cache_clients
-from lock_server import create, post, scenario, server, session_of
-from machine_world import sid
-from raw_stream import RawStream
-from waiting import run, until
 
 from dss.base.errors import Overloaded
 from dss.base.limits import MIB, STREAM_IN_FLIGHT_MAX
@@ -24,6 +19,11 @@ from dss.server.api.common.stream import ADMISSION, drain_streams
 from dss.server.api.http_server.http_screen import Screen
 from dss.server.services.admission.control import AdmissionControl
 from dss.server.services.admission.memory import TransferMemory
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.cache_client import run_with_cache_clients
+from helpers.in_process.lock_machine import sid
+from helpers.in_process.lock_server import create, post, scenario, server, session_of
+from helpers.waiting import run, until
 
 SESSION = {"session": sid(1)}
 GET = b"GET /v1/locks/a HTTP/1.1\r\nHost: localhost\r\n\r\n"

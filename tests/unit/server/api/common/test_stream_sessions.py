@@ -13,7 +13,6 @@ import msgspec
 import pytest
 from aiohttp import WSMsgType, web
 from aiohttp.test_utils import make_mocked_request
-from waiting import until
 
 from dss.base.errors import NoQuorum
 from dss.base.websocket import BINARY, frame
@@ -25,6 +24,7 @@ from dss.server.api.common.stream import (
     evict_streams,
     session_handler,
 )
+from helpers.waiting import until
 
 PATH = "/v1/x:stream"
 HANDSHAKE = (

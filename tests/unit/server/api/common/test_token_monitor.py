@@ -6,8 +6,6 @@ import json
 from contextlib import asynccontextmanager
 
 import pytest
-from token_specs import secret_of, token_entry, token_spec
-from waiting import run, until
 
 from dss.base.errors import Unauthenticated
 from dss.server.api.common import token_monitor
@@ -15,6 +13,8 @@ from dss.server.api.common.auth import Guard
 from dss.server.api.common.token_monitor import TokenMonitor
 from dss.server.observe.metrics import Registry
 from dss.server.services.watched_file import EMPTY_POLLS, WatchedFile
+from helpers.inputs.token_specs import secret_of, token_entry, token_spec
+from helpers.waiting import run, until
 
 GOOD = json.dumps([token_entry("app")])
 

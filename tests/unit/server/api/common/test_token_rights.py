@@ -8,8 +8,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from instant_timers import instant
-from token_specs import audit_lines, secret_of, token_entry, token_spec
 
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.base.limits import SCOPE_PREFIXES_MAX
@@ -22,6 +20,8 @@ from dss.server.api.common.token_monitor import TokenMonitor
 from dss.server.config import tokens
 from dss.server.config.scopes import ACTION_PATTERNS, Rule, rules_problem
 from dss.server.observe.metrics import Registry
+from helpers.inputs.token_specs import audit_lines, secret_of, token_entry, token_spec
+from helpers.instant_timers import instant
 
 UNTIL = "1970-01-01T00:00:10Z"
 

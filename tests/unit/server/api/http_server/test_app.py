@@ -1,4 +1,4 @@
-"""api/http_server/app.py on a real server: health, metrics, documentation and unmatched requests."""
+"""The application on a real server: health, metrics, documentation and unmatched requests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import ClientSession, web
-from waiting import run
 from yarl import URL
 
 from dss.base.errors import Conflict
@@ -21,6 +20,7 @@ from dss.server.api.common.routes import Route
 from dss.server.api.http_server.app import build_app, serve
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.observe.metrics import Registry
+from helpers.waiting import run
 
 CONFIG = NodeConfig(
     node_id="lock-1",

@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 from aiohttp import ClientSession, web
-from waiting import run
 
 from dss.server.api.common import requests
 from dss.server.api.common.problem import result_response
@@ -21,6 +20,7 @@ from dss.server.api.http_server.app import build_app, serve
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.observe import logs
 from dss.server.observe.metrics import Registry
+from helpers.waiting import run
 
 Scenario = Callable[[int], Awaitable[None]]
 

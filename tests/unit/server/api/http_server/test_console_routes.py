@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 from aiohttp import web
-from waiting import run
 from yarl import URL
 
 from dss.server.api.common.auth import Guard
@@ -19,6 +18,7 @@ from dss.server.api.http_server import console_proxy
 from dss.server.api.http_server.app import build_app, serve
 from dss.server.config.nodes import TokenSpec
 from dss.server.observe.metrics import Registry
+from helpers.waiting import run
 
 CONFIG = SimpleNamespace(
     node_id="lock-1", role="lock", allowed_hosts="", peers=(), raft_peers=(), queue_nodes=(),

@@ -8,8 +8,6 @@ from types import SimpleNamespace
 
 import aiohttp
 import pytest
-from tls_files import subject, tls_config
-from waiting import run
 
 from dss.base.errors import Invalid
 from dss.base.trust import client_context
@@ -22,6 +20,8 @@ from dss.server.config.nodes import NodeSpec
 from dss.server.observe.metrics import Registry
 from dss.server.pki import authority
 from dss.server.transport.tls import Tls
+from helpers.inputs.tls_files import subject, tls_config
+from helpers.waiting import run
 
 
 @pytest.fixture

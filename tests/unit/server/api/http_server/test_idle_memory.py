@@ -7,9 +7,9 @@ import sys
 
 import aiohttp
 from aiohttp import web
-from waiting import run, until
 
 from dss.server.api.http_server.connections import Connections
+from helpers.waiting import run, until
 
 
 def test_large_response_was_sent__its_idle_connection_does_not_keep_the_body():

@@ -189,6 +189,7 @@ def test_imports__a_node_loads_the_reference_and_other_roles_only_on_demand() ->
 import sys, dss.node
 lazy = ("dss.server.api.http_server.openapi", "dss.server.api.http_server.reference")
 assert not [name for name in sys.modules if name.startswith(lazy)]
-assert not {f"dss.server.api.{role}.routes" for role in ("locks", "queues", "cache")} & sys.modules.keys()
+routes = {f"dss.server.api.{role}.routes" for role in ("locks", "queues", "cache")}
+assert not routes & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

@@ -1,14 +1,14 @@
 """Which requests of a lock node count as client traffic, and which of them are timed."""
 
 import msgspec
-from lock_server import create, get, post, responses, server, session_of
-from machine_world import sid
-from waiting import run, until
 
 from dss.base.limits import STREAM_IN_FLIGHT_MAX
 from dss.server.api.http_server.console_proxy import CONSOLE_HEADER
 from dss.server.observe.metrics import Registry
 from dss.server.observe.traffic import Traffic
+from helpers.in_process.lock_machine import sid
+from helpers.in_process.lock_server import create, get, post, responses, server, session_of
+from helpers.waiting import run, until
 
 
 def sample_of(scenario):

@@ -4,12 +4,6 @@ import asyncio
 
 import aiohttp
 import pytest
-from fake_transport import FakeTransport
-from lock_fakes import FakeConsensus, ListSink
-from lock_server import keyed, post, server, session_of
-from machine_world import sid
-from packed_commands import acquire, create, requests_of
-from waiting import run, until
 
 from dss.base.tasks import TaskSet
 from dss.server.api.locks import routes as api
@@ -23,6 +17,12 @@ from dss.server.core.locks.commands import (
 from dss.server.services.locks import disconnects
 from dss.server.services.locks.disconnects import releases_for
 from dss.server.services.locks.service import LockService
+from helpers.clients.packed_commands import acquire, create, requests_of
+from helpers.fakes.lock_dependencies import FakeConsensus, ListSink
+from helpers.fakes.transport import FakeTransport
+from helpers.in_process.lock_machine import sid
+from helpers.in_process.lock_server import keyed, post, server, session_of
+from helpers.waiting import run, until
 
 
 @pytest.fixture(autouse=True)

@@ -2,8 +2,14 @@
 
 import asyncio
 
-from lock_fakes import FakeConsensus, ListSink
-from lock_server import (
+from dss.server.api.locks import events as events_module
+from dss.server.core.locks.commands import Acquire, Break, Release, SessionCreate
+from dss.server.core.locks.machine import LockMachine
+from dss.server.services.locks.events import LockEvents
+from helpers.clients.packed_commands import acquire, pack
+from helpers.fakes.lock_dependencies import FakeConsensus, ListSink
+from helpers.in_process.lock_machine import World, sid
+from helpers.in_process.lock_server import (
     create,
     events_of,
     five_events,
@@ -14,14 +20,7 @@ from lock_server import (
     session_of,
     unpack,
 )
-from machine_world import World, sid
-from packed_commands import acquire, pack
-from waiting import until
-
-from dss.server.api.locks import events as events_module
-from dss.server.core.locks.commands import Acquire, Break, Release, SessionCreate
-from dss.server.core.locks.machine import LockMachine
-from dss.server.services.locks.events import LockEvents
+from helpers.waiting import until
 
 
 @scenario

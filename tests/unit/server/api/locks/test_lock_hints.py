@@ -1,13 +1,13 @@
 """A follower names the leader to the clients that request hints, once for each leader."""
 
 import pytest
-from fake_transport import FakeTransport
-from lock_fakes import FakeConsensus, ListSink
-from packed_commands import requests_of
-from waiting import run
 
 from dss.server.api.locks.stream import HINT_EVERY_MESSAGES, LockStream
 from dss.server.services.locks.service import LockService
+from helpers.clients.packed_commands import requests_of
+from helpers.fakes.lock_dependencies import FakeConsensus, ListSink
+from helpers.fakes.transport import FakeTransport
+from helpers.waiting import run
 
 
 @pytest.mark.parametrize(

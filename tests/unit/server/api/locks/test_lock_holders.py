@@ -1,9 +1,8 @@
 """Identifying a lock's holder over HTTP, and force-releasing the lock from that holder only."""
 
-from lock_server import get, keyed, post, scenario, session_of
-
 from dss.base.client_identity import PROCESS_HEADER
 from dss.base.levels import HOLDERS_LEVEL
+from helpers.in_process.lock_server import get, keyed, post, scenario, session_of
 
 
 @scenario

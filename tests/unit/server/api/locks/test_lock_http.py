@@ -7,7 +7,16 @@ from hashlib import sha256
 import aiohttp
 import pytest
 from aiohttp import WSMsgType
-from lock_server import (
+
+from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
+from dss.server.api.common import stream as stream_module
+from dss.server.api.common import stream_admission
+from dss.server.api.common.auth import Guard
+from dss.server.api.common.stream import close_streams
+from dss.server.config.nodes import TokenSpec
+from helpers.clients.packed_commands import acquire, pack
+from helpers.in_process.lock_machine import sid
+from helpers.in_process.lock_server import (
     create,
     get,
     handshake,
@@ -19,16 +28,7 @@ from lock_server import (
     session_of,
     unpack,
 )
-from machine_world import sid
-from packed_commands import acquire, pack
-from waiting import until
-
-from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
-from dss.server.api.common import stream as stream_module
-from dss.server.api.common import stream_admission
-from dss.server.api.common.auth import Guard
-from dss.server.api.common.stream import close_streams
-from dss.server.config.nodes import TokenSpec
+from helpers.waiting import until
 
 # --- HTTP ---------------------------------------------------------------------------------
 

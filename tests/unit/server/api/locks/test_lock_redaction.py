@@ -4,12 +4,6 @@ import asyncio
 from hashlib import sha256
 
 import pytest
-from fake_transport import FakeTransport
-from lock_fakes import FakeConsensus, ListSink
-from lock_server import get, post, server, session_of
-from machine_world import World, sid
-from packed_commands import acquire, create, requests_of
-from waiting import until
 
 from dss.server.api.common.auth import Guard
 from dss.server.api.locks.stream import LockStream
@@ -20,6 +14,12 @@ from dss.server.core.locks.machine import LockMachine
 from dss.server.core.locks.views import list_in_steps
 from dss.server.services.locks.redaction import redact_result
 from dss.server.services.locks.service import LockService
+from helpers.clients.packed_commands import acquire, create, requests_of
+from helpers.fakes.lock_dependencies import FakeConsensus, ListSink
+from helpers.fakes.transport import FakeTransport
+from helpers.in_process.lock_machine import World, sid
+from helpers.in_process.lock_server import get, post, server, session_of
+from helpers.waiting import until
 
 TOKENS = [
     TokenSpec(name, sha256(name.encode()).hexdigest(), role)

@@ -8,17 +8,17 @@ from datetime import UTC, datetime
 
 import aiohttp
 import pytest
-from lock_server import events_of, get, keyed, post, server, session_of
-from machine_world import sid
-from raw_stream import RawStream
-from token_specs import audit_lines, bearer_of, secret_of, token_spec
-from waiting import run, until
 
 from dss.base.levels import CHECKED_CURSORS_LEVEL
 from dss.client import Forbidden, connect
 from dss.server.api.common import permissions
 from dss.server.api.common.auth import Guard
 from dss.server.core.locks.commands import SessionEnd
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.lock_machine import sid
+from helpers.in_process.lock_server import events_of, get, keyed, post, server, session_of
+from helpers.inputs.token_specs import audit_lines, bearer_of, secret_of, token_spec
+from helpers.waiting import run, until
 
 OPS = token_spec("ops", role="admin")
 TEAM = token_spec("team", "a-", "c-")

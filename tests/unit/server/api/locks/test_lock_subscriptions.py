@@ -5,8 +5,19 @@ from contextlib import asynccontextmanager
 
 import pytest
 from aiohttp import WSMsgType
-from lock_fakes import FakeConsensus, ListSink
-from lock_server import (
+
+from dss.base.websocket import BINARY, WebSocketConnection, frame
+from dss.server.api.common import stream
+from dss.server.api.common.stream import StreamConnection
+from dss.server.core.locks.commands import Acquire, FollowEvents, SessionCreate, UnfollowEvents
+from dss.server.core.locks.machine import LockMachine
+from dss.server.services.locks import subscriptions as module
+from dss.server.services.locks.events import EVENTS_PER_BATCH, LockEvents
+from dss.server.services.locks.subscriptions import Subscriptions
+from helpers.clients.packed_commands import acquire, pack
+from helpers.fakes.lock_dependencies import FakeConsensus, ListSink
+from helpers.in_process.lock_machine import sid
+from helpers.in_process.lock_server import (
     create,
     events_of,
     five_events,
@@ -17,18 +28,7 @@ from lock_server import (
     session_of,
     unpack,
 )
-from machine_world import sid
-from packed_commands import acquire, pack
-from waiting import until
-
-from dss.base.websocket import BINARY, WebSocketConnection, frame
-from dss.server.api.common import stream
-from dss.server.api.common.stream import StreamConnection
-from dss.server.core.locks.commands import Acquire, FollowEvents, SessionCreate, UnfollowEvents
-from dss.server.core.locks.machine import LockMachine
-from dss.server.services.locks import subscriptions as module
-from dss.server.services.locks.events import EVENTS_PER_BATCH, LockEvents
-from dss.server.services.locks.subscriptions import Subscriptions
+from helpers.waiting import until
 
 
 class Follower:

@@ -1,11 +1,11 @@
 """The wait-for graph, the list of contended locks, and the record of a force-release."""
 
 import msgspec
-from lock_server import create, get, post, responses, scenario, session_of
-from machine_world import sid
-from waiting import until
 
 from dss.base.limits import WAITERS_SHOWN_MAX
+from helpers.in_process.lock_machine import sid
+from helpers.in_process.lock_server import create, get, post, responses, scenario, session_of
+from helpers.waiting import until
 
 
 def acquire(rid, name, number, **args):

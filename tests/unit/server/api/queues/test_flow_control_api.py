@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from queue_servers import run_with_queue_servers
-from waiting import until
 
 from dss.client import DssError, NewMessage, Rate, connect
 from dss.client.queues.queue import requests_of
 from dss.server.core.queues import sizes
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.services.queues import metrics, polls
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.waiting import until
 
 
 def run_with_client(scenario, **options):

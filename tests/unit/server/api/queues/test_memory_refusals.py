@@ -2,8 +2,6 @@
 
 import aiohttp
 import pytest
-from queue_servers import run_with_queue_servers
-from waiting import until
 
 from dss.base.errors import Overloaded
 from dss.base.limits import MIB
@@ -11,6 +9,8 @@ from dss.server.api.http_server import connections
 from dss.server.core.queues import sizes
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.observe.resources import Resources
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.waiting import until
 
 
 @pytest.mark.parametrize(("resident_mib", "count"), [(100, 16), (500, 2)])

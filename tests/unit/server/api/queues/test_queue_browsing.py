@@ -6,7 +6,6 @@ import itertools
 from urllib.parse import urlencode
 
 import pytest
-from queue_servers import LONG_MS, run_with_queue_servers
 
 from dss.base.ids import partition_group
 from dss.server.core.queues import index, search
@@ -15,6 +14,7 @@ from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receipts import parse_id, receipt
 from dss.server.services.queues.admin import dead_letters as letters
 from dss.server.services.queues.admin import peek
+from helpers.in_process.queue_servers import LONG_MS, run_with_queue_servers
 
 REASONS = ["order 1 not found", "timeout", "order 22 not found", "", "order 333 not found"] * 3
 

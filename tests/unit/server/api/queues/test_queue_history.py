@@ -3,12 +3,12 @@
 import time
 
 import pytest
-import queue_world
-from queue_servers import run_with_queue_servers
-from waiting import until
 
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.services.queues.admin import history
+from helpers.in_process import queue_services
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.waiting import until
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +20,7 @@ def manual_samples(monkeypatch):
     async def no_timer(self):
         pass
 
-    monkeypatch.setattr(queue_world.FakeConsensus, "group_status", group_status)
+    monkeypatch.setattr(queue_services.FakeConsensus, "group_status", group_status)
     monkeypatch.setattr(history.History, "_run", no_timer)
 
 

@@ -6,8 +6,6 @@ import asyncio
 
 import aiohttp
 import pytest
-from queue_servers import LONG_MS, run_with_queue_servers
-from waiting import until
 
 from dss.base.client_identity import identity_headers, this_process
 from dss.server.core.queues.commands import Message, QueueSettings
@@ -15,6 +13,8 @@ from dss.server.observe.metrics import Registry
 from dss.server.services.queues import metrics
 from dss.server.services.queues.admin import statistics
 from dss.server.services.queues.receive import consumers
+from helpers.in_process.queue_servers import LONG_MS, run_with_queue_servers
+from helpers.waiting import until
 
 
 async def listed(setting, node=1, **query):

@@ -6,12 +6,12 @@ import time
 from typing import Any
 
 import pytest
-from queue_servers import LONG_MS, Setting, run_with_queue_servers
-from waiting import until
 
 from dss.base.limits import DELAY_MS_MAX
 from dss.server.core.queues.commands import QueueSettings
 from dss.server.services.queues.admin import maintenance
+from helpers.in_process.queue_servers import LONG_MS, Setting, run_with_queue_servers
+from helpers.waiting import until
 
 
 async def create_queue(setting: Setting, **settings: Any) -> Any:

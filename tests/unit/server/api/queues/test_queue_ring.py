@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from queue_servers import run_with_queue_servers
 
 from dss.server.services.queues.replicas import placement
+from helpers.in_process.queue_servers import run_with_queue_servers
 
 
 async def get(setting, path):

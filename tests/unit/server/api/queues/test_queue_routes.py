@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
-from declared_statuses import check_declared_statuses
-from queue_world import World
-from waiting import run
 
 from dss.base.errors import DssError
 from dss.server.api.common.problem import problem_response
 from dss.server.api.queues.routes import routes
 from dss.server.observe.metrics import Registry
 from dss.server.services.queues import metrics as queue_metrics
+from helpers.clients.declared_statuses import check_declared_statuses
+from helpers.in_process.queue_services import World
+from helpers.waiting import run
 
 Call = Callable[..., Awaitable[tuple[int, Any]]]
 

@@ -9,9 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import WSMsgType
-from queue_servers import LONG_MS, Setting, run_with_queue_servers
-from raw_stream import RawStream
-from waiting import until
 
 from dss.base.errors import Conflict, Invalid, NotFound
 from dss.base.limits import BODY_BYTES_MAX, STREAM_IN_FLIGHT_MAX
@@ -25,6 +22,9 @@ from dss.server.config.nodes import TokenSpec
 from dss.server.core.queues.commands import QueueSettings
 from dss.server.services.admission import memory
 from dss.server.services.queues.types import SentRange
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.queue_servers import LONG_MS, Setting, run_with_queue_servers
+from helpers.waiting import until
 
 
 def json_body(value: Any) -> bytes:

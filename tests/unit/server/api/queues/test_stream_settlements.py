@@ -1,9 +1,9 @@
 """Acks of different connections share a command, and each keeps its own outcome."""
 
 import pytest
-from queue_servers import run_with_queue_servers
 
 from dss.server.core.queues.commands import Message, QueueSettings
+from helpers.in_process.queue_servers import run_with_queue_servers
 
 
 @pytest.mark.parametrize(("queue", "expected"), [("jobs", [200, 409, 422, 200]), ("no", [404] * 4)])

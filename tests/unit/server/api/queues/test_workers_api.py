@@ -7,9 +7,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
-from queue_servers import run_with_queue_servers
-from token_specs import bearer_of, secret_of, token_spec
-from waiting import until
 
 from dss.client import Worker, connect
 from dss.client.queues import heartbeat
@@ -18,6 +15,9 @@ from dss.server.api.common.auth import Guard
 from dss.server.api.queues.stream import QueueStream
 from dss.server.services.queues.admin import finished
 from dss.server.services.queues.receive import consumers, workers
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.inputs.token_specs import bearer_of, secret_of, token_spec
+from helpers.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -8,16 +8,16 @@ import subprocess
 from contextlib import asynccontextmanager, suppress
 
 import redis
-from controlled_clock import external_server
-from free_ports import free_port
-from memory_servers import server_program
-from waiting import until
 
 from dss.base.errors import Unavailable
 from dss.server.backing_store import open_store
 from dss.server.backing_store.ports import Stored, StoreUnavailable, StoreUnknown
 from dss.server.core.metadata.commands import SwapStoreRoles
 from dss.server.core.metadata.machine import MetaMachine
+from helpers.controlled_clock import external_server
+from helpers.processes.backing_stores import server_program
+from helpers.processes.free_ports import free_port
+from helpers.waiting import until
 
 SINGLE = ("--appendonly", "yes", "--appendfsync", "always", "--save", "", "--requirepass", "pw")
 PAIRED = (*SINGLE, "--min-replicas-to-write", "1")

@@ -10,10 +10,6 @@ from pathlib import Path
 
 import pytest
 import redis
-from cache_cluster import Cluster
-from marks import linux_only
-from memory_servers import redis_server
-from waiting import run, until, wait_until
 
 from dss.base.clock import boottime_ms
 from dss.base.errors import Invalid
@@ -32,6 +28,10 @@ from dss.server.backing_store.redis.server import RedisServer
 from dss.server.backing_store.redis.settings import CHECKED_SETTINGS, warnings_of
 from dss.server.config.memory_url import parse_memory_url
 from dss.server.core.mesi.messages import PUT
+from helpers.in_process.cache_cluster import Cluster
+from helpers.marks import linux_only
+from helpers.processes.backing_stores import redis_server
+from helpers.waiting import run, until, wait_until
 
 
 def stored(version: int, value: bytes = b"x", expires_unix_ms: int = 0) -> Stored:

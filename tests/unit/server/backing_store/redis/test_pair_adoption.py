@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 from pair_servers import Lab, Record, pair_lab, retry
-from waiting import run, until
 
 from dss.base.errors import Conflict
 from dss.server.backing_store import challenge, open_store
 from dss.server.backing_store.challenge import check_stopped
 from dss.server.core.metadata.commands import InstallationId
+from helpers.waiting import run, until
 
 pytestmark = pytest.mark.slow
 

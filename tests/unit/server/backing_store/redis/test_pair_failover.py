@@ -9,10 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 import redis
-from free_ports import free_port
-from openssl_ca import OpensslCa
 from pair_servers import PAIRED, SINGLE, pair_lab, retry
-from waiting import run, until
 
 from dss.base.errors import Conflict, Invalid
 from dss.server.backing_store.ports import StoreUnavailable, StoreUnknown
@@ -20,6 +17,9 @@ from dss.server.backing_store.redis.info import brief_info
 from dss.server.backing_store.redis.pair import probe
 from dss.server.backing_store.redis.pair.history import History
 from dss.server.core.metadata.commands import Origin
+from helpers.processes.free_ports import free_port
+from helpers.processes.openssl_ca import OpensslCa
+from helpers.waiting import run, until
 
 slow = pytest.mark.slow
 

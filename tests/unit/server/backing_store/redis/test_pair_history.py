@@ -10,12 +10,12 @@ import re
 from asyncio import sleep
 
 import pytest
-from instant_timers import instant
 from pair_model import model_pair
 
 from dss.base.errors import Conflict
 from dss.server.backing_store.redis.pair.probe import MIN_REPLICAS
 from dss.server.core.metadata.commands import StoreRoles
+from helpers.instant_timers import instant
 
 CRASHES = ("crash", "restart", "restart", "power loss", "cut off", "reconnect", "wait")
 MISTAKES = ("revert", "revert", "revert", "empty", "swap", "foreign")

@@ -8,7 +8,6 @@ from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
-from instant_timers import instant
 from msgspec.structs import replace
 from pair_model import HISTORY, Server, model_pair
 from redis.exceptions import RedisError
@@ -17,6 +16,7 @@ from dss.base.errors import Conflict, Invalid, Unavailable
 from dss.server.backing_store.redis.pair import actions
 from dss.server.backing_store.redis.pair.probe import INTERVAL_S, MIN_REPLICAS, STREAK, Observation
 from dss.server.core.metadata.commands import StoreRoles
+from helpers.instant_timers import instant
 
 
 @pytest.mark.parametrize("tls", [False, True])

@@ -6,11 +6,11 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
-from instant_timers import instant
 from pair_model import Record, model_pair
 from redis.exceptions import RedisError
 
 from dss.server.backing_store import open_store
+from helpers.instant_timers import instant
 
 CONFIRMED, UNCONFIRMED = ("WAIT", [0, 1]), ("WAIT", [0, 0])
 ALONE, PAIRED = ("CONFIG", [[b"mode", b"0"]]), ("CONFIG", [[b"mode", b"1"]])

@@ -5,12 +5,12 @@ from contextlib import ExitStack, suppress
 
 import pytest
 import redis
-from free_ports import free_port
-from memory_servers import redis_server, run_with_memory, sentinel
 from pair_servers import retry
-from waiting import until, wait_until
 
 from dss.server.backing_store.ports import Stored, StoreUnavailable
+from helpers.processes.backing_stores import redis_server, run_with_memory, sentinel
+from helpers.processes.free_ports import free_port
+from helpers.waiting import until, wait_until
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ import pytest
 from redis.asyncio import Connection
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import NoScriptError
-from waiting import run
 
 from dss.server.backing_store.redis.pipeline import TIMED_OUT, Pipeline
+from helpers.waiting import run
 
 
 @asynccontextmanager

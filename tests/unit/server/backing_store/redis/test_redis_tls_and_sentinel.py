@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 import redis
-from free_ports import free_port
-from memory_servers import redis_server, run_with_memory, sentinel
-from openssl_ca import OpensslCa
-from waiting import run, until
 
 from dss.server.backing_store import StoreChanged, open_store, update_credentials
 from dss.server.backing_store.ports import BackingStore, Stored, StoreUnavailable
 from dss.server.backing_store.redis.sentinel import SentinelServer
 from dss.server.config.memory_url import Credentials, RedisLocation, parse_memory_url
+from helpers.processes.backing_stores import redis_server, run_with_memory, sentinel
+from helpers.processes.free_ports import free_port
+from helpers.processes.openssl_ca import OpensslCa
+from helpers.waiting import run, until
 
 NAME = "redis.example"
 

@@ -9,9 +9,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from cache_cluster import cluster
-from memory_servers import run_with_memory
-from waiting import until
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
@@ -26,6 +23,9 @@ from dss.server.config.memory_url import SqliteLocation, parse_memory_url
 from dss.server.core.mesi.messages import PUT, TAG_KEY_PREFIX
 from dss.server.services.cache import tags
 from dss.server.services.cache.prefixes import delete_prefix
+from helpers.in_process.cache_cluster import cluster
+from helpers.processes.backing_stores import run_with_memory
+from helpers.waiting import until
 
 
 @pytest.mark.slow

@@ -2,11 +2,10 @@
 
 import asyncio
 
-from waiting import run
-
 from dss.base.limits import MIB
 from dss.server.backing_store.ports import Stored
 from dss.server.backing_store.sqlite.store import SqliteStore
+from helpers.waiting import run
 
 
 def test_deleting_large_values__does_not_rewrite_their_pages(tmp_path):

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 from sqlite_lab import SqliteLab
-from waiting import run
 
 from dss.server.backing_store.sqlite import wal_file
+from helpers.waiting import run
 
 PAGE_BYTES = 4096
 KEYS = [f"key-{number}" for number in range(40)]

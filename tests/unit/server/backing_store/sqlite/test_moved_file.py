@@ -1,10 +1,10 @@
 """The SQLite store acknowledges nothing that its next start would not find."""
 
 import pytest
-from waiting import run
 
 from dss.server.backing_store.ports import Stored, StoreUnavailable
 from dss.server.backing_store.sqlite.store import SqliteStore
+from helpers.waiting import run
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])

@@ -4,11 +4,11 @@ import shutil
 
 import pytest
 from sqlite_lab import SqliteLab
-from waiting import run, until
 
 from dss.server.backing_store.ports import StoreUnavailable
 from dss.server.backing_store.sqlite import last_write
 from dss.server.backing_store.sqlite.last_write import RECORD_NAME
+from helpers.waiting import run, until
 
 
 @pytest.fixture

@@ -1,9 +1,9 @@
 import msgspec
 import pytest
-from machine_world import sid
 
 from dss.base.errors import Invalid
 from dss.server.core.locks.commands import CLIENT_CODEC, LOCAL_OPS, LOG_CODEC, READ_OPS, Acquire
+from helpers.in_process.lock_machine import sid
 
 
 def decode(op, **args):

@@ -1,11 +1,10 @@
 """Deadlock detection: a cycle is found as it forms, its youngest wait fails, the rest continue."""
 
-from machine_world import World, sid
-
 from dss.server.core.locks import machine as machine_module
 from dss.server.core.locks import wait_graph as waits_module
 from dss.server.core.locks.commands import Acquire, Release
 from dss.server.core.machine import PENDING
+from helpers.in_process.lock_machine import World, sid
 
 
 def codes(world):

@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 from keyed_commands import NAMES, keyed
-from machine_world import World, sid
 
 from dss.base import limits
 from dss.server.core.locks.commands import (
@@ -15,6 +14,7 @@ from dss.server.core.locks.commands import (
 )
 from dss.server.core.locks.sizes import size_of
 from dss.server.core.machine import PENDING
+from helpers.in_process.lock_machine import World, sid
 
 # --- sequences ----------------------------------------------------------------------------
 

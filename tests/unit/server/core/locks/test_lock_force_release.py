@@ -2,13 +2,13 @@
 
 import msgspec
 import pytest
-from machine_world import World, sid
 
 from dss.base.levels import HOLDERS_LEVEL
 from dss.base.limits import RESULT_BYTES, SESSION_REVOKED_MAX
 from dss.server.core.locks.commands import LOG_CODEC, Acquire, Break, SessionCreate
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.locks.sizes import size_of
+from helpers.in_process.lock_machine import World, sid
 
 
 def revoked(world, number):

@@ -2,12 +2,12 @@
 
 import pytest
 from keyed_commands import NAMES, keyed
-from machine_world import World, sid
 
 from dss.base import limits
 from dss.server.core.locks.commands import Acquire, AcquireMany, Cancel, Withdraw
 from dss.server.core.machine import PENDING
 from dss.server.services.locks.events import render_event
+from helpers.in_process.lock_machine import World, sid
 
 
 def event_types(world):

@@ -1,6 +1,5 @@
 import msgspec
 import pytest
-from machine_world import World, sid
 
 from dss.base import limits
 from dss.base.errors import CorruptData
@@ -16,6 +15,7 @@ from dss.server.core.locks.commands import (
 )
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.machine import PENDING
+from helpers.in_process.lock_machine import World, sid
 
 # --- sessions -----------------------------------------------------------------------------
 

@@ -4,13 +4,13 @@ from base64 import b64decode
 from zlib import decompress
 
 import pytest
-from machine_world import World, sid
 
 from dss.base import limits
 from dss.server.core.locks import wait_queues as lines_module
 from dss.server.core.locks.commands import Break, Cancel, Confirm, ExpireGrants, Release
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.machine import PENDING
+from helpers.in_process.lock_machine import World, sid
 
 # --- semaphores ---------------------------------------------------------------------------
 

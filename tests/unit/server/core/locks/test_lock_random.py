@@ -10,8 +10,6 @@ import lock_model
 import msgspec
 import pytest
 from lock_model import Model
-from machine_world import sid
-from marks import slow_after
 
 from dss.server.core.locks import deduplication as once_module
 from dss.server.core.locks import idempotency_keys as keys_module
@@ -40,6 +38,8 @@ from dss.server.core.locks.machine import LockMachine
 from dss.server.core.machine import PENDING, join_items
 from dss.server.core.metadata.commands import Origin
 from dss.server.core.restoring import initial_state, machine_from
+from helpers.in_process.lock_machine import sid
+from helpers.marks import slow_after
 
 ENTRIES = 400
 NAMES = ["a", "b", "c"]

@@ -10,7 +10,6 @@ import random
 from typing import Any
 
 import pytest
-from machine_world import sid
 
 from dss.server.core.locks.commands import (
     KEYED_CODEC,
@@ -31,6 +30,7 @@ from dss.server.core.locks.commands import (
 )
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.machine import PENDING
+from helpers.in_process.lock_machine import sid
 
 ENTRIES = 250
 NAMES = "abcd"

@@ -2,10 +2,10 @@
 
 import pytest
 from keyed_commands import keyed
-from machine_world import World, sid
 
 from dss.server.core.locks.commands import Acquire, AcquireMany, Cancel, Upgrade, Withdraw
 from dss.server.core.machine import PENDING
+from helpers.in_process.lock_machine import World, sid
 
 
 def withdraw(world, *indexes):

@@ -1,7 +1,7 @@
 """A seeded simulation of cache nodes: real coherence logic and real SQL, with injected faults.
 
-The backing store is `dss.server.backing_store.sqlite.tables` on an in-memory SQLite database. The faults
-are:
+The backing store is `dss.server.backing_store.sqlite.tables` on an in-memory SQLite database. The
+faults are:
 
 * Messages are delayed, reordered and duplicated. Links break, losing what is in flight, and heal.
 * Nodes pause, crash and restart. Their clocks run at different rates within the drift bound.

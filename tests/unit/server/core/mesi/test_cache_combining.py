@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 from agent_effects import take_effects
-from cache_cluster import cluster
 from cache_simulation import judge, simulate
 from msgspec.structs import replace
 
@@ -23,6 +22,7 @@ from dss.server.core.mesi.directory import Directory
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
 from dss.server.core.mesi.states import State
+from helpers.in_process.cache_cluster import cluster
 
 
 def waiting_agent(level_3: bool = True) -> Agent:

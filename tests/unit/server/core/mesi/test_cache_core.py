@@ -6,7 +6,6 @@ from collections import deque
 
 import pytest
 from agent_effects import take_effects
-from allocations import traced_allocations
 
 from dss.base import limits
 from dss.server.core.mesi import effects as fx
@@ -17,6 +16,7 @@ from dss.server.core.mesi.directory import TABLE as HOME_TABLE
 from dss.server.core.mesi.eviction import Link, Sieve
 from dss.server.core.mesi.node import CacheNode
 from dss.server.core.mesi.states import IllegalTransition, Phase, State
+from helpers.allocations import traced_allocations
 
 LEASE_MS = 1_000
 ONE_COPY = limits.CACHE_LINE_OVERHEAD_BYTES + 50

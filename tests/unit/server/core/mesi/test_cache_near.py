@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from cache_near import simulate_near_caches
 from cache_simulation import judge
-from marks import slow_after
 
 from dss.base import limits
 from dss.base.errors import Invalid
@@ -19,6 +18,7 @@ from dss.server.core.mesi import messages as ms
 from dss.server.core.mesi.lines import Lease, Line
 from dss.server.core.mesi.near import NearTracker
 from dss.server.core.mesi.node import CacheNode
+from helpers.marks import slow_after
 
 LEASE_MS = 3_000
 ONE, TWO = 1, 2

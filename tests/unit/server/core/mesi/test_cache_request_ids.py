@@ -12,7 +12,6 @@ from functools import partial
 import pytest
 from cache_seeds import seeds
 from cache_world import World
-from marks import slow_after
 
 from dss.base import limits
 from dss.server.backing_store.sqlite import tables
@@ -20,6 +19,7 @@ from dss.server.core.mesi import directory
 from dss.server.core.mesi import effects as fx
 from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
 from dss.server.core.mesi.request_ids import OutcomeTable, WriteLog, split_log, with_log
+from helpers.marks import slow_after
 
 BATCH = 4
 COUNTER, FLAG = "n", "a"

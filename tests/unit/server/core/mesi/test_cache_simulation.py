@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from cache_simulation import judge, simulate
 from cache_world import INFINITY, Operation, linearizable
-from marks import slow_after
 
 from dss.server.core.mesi.states import State
+from helpers.marks import slow_after
 
 SEEDS = 54
 BATCH = 18

@@ -7,10 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cache_cluster import Cluster, cluster
 from cache_simulation import judge, simulate
 from msgspec.structs import replace
-from waiting import until
 
 from dss.base import limits
 from dss.server.core.mesi import effects as fx
@@ -27,6 +25,8 @@ from dss.server.core.mesi.messages import (
 )
 from dss.server.core.mesi.node import CacheNode
 from dss.server.services.cache.service import CacheService
+from helpers.in_process.cache_cluster import Cluster, cluster
+from helpers.waiting import until
 
 MINUTE_MS = 60_000
 

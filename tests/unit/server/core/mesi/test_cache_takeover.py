@@ -9,12 +9,10 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from cache_cluster import cluster
 from cache_near import simulate_near_caches
 from cache_simulation import judge
 from cache_world import World
 from takeover_steps import SUCCESSOR, node, received, sent, take_over, tick
-from waiting import until
 
 from dss.base import limits
 from dss.server.backing_store.ports import Owner, StoreUnavailable
@@ -27,6 +25,8 @@ from dss.server.core.mesi.ownership import NEVER_MS, OwnershipLease
 from dss.server.core.ring.ring import Ring
 from dss.server.services.cache import backing_store
 from dss.server.services.cache.backing_store import BackingStoreDriver
+from helpers.in_process.cache_cluster import cluster
+from helpers.waiting import until
 
 SEEDS = 20
 BATCH = 20

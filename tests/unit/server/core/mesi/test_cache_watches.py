@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 from cache_seeds import seeds
 from cache_world import World
-from marks import slow_after
 
 from dss.server.core.mesi import effects as fx
 from dss.server.core.mesi.watches import WatchTable
+from helpers.marks import slow_after
 
 NO_TIMEOUT_MS = 600_000
 """Longer than a run, so that a timeout cannot hide a lost notification."""

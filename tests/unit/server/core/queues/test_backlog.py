@@ -7,7 +7,6 @@ from itertools import islice
 
 import pytest
 from machine_bench import Bench, deliveries_of, restored, spill
-from marks import slow_after
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, SWEEP_ITEMS_MAX
@@ -16,6 +15,7 @@ from dss.server.core.queues import dead_letters, dedup, index, keys, receives, s
 from dss.server.core.queues.blocks import Block, PackedBlock
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receives import with_payload
+from helpers.marks import slow_after
 
 QUEUES = ("plain", "ordered", "failed")
 BACKLOG = 100_000

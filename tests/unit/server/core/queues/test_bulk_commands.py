@@ -6,8 +6,6 @@ import random
 import msgspec
 import pytest
 from machine_bench import Bench
-from marks import slow_after
-from queue_servers import run_with_queue_servers
 
 from dss.base.compact_encoding import sent_ids
 from dss.base.errors import Invalid
@@ -18,6 +16,8 @@ from dss.server.core.queues import index, sends, settlements
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receipts import message_id, parse_receipt, receipt_ranges
 from dss.server.services.queues.types import Leased, expand_batches
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.marks import slow_after
 
 
 def any_command(chance, machine):

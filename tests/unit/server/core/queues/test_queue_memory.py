@@ -6,9 +6,7 @@ import gc
 from array import array
 
 import pytest
-from allocations import traced_allocations
 from machine_bench import Bench, spill
-from marks import slow_after
 from msgspec.structs import replace
 
 from dss.server.core.machine import join_items
@@ -18,6 +16,8 @@ from dss.server.core.queues.blocks import Block
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receipts import SECRET_MIN
+from helpers.allocations import traced_allocations
+from helpers.marks import slow_after
 
 COUNT = 3_000
 BODY = b"x" * 100

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from marks import slow_after
 
 from dss.server.core.machine import join_items
 from dss.server.core.queues.commands import (
@@ -22,6 +21,7 @@ from dss.server.core.queues.commands import (
     Send,
 )
 from dss.server.core.queues.machine import QueueMachine
+from helpers.marks import slow_after
 
 MAX_DELIVERIES = 4
 VISIBILITY_MS = 200

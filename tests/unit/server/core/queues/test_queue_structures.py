@@ -7,7 +7,6 @@ from operator import attrgetter
 
 import msgspec
 import pytest
-from marks import slow_after
 from msgspec.structs import replace
 
 from dss.server.core.payloads import BUFFER_ENTRY_BYTES, PayloadBuffer, split_payloads
@@ -20,6 +19,7 @@ from dss.server.core.queues.records import DELAYED, LEASED, NO_FAILURE, READY, F
 from dss.server.core.queues.sizes import Totals
 from dss.server.core.queues.snapshots import LiveBlocks
 from dss.server.core.queues.timers import Timers
+from helpers.marks import slow_after
 
 seeds = pytest.mark.parametrize("seed", slow_after(3, range(30)))
 

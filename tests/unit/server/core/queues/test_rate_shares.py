@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 
 import pytest
 from machine_bench import Bench, deliveries_of
-from marks import slow_after
 
 from dss.server.core.queues import controls
 from dss.server.core.queues.commands import (
@@ -25,6 +24,7 @@ from dss.server.core.queues.commands import (
     Send,
 )
 from dss.server.core.queues.snapshots import decode_state
+from helpers.marks import slow_after
 
 
 def starts_of(rate, tenants, end_ms, slots=1_000, batch=1):

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import random
 
-from raft_cluster import GROUP, Cluster, configuration
-
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.raft import Raft
 from dss.server.core.raft.settings import RaftSettings
+from helpers.in_process.raft_cores import GROUP, Cluster, configuration
 
 MAX_MS = RaftSettings().election_max_ms
 

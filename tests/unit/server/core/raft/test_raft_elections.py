@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 
 import pytest
-from raft_cluster import GROUP, Cluster, configuration, entries_of
 
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.raft import NEVER_MS, Raft
 from dss.server.core.raft.settings import RaftSettings
+from helpers.in_process.raft_cores import GROUP, Cluster, configuration, entries_of
 
 
 def make(node_id: str = "a", terms: tuple[int, ...] = (), **kwargs: object) -> Raft:

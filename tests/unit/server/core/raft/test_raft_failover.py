@@ -3,12 +3,12 @@
 import random
 
 import pytest
-from raft_cluster import GROUP, Cluster, configuration
 
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.raft import Raft
 from dss.server.core.raft.settings import RaftSettings
+from helpers.in_process.raft_cores import GROUP, Cluster, configuration
 
 
 def wait_after_crash(name, voters, seed, group=GROUP):

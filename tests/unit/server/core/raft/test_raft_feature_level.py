@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from raft_cluster import Cluster
-
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
+from helpers.in_process.raft_cores import Cluster
 
 
 def led(size: int = 3, **settings: object) -> Cluster:

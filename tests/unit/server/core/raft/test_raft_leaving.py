@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from raft_cluster import Cluster, Node, configuration
 
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.membership import Membership, decode
+from helpers.in_process.raft_cores import Cluster, Node, configuration
 
 
 def leave(cluster: Cluster, name: str, left_at: int) -> Node:

@@ -11,10 +11,10 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from raft_cluster import Cluster
 
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
+from helpers.in_process.raft_cores import Cluster
 
 SECTIONS = {
     "paper 5.1, thesis 3.3: terms": [

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from raft_cluster import Cluster
 
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.raft import NEVER_MS
+from helpers.in_process.raft_cores import Cluster
 
 
 def quiescent_cluster(size: int = 3, **settings: object) -> Cluster:

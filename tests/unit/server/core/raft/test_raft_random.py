@@ -10,9 +10,9 @@ from __future__ import annotations
 import random
 
 import pytest
-from raft_cluster import Cluster
 
 from dss.server.core.raft import effects as fx
+from helpers.in_process.raft_cores import Cluster
 
 STEPS = 1_500
 

@@ -5,13 +5,20 @@ from __future__ import annotations
 import random
 
 import pytest
-from raft_cluster import CHUNK_BYTES, GROUP, Cluster, Node, configuration, entries_of
 
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.log import RaftLog, SnapshotMeta
 from dss.server.core.raft.raft import Raft
 from dss.server.core.raft.settings import RaftSettings
+from helpers.in_process.raft_cores import (
+    CHUNK_BYTES,
+    GROUP,
+    Cluster,
+    Node,
+    configuration,
+    entries_of,
+)
 
 
 def of(effects: list[fx.Effect], kind: type) -> list[fx.Effect]:

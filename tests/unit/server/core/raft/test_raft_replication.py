@@ -6,12 +6,12 @@ import random
 
 import msgspec
 import pytest
-from raft_cluster import GROUP, Cluster, configuration, entries_of
 
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.raft import Raft
 from dss.server.core.raft.settings import RaftSettings
+from helpers.in_process.raft_cores import GROUP, Cluster, configuration, entries_of
 
 # Figure 3.6 of the thesis (figure 7 of the paper): follower logs that a term 8 leader may find.
 LEADER_LOG = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from raft_cluster import Cluster
 
 from dss.base.limits import DEFERRED_APPLY_BYTES_MAX
 from dss.server.core.raft import effects as fx
@@ -11,6 +10,7 @@ from dss.server.core.raft import membership
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.raft import NEVER_MS
 from dss.server.core.raft.thrift import LAZY_PERIODS_MAX, RESELECT_MS
+from helpers.in_process.raft_cores import Cluster
 
 LAZY_MS = 5
 

@@ -1,7 +1,7 @@
 """Checks that every transcript still produces its recorded output.
 
-After an intended change, regenerate them with `DSS_WRITE_TRANSCRIPTS=1 pytest tests/unit/server/core/raft`
-and review the diff.
+After an intended change, regenerate them with `DSS_WRITE_TRANSCRIPTS=1 pytest
+tests/unit/server/core/raft` and review the diff.
 """
 
 from __future__ import annotations

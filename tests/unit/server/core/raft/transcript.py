@@ -32,11 +32,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from raft_cluster import Cluster, Node
-
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import membership
 from dss.server.core.raft import messages as msg
+from helpers.in_process.raft_cores import Cluster, Node
 
 KINDS = {msg.NOOP: "no-op", msg.COMMAND: "command", msg.CONFIGURATION: "members"}
 

@@ -15,7 +15,6 @@ from contextlib import contextmanager
 from unittest.mock import Mock, patch
 
 import pytest
-from waiting import run
 
 from dss.base.errors import Overloaded
 from dss.base.limits import MIB
@@ -23,6 +22,7 @@ from dss.server.backing_store.batching import OperationQueue
 from dss.server.services.admission.control import AdmissionControl
 from dss.server.services.admission.flows import Flow, Job
 from dss.server.services.admission.overload import OverloadDetector
+from helpers.waiting import run
 
 seeds = pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 20))]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from cache_streams import Setting, run_with_cache_streams
-from raw_stream import RawStream
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.cache_streams import Setting, run_with_cache_streams
 
 HOUR_MS = 3_600_000
 

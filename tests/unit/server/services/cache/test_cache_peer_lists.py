@@ -7,12 +7,12 @@ import time
 from pathlib import Path
 
 import pytest
-from cache_cluster import Cluster, Node
 from msgspec.structs import replace
-from waiting import until
 
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import PUT
+from helpers.in_process.cache_cluster import Cluster, Node
+from helpers.waiting import until
 
 
 class Growing(Cluster):

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cache_streams import Setting, run_with_cache_streams
-from raw_stream import RawStream
 
 from dss.base import limits
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.cache_streams import Setting, run_with_cache_streams
 
 
 async def put(stream: RawStream, *keys: str, **more: Any) -> None:

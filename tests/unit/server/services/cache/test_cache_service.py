@@ -10,14 +10,14 @@ import time
 from pathlib import Path
 
 import pytest
-from cache_cluster import LEASE_MS, Cluster, cluster
-from free_ports import free_port
 from msgspec.structs import replace
-from waiting import run, until
 
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
 from dss.server.services.cache.service import CacheService
+from helpers.in_process.cache_cluster import LEASE_MS, Cluster, cluster
+from helpers.processes.free_ports import free_port
+from helpers.waiting import run, until
 
 
 async def put(service: CacheService, key: str, value: bytes, ttl_ms: int = 0) -> CacheResult:

@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 import pytest
-from cache_streams import Setting, run_with_cache_streams
-from raw_stream import RawStream
-from waiting import until
 
 from dss.server.core.mesi.messages import DELETE, INCR, TAG_KEY_PREFIX
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.cache_streams import Setting, run_with_cache_streams
+from helpers.waiting import until
 
 
 async def statuses(stream: RawStream, *keys: str) -> list[int]:

@@ -5,7 +5,6 @@ import logging
 from types import SimpleNamespace
 
 import pytest
-from waiting import run
 
 from dss.server.backing_store import open_store
 from dss.server.backing_store.ports import StoreUnavailable, Usage
@@ -17,6 +16,7 @@ from dss.server.services.cache.store_monitor import (
     USAGE_CHECKS,
     StoreMonitor,
 )
+from helpers.waiting import run
 
 
 class Store:

@@ -4,9 +4,6 @@ import asyncio
 import random
 
 import pytest
-from lock_fakes import FakeConsensus
-from marks import slow_after
-from waiting import run
 
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import IDEMPOTENCY_KEEP_MS, KIB, MIB
@@ -14,6 +11,9 @@ from dss.server.core.locks import commands as c
 from dss.server.observe.resources import Resources
 from dss.server.services.locks.memory import LockMemory
 from dss.server.services.locks.service import _keyed
+from helpers.fakes.lock_dependencies import FakeConsensus
+from helpers.marks import slow_after
+from helpers.waiting import run
 
 SHARE = 128 * KIB
 SESSION = "a" * 32

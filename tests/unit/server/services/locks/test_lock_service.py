@@ -2,11 +2,6 @@ import asyncio
 
 import msgspec
 import pytest
-from fake_transport import FakeTransport
-from lock_fakes import FakeConsensus, ListSink
-from machine_world import sid
-from packed_commands import acquire, create, pack, requests_of
-from waiting import until
 
 from dss.base.errors import Invalid, NoQuorum
 from dss.server.core.locks.commands import (
@@ -23,6 +18,11 @@ from dss.server.observe.metrics import Registry
 from dss.server.services.locks import disconnects as disconnects_module
 from dss.server.services.locks.reads import READ
 from dss.server.services.locks.service import LockService, register_metrics
+from helpers.clients.packed_commands import acquire, create, pack, requests_of
+from helpers.fakes.lock_dependencies import FakeConsensus, ListSink
+from helpers.fakes.transport import FakeTransport
+from helpers.in_process.lock_machine import sid
+from helpers.waiting import until
 
 
 def service(consensus=None, transport=None):

@@ -5,8 +5,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 from msgspec.structs import replace
-from queue_world import World
-from waiting import run, until
 
 from dss.base.errors import Unavailable
 from dss.server.core.queues.commands import QueueSettings
@@ -14,6 +12,8 @@ from dss.server.services.installation import Installation
 from dss.server.services.metadata import saved
 from dss.server.services.metadata.copy_file import NAME, read_copy, write_copy
 from dss.server.transport.ports import Lineage
+from helpers.in_process.queue_services import World
+from helpers.waiting import run, until
 
 
 @pytest.fixture(autouse=True)

@@ -11,12 +11,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from instant_timers import instant
-from queue_world import World
 
 from dss.base.errors import DssError
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.services.metadata import saved
+from helpers.in_process.queue_services import World
+from helpers.instant_timers import instant
 
 NODES = ["queue-1", "queue-2", "queue-3"]
 NAMES = ["a", "b", "c"]

@@ -5,15 +5,15 @@ import random
 from contextlib import AsyncExitStack
 
 import pytest
-from queue_servers import run_with_queue_servers
-from queue_stats import counts
-from waiting import until
-from worker_scenarios import running
 
 from dss.base.backoff import Backoff
 from dss.base.ids import META_GROUP
 from dss.client import Worker, connect
 from dss.client.queues import deferrals, leases
+from helpers.clients.queue_stats import counts
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.in_process.worker_scenarios import running
+from helpers.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("seed", range(8))]
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 
 from prometheus_client.parser import text_string_to_metric_families
-from queue_world import World
-from waiting import run, until
 
 from dss.base.ids import META_GROUP
 from dss.server.core.metadata.commands import PutQueue
@@ -16,6 +14,8 @@ from dss.server.observe import metrics as observe_metrics
 from dss.server.services.queues import metrics
 from dss.server.services.queues.admin import statistics
 from dss.server.services.queues.replicas import reconcile
+from helpers.in_process.queue_services import World
+from helpers.waiting import run, until
 
 NAMES = [f"queue-{number}" for number in range(20)]
 PARTITIONS = 4

@@ -5,14 +5,14 @@ import random
 
 import msgspec
 import pytest
-from queue_servers import run_with_queue_servers
-from waiting import until
 
 from dss.client import NewMessage, connect
 from dss.client.transport.stream import Stream
 from dss.server.api.queues.stream import PATH
 from dss.server.core.queues.receipts import parse_receipt, parse_receipts
 from dss.server.services.queues import scheduler
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.waiting import until
 
 
 def test_parse_receipts__matches_individual_parsing_or_returns_none():

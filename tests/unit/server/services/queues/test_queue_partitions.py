@@ -7,8 +7,6 @@ from collections import Counter
 
 import msgspec
 import pytest
-from queue_world import World
-from waiting import run, until
 
 from dss.base.errors import DssError
 from dss.base.ids import META_GROUP, partition_group
@@ -21,6 +19,8 @@ from dss.server.services.queues import levels
 from dss.server.services.queues.admin import maintenance
 from dss.server.services.queues.admin.peek import PeekRequest
 from dss.server.services.queues.receive import balancing
+from helpers.in_process.queue_services import World
+from helpers.waiting import run, until
 
 OLDER_S = 2 * balancing.AGE_TOLERANCE_MS / 1_000
 

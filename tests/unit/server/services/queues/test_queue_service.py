@@ -8,8 +8,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from queue_world import World
-from waiting import run, until
 
 from dss.base.errors import DssError, NotFound, Unavailable
 from dss.base.ids import META_GROUP, partition_group
@@ -30,6 +28,8 @@ from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.types import Leased, Outcome
 from dss.server.transport.ports import Peer
 from dss.server.transport.reachability import REACH
+from helpers.in_process.queue_services import World
+from helpers.waiting import run, until
 
 Scenario = Callable[[World, list[QueueService]], Awaitable[None]]
 SPREAD = QueueSettings(partitions=8)

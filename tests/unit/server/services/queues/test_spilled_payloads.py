@@ -6,9 +6,6 @@ import asyncio
 from unittest.mock import AsyncMock
 
 import pytest
-from instant_timers import instant
-from queue_world import World
-from waiting import run, until
 
 from dss.base.errors import Unavailable
 from dss.base.ids import partition_group
@@ -16,6 +13,9 @@ from dss.base.limits import MIB, RECEIVE_BYTES_MAX
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.core.queues.receipts import receipt
 from dss.server.services.queues.admin.peek import PeekRequest
+from helpers.in_process.queue_services import World
+from helpers.instant_timers import instant
+from helpers.waiting import run, until
 
 MESSAGES = [Message(b"%d" % n, n == 1, {"n": str(n)}, "k") for n in range(3)]
 at_any_node = pytest.mark.parametrize("node", [0, 1], ids=["leader", "peer"])

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from queue_world import World
-from waiting import run, until
 
 from dss.base.errors import Unavailable
 from dss.base.ids import partition_group
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.core.queues.receipts import receipt
 from dss.server.services.queues.admin import maintenance
+from helpers.in_process.queue_services import World
+from helpers.waiting import run, until
 
 
 @pytest.fixture(autouse=True)

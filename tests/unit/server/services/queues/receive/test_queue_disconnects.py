@@ -7,14 +7,14 @@ from typing import Any
 
 import aiohttp
 import pytest
-from queue_servers import LONG_MS, Setting, run_with_queue_servers
-from waiting import until
 
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.services.queues import polls as queue_polls
 from dss.server.services.queues.receive import receiver as queue_receiver
 from dss.server.services.queues.receive.receiver import RECEIVE
 from dss.server.services.queues.types import Leased
+from helpers.in_process.queue_servers import LONG_MS, Setting, run_with_queue_servers
+from helpers.waiting import until
 
 ONE_ATTEMPT = QueueSettings(visibility_ms=LONG_MS, max_deliveries=1)
 

@@ -6,8 +6,6 @@ from itertools import islice
 
 import msgspec
 import pytest
-from queue_servers import run_with_queue_servers
-from raw_stream import RawStream
 
 from dss.base.ids import partition_group
 from dss.client import connect
@@ -15,6 +13,8 @@ from dss.server.api.queues.stream import PATH
 from dss.server.core.queues.receipts import SECRET_MIN, parse_id, parse_receipt
 from dss.server.services.queues.receive.receipt_secrets import receipt_secrets
 from dss.server.services.queues.receive.receiver import RECEIVE
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.queue_servers import run_with_queue_servers
 
 
 async def fill(setting, count):

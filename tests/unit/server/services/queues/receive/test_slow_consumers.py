@@ -6,14 +6,14 @@ import socket
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from queue_servers import run_with_queue_servers
-from raw_stream import RawStream
-from waiting import until
 
 from dss.client.transport.stream import Stream
 from dss.server.api.queues.stream import PATH
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.services.queues.receive import downlinks
+from helpers.clients.raw_stream import RawStream
+from helpers.in_process.queue_servers import run_with_queue_servers
+from helpers.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -70,7 +70,7 @@ async def fill(setting, batches):
 def test_response_that_outlasts_its_lease__is_acknowledged_and_the_next_is_smaller(
     kind, monkeypatch
 ):
-    monkeypatch.setattr("raw_stream.RESPONSE_TIMEOUT_S", 50)
+    monkeypatch.setattr("helpers.clients.raw_stream.RESPONSE_TIMEOUT_S", 50)
 
     async def scenario(setting):
         service, counts = await fill(setting, 2), []

@@ -3,11 +3,11 @@
 from types import SimpleNamespace
 
 import pytest
-from waiting import run
 
 from dss.server.core.metadata.commands import Partition, Replica
 from dss.server.core.queues.commands import Message, Send
 from dss.server.services.queues.replicas.forwarding import COMMAND, Forwarder
+from helpers.waiting import run
 
 
 @pytest.mark.parametrize(("working", "failures"), [("a", 0), ("b", 1), ("c", 2)])

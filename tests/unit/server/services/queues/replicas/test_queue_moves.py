@@ -10,8 +10,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from queue_world import Node, World
-from waiting import run, until
 
 from dss.base.errors import Conflict, DssError, NotFound, RemoteError, Unavailable
 from dss.base.ids import META_GROUP, partition_group
@@ -34,6 +32,8 @@ from dss.server.services.queues.replicas import moves
 from dss.server.services.queues.replicas.forwarding import COMMAND
 from dss.server.services.queues.replicas.moves import IS_MEMBER, JOIN, JOINS_MAX
 from dss.server.transport.ports import Peer
+from helpers.in_process.queue_services import Node, World
+from helpers.waiting import run, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 

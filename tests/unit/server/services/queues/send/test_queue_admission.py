@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from queue_world import World
-from waiting import run
 
 from dss.base.errors import DssError, Overloaded
 from dss.base.limits import DISK_RESERVE_BYTES, MIB
@@ -25,6 +23,8 @@ from dss.server.services.queues.admin.peek import PeekRequest
 from dss.server.services.queues.admin.restore import RestoreRequest, SavedMessage
 from dss.server.services.queues.capacity import REPORT_EVERY_S
 from dss.server.services.queues.send.admission import OMITTED_REASON
+from helpers.in_process.queue_services import World
+from helpers.waiting import run
 
 LARGE = Message(bytes(MIB))
 SMALL = Message(b"1")

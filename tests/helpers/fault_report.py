@@ -1,4 +1,4 @@
-"""The recovery time for each fault, which conftest.py prints as a table at the end of a run."""
+"""The recovery time for each fault, which processes/conftest.py prints at the end of a run."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Requests and checks that work with any kind of node."""

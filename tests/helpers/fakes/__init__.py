@@ -1,0 +1,1 @@
+"""Fakes, which replace a dependency of the code under test."""

@@ -1,0 +1,1 @@
+"""Fixtures that run the real operator against a fake Kubernetes API and fake nodes."""

@@ -1,0 +1,1 @@
+"""Settings, tokens, certificates and other test data."""

@@ -1,0 +1,1 @@
+"""Extracts and runs the examples in the manual."""
