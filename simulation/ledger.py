@@ -17,7 +17,7 @@ import msgspec
 import dss
 from simulation.runner import Outcome
 
-SIMULATED: Final = ("base", "core", "engine", "storage")
+SIMULATED: Final = ("base", "server/common", "server/core", "server/engine", "server/storage")
 """The product packages that run in the simulation."""
 RANGES_MAX: Final = 8
 """The most seed ranges that a report lists. Selecting one workload produces hundreds of ranges."""
@@ -40,6 +40,7 @@ def code_digest() -> str:
     digest = hashlib.blake2b(digest_size=6)
     product = Path(dss.__file__).parent
     for folder in (*(product / package for package in SIMULATED), Path(__file__).parent):
+        assert folder.is_dir(), folder
         for path in sorted(folder.rglob("*.py")):
             digest.update(path.read_bytes())
     return digest.hexdigest()

@@ -68,28 +68,28 @@ class QueuePlan:
     def constants(self) -> Iterator[None]:
         """Replace the product's constants for the duration of a run."""
         values = {
-            "base.limits.PAYLOAD_CACHE_BYTES": self.cache_bytes,
-            "base.limits.PAYLOAD_SCRUB_EVERY_MS": 5_000,
-            "base.limits.SNAPSHOT_KEEP_MS": 10_000,
-            "core.queues.index.BLOCK_ROWS": self.block_rows,
-            "core.queues.settlements.DUE_ITEMS_MAX": self.due_items_max,
-            "core.queues.settlements.RETRY_FAILURES_MAX": self.sweep_items_max,
-            "core.queues.receives.DUE_ITEMS_MAX": self.due_items_max,
-            "core.queues.partition.DUE_ITEMS_MAX": self.due_items_max,
-            "core.queues.fairness.DUE_ITEMS_MAX": self.due_items_max,
-            "core.queues.fairness.CHUNK_ITEMS": self.block_rows,
-            "core.queues.keys.CHUNK_ITEMS": self.block_rows,
-            "core.queues.partition.FAIR_INDEX_ROWS_MAX": self.sweep_items_max,
-            "core.queues.sends.SWEEP_ITEMS_MAX": self.sweep_items_max,
-            "core.queues.dead_letters.SWEEP_ITEMS_MAX": self.sweep_items_max,
-            "engine.payloads.MAINTAIN_EVERY_MS": self.maintain_every_ms,
-            "engine.payloads.QUIET_MS": 1_000,
-            "engine.payloads.RETRY_MS": 1_000,
-            "engine.payloads.SCRUB_PAUSE_MS": 100,
-            "engine.snapshot_installer.BACKOFF_MS": (0, 200, 400, 1_000),
-            "engine.payload_files.FILE_OVERHEAD_BYTES": FILE_OVERHEAD_BYTES,
+            "dss.base.limits.PAYLOAD_CACHE_BYTES": self.cache_bytes,
+            "dss.base.limits.PAYLOAD_SCRUB_EVERY_MS": 5_000,
+            "dss.base.limits.SNAPSHOT_KEEP_MS": 10_000,
+            "dss.server.core.queues.index.BLOCK_ROWS": self.block_rows,
+            "dss.server.core.queues.settlements.DUE_ITEMS_MAX": self.due_items_max,
+            "dss.server.core.queues.settlements.RETRY_FAILURES_MAX": self.sweep_items_max,
+            "dss.server.core.queues.receives.DUE_ITEMS_MAX": self.due_items_max,
+            "dss.server.core.queues.partition.DUE_ITEMS_MAX": self.due_items_max,
+            "dss.server.core.queues.fairness.DUE_ITEMS_MAX": self.due_items_max,
+            "dss.server.core.queues.fairness.CHUNK_ITEMS": self.block_rows,
+            "dss.server.core.queues.keys.CHUNK_ITEMS": self.block_rows,
+            "dss.server.core.queues.partition.FAIR_INDEX_ROWS_MAX": self.sweep_items_max,
+            "dss.server.core.queues.sends.SWEEP_ITEMS_MAX": self.sweep_items_max,
+            "dss.server.core.queues.dead_letters.SWEEP_ITEMS_MAX": self.sweep_items_max,
+            "dss.server.engine.payloads.MAINTAIN_EVERY_MS": self.maintain_every_ms,
+            "dss.server.engine.payloads.QUIET_MS": 1_000,
+            "dss.server.engine.payloads.RETRY_MS": 1_000,
+            "dss.server.engine.payloads.SCRUB_PAUSE_MS": 100,
+            "dss.server.engine.snapshot_installer.BACKOFF_MS": (0, 200, 400, 1_000),
+            "dss.server.engine.payload_files.FILE_OVERHEAD_BYTES": FILE_OVERHEAD_BYTES,
         }
         with contextlib.ExitStack() as stack:
             for name, value in values.items():
-                stack.enter_context(mock.patch(f"dss.{name}", value))
+                stack.enter_context(mock.patch(name, value))
             yield
