@@ -2,7 +2,7 @@
 
 import sys
 
-from dss.server.node.node import main
+from dss.server.node.process import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -175,7 +175,8 @@ class Process:
         self.service = release.service.CacheService(
             transport, store, config, self._boot, self._list, clock_ms=lambda: cluster.now_ms
         )
-        self.monitor = release.store_monitor.StoreMonitor(store, lambda: False)
+        callbacks = {} if self.is_old else {"on_isolated": lambda: None}
+        self.monitor = release.store_monitor.StoreMonitor(store, lambda: False, **callbacks)
         await self.service.start()
         await self.monitor.start()
         if not self.is_old:

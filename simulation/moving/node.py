@@ -21,6 +21,10 @@ if TYPE_CHECKING:
     from simulation.raftsim import Simulation
 
 
+def _never_reverted(problem: Exception) -> None:
+    raise AssertionError(f"no simulated fault reverts the metadata, but: {problem}")
+
+
 class QueueNode(SimNode):
     """A simulated queue node with the real services for metadata, replicas and partition moves."""
 
@@ -40,7 +44,9 @@ class QueueNode(SimNode):
 
     def start_services(self) -> None:
         config = self.sim.config_of(self.node_id)
-        self.view = MetadataView(self.transport, config)
+        self.view = MetadataView(
+            self.transport, config, installation=None, on_reverted=_never_reverted
+        )
         self.partitions = Partitions(
             self.consensus, self.transport, self.view, config,
             on_ready=lambda queue, partition: None,
@@ -49,7 +55,14 @@ class QueueNode(SimNode):
         leaders = LeaderBalancer(
             self.consensus, self.transport, self.view, self.partitions, self.node_id
         )
-        moves = Moves(self.consensus, self.transport, self.view, self.partitions, self.node_id)
+        moves = Moves(
+            self.consensus,
+            self.transport,
+            self.view,
+            self.partitions,
+            self.node_id,
+            lambda node, partition: None,
+        )
 
         async def serve() -> None:
             await self.view.start()

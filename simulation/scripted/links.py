@@ -96,7 +96,14 @@ class SimLinks(Links):
             "simulated", node.node_id, node.incarnation, str(node.generation), b"",
             feature_level=node.supported_level,
         )  # fmt: skip
-        super().__init__(identity, specs[node.node_id], "", list(specs.values()))
+        super().__init__(
+            identity,
+            specs[node.node_id],
+            "",
+            list(specs.values()),
+            tls=None,
+            role_of=lambda _: None,
+        )
         self.node = node
         # The order of a frozenset differs between processes, and a run must be reproducible.
         self.known = cast(frozenset[str], self._peers.keys())

@@ -77,9 +77,11 @@ class SimHost(GroupViews):
         host, node = cast(Host, self), self._node
         if node.supported_level < FULL_DISK_LEVEL:  # Such a release exits when its disk is full.
             await self._heartbeats.start()
-            await BridgeMonitor(host).start()
+            await BridgeMonitor(host, lambda: True).start()
             return
-        disk = DiskMonitor(host, cast(DiskMeter, SimMeter(node)), self._heartbeats)
+        disk = DiskMonitor(
+            host, cast(DiskMeter, SimMeter(node)), self._heartbeats, on_refusing=lambda _: None
+        )
         if node.sim.plan.has_queues:
             disk.bypass = lambda _groups, _nodes: None
         handover = HandoverMonitor(host, disk, self._heartbeats)

@@ -12,7 +12,7 @@ import msgspec
 
 from dss.server.core.queues.commands import Message, Send
 from dss.server.engine.engine import Engine
-from dss.server.node.node import QUIESCE_AFTER
+from dss.server.node.raft_role import QUIESCE_AFTER
 from dss.server.transport.ports import CallHandler, Peer
 from simulation.moving.lock_nodes import NAMES
 from simulation.moving.node import QueueNode

@@ -6,7 +6,7 @@ import pytest
 
 from dss.base.errors import Indeterminate
 from dss.server.core.queues.commands import Message, Send
-from dss.server.node.node import QUIESCE_AFTER
+from dss.server.node.raft_role import QUIESCE_AFTER
 from dss.server.transport.rpc import stall_timeout
 from simulation.cache import availability
 from simulation.moving.world import Setup

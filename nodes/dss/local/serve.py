@@ -25,7 +25,7 @@ from dss.local.datadir import DataDir, NodeCounts
 from dss.local.options import ServeOptions
 from dss.local.single_process import Settings, SingleProcess
 from dss.server.config.config import is_loopback
-from dss.server.node.node import prepare_process
+from dss.server.node.process import prepare_process
 from dss.server.observe import resources
 from dss.server.storage.identity import access_errors
 

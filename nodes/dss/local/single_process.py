@@ -28,7 +28,8 @@ from dss.server.api.http_server.shared_port import SharedPort
 from dss.server.config.config import load_node_config
 from dss.server.config.nodes import NodeConfig
 from dss.server.config.variables import PEER_LISTS
-from dss.server.node.node import Node, SharedProcess
+from dss.server.node.node import Node
+from dss.server.node.role import SharedProcess
 from dss.server.transport.tls import Tls
 
 _READY_POLL_S: Final = 0.01

@@ -25,7 +25,9 @@ from dss.deploy.render_local import HOST
 from dss.local.single_process import Settings, SingleProcess
 from dss.server.api.http_server.shared_port import NODE_PREFIX
 from dss.server.core.queues.commands import Drop
-from dss.server.node.node import Node, prepare_process
+from dss.server.node.node import Node
+from dss.server.node.process import prepare_process
+from dss.server.node.queue_role import QueueRole
 from dss.server.services.queues.replicas.reconcile import configure
 from dss.server.services.queues.service import QueueService
 
@@ -59,7 +61,7 @@ async def _empty_queues(service: QueueService) -> None:
 
 
 async def _serve_resets(nodes: list[Node]) -> None:
-    (service,) = [one for node in nodes for one in node._services if isinstance(one, QueueService)]
+    (service,) = [node.role.queues for node in nodes if isinstance(node.role, QueueRole)]
     while line := await asyncio.to_thread(sys.stdin.readline):
         await _empty_queues(service)
         print(line, end="", flush=True)

@@ -11,8 +11,8 @@ from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.core.ring.ring import Ring
 from dss.server.services.cache.service import CacheService
 from dss.server.transport.handshake import Identity
-from dss.server.transport.links import Links
 from dss.server.transport.ports import CacheList
+from helpers.in_process.links import OpenLinks
 from helpers.processes.free_ports import free_port
 from helpers.waiting import until
 
@@ -31,7 +31,7 @@ class Node:
             "test", name, f"{name}-disk", boot, b"secret",
             feature_level=config.feature_level_max, role="cache", cache_list=cache_list,
         )  # fmt: skip
-        self.links = Links(identity, config.me, "127.0.0.1", config.peers)
+        self.links = OpenLinks(identity, config.me, "127.0.0.1", config.peers)
         self.memory = open_store(config.memory_url, "test")
         self.service = CacheService(self.links, self.memory, config, boot, cache_list)
 

@@ -281,7 +281,14 @@ class Node:
         self.consensus = FakeConsensus(world, config.node_id)
         self.transport = FakeTransport(self.peer, partial(world.reach, self.peer.node_id))
         if config.role == "lock":
-            self.metadata = MetadataService(self.consensus, self.transport, config)
+            self.metadata = MetadataService(
+                self.consensus,
+                self.transport,
+                config,
+                partitions_of=self._partitions_of,
+                is_restoring=lambda: False,
+                on_installation=lambda installation: None,
+            )
             self.queue_nodes = QueueNodes(self.consensus, self.transport, config)
             machines = world.groups[META_GROUP].machines
             if config.node_id not in machines:
@@ -293,12 +300,22 @@ class Node:
             world.groups[META_GROUP].leader = world.groups[META_GROUP].leader or config.node_id
             self.services: list[Any] = [self.metadata]
         else:
-            self.view = MetadataView(self.transport, config)
+            self.view = MetadataView(
+                self.transport, config, installation=None, on_reverted=lambda problem: None
+            )
             self.resources = Resources(memory_limit=4096 * MIB)
             self.queues = QueueService(
-                self.consensus, self.transport, self.view, config, self.resources
+                self.consensus,
+                self.transport,
+                self.view,
+                config,
+                self.resources,
+                refusal=lambda group: None,
             )
             self.services = [self.view, self.queues]
+
+    async def _partitions_of(self, backup: str) -> int:
+        return self.config.partitions
 
     async def start(self) -> None:
         for service in self.services:

@@ -13,7 +13,7 @@ from dss.server.core.raft.settings import RaftSettings
 from dss.server.storage.snapshots import SnapshotStore
 from dss.server.storage.wal import Wal
 from dss.server.transport.handshake import Identity
-from dss.server.transport.links import Links
+from helpers.in_process.links import OpenLinks
 from helpers.processes.free_ports import free_port
 from helpers.waiting import run, until
 from simulation.disk import SimFiles
@@ -37,7 +37,7 @@ def identity(
 
 def make_links(name, nodes, **options):
     me = next(node for node in nodes if node.id == name)
-    return Links(identity(name, **options), me, "127.0.0.1", nodes)
+    return OpenLinks(identity(name, **options), me, "127.0.0.1", nodes)
 
 
 class Sink:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 def node(args: argparse.Namespace) -> int:
     """Run one node, configured by environment variables, until SIGTERM."""
-    from dss.server.node.node import run
+    from dss.server.node.process import run
 
     return run(os.environ)
 

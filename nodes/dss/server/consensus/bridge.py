@@ -44,7 +44,7 @@ class BridgeMonitor(Monitor):
         can_lead: returns False while no leader should hand over to this node.
     """
 
-    def __init__(self, host: Host, can_lead: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, host: Host, can_lead: Callable[[], bool]) -> None:
         super().__init__(host)
         self._ping_timeout_ms = host.settings.election_min_ms
         serve_probes(host.links, self._ping_timeout_ms, can_lead)

@@ -43,8 +43,10 @@ stop by then too, because the responses to them accumulate during a sync.
 class DiskMonitor(Monitor):
     """Compares this node's disk with its peers' disks, and acts on the verdict.
 
-    Attributes:
+    Args:
         on_refusing: called with the reason each time the node begins to refuse its clients.
+
+    Attributes:
         bypass: called after each check with the groups whose local replica is stale for lack of
             space, and the nodes that lack space. Without it, such a replica makes the node refuse.
         peers_by_group: the other voters of this node's groups, at the last check.
@@ -54,10 +56,17 @@ class DiskMonitor(Monitor):
         checked_s: the monotonic time of the last check.
     """
 
-    def __init__(self, host: Host, meter: DiskMeter, heartbeats: Heartbeats) -> None:
+    def __init__(
+        self,
+        host: Host,
+        meter: DiskMeter,
+        heartbeats: Heartbeats,
+        *,
+        on_refusing: Callable[[str], None],
+    ) -> None:
         super().__init__(host)
         self.meter = meter
-        self.on_refusing: Callable[[str], None] = lambda reason: None
+        self._on_refusing = on_refusing
         self.bypass: Callable[[set[int], set[str]], None] | None = None
         self.peers_by_group: dict[int, Peers] = {}
         self.peers: set[str] = set()
@@ -195,7 +204,7 @@ class DiskMonitor(Monitor):
 
     def _on_new_verdict(self) -> None:
         if self.refusal() is not None:
-            self.on_refusing(
+            self._on_refusing(
                 f"this node has a {'stalled' if self._stalled.is_set else 'full'} disk"
             )
         if self.verdict:

@@ -60,21 +60,35 @@ def is_superseded(own: Lineage, other: Lineage) -> bool:
 class Installation(BackgroundService):
     """This node's installation id. Implements `transport.ports.Gate`.
 
-    Attributes:
-        is_first_start: True if the data directory has no record of an earlier start.
+    Args:
         has_data: returns True if this node has any Raft group.
         is_new: returns True if this is a lock node of a cluster without a partition table.
         on_outdated: called with the evidence that this node's directory is reverted or superseded.
         on_change: called when `id` has changed, or the links must be checked again.
+
+    Attributes:
+        is_first_start: True if the data directory has no record of an earlier start.
     """
 
-    def __init__(self, config: NodeConfig, incarnation: str, transport: Transport) -> None:
+    def __init__(
+        self,
+        config: NodeConfig,
+        incarnation: str,
+        transport: Transport,
+        *,
+        has_data: Callable[[], bool],
+        is_new: Callable[[], bool],
+        on_outdated: Callable[[Exception], None],
+        on_change: Callable[[], None],
+    ) -> None:
         super().__init__()
-        self.has_data: Callable[[], bool] = lambda: False
-        self.is_new: Callable[[], bool] = lambda: False
-        self.on_outdated: Callable[[Exception], None] = lambda error: None
-        self.on_change: Callable[[], None] = lambda: None
-        self._config, self._incarnation, self._transport = config, incarnation, transport
+        self._config = config
+        self._incarnation = incarnation
+        self._transport = transport
+        self._has_data = has_data
+        self._is_new = is_new
+        self._on_outdated = on_outdated
+        self._on_change = on_change
         self._path = Path(config.data_dir)
         self._is_dirty = asyncio.Event()
         self._is_retracted = False
@@ -126,7 +140,7 @@ class Installation(BackgroundService):
         if installation != self.id:
             self._saved = replace(self._saved, installation=installation, tokens={})
             self._is_dirty.set()
-            self.on_change()
+            self._on_change()
 
     def readiness(self) -> str | None:
         """Return the reason for a refused link, if this node is likely to be the wrong one."""
@@ -134,7 +148,7 @@ class Installation(BackgroundService):
             return None
         others = (*self._config.raft_peers, *self._config.queue_nodes)
         is_accepted = any(self._transport.peer(node.id) for node in others)
-        return None if is_accepted and not self.is_new() else min(self._refusals.values())
+        return None if is_accepted and not self._is_new() else min(self._refusals.values())
 
     def doubt(self) -> str:
         """Return why this node's directory may belong to the wrong installation, or "".
@@ -144,7 +158,7 @@ class Installation(BackgroundService):
         """
         if not self._strangers:
             return ""
-        since_s = -math.inf if self.is_new() else time.monotonic() - ABSENT_S
+        since_s = -math.inf if self._is_new() else time.monotonic() - ABSENT_S
         strangers = [node for node, met_s in self._strangers.items() if met_s > since_s]
         return self._refusals[min(strangers)] if strangers and self.readiness() else ""
 
@@ -193,7 +207,7 @@ class Installation(BackgroundService):
         if theirs.recoveries and theirs.installation and theirs.recoveries != followed.recoveries:
             self._followed = theirs
             if is_related or followed == NO_LINEAGE:
-                asyncio.get_running_loop().call_soon(self.on_change)
+                asyncio.get_running_loop().call_soon(self._on_change)
         return ""
 
     def _foreign(self, peer: Peer) -> str:
@@ -208,15 +222,15 @@ class Installation(BackgroundService):
     def _other_recovery(self, peer: Peer) -> str:
         me, theirs = self._config.node_id, peer.lineage
         if is_superseded(self.introduce(peer.node_id), theirs):
-            if self.has_data():
-                self.on_outdated(Superseded(f"{peer.node_id} was recovered without {me}"))
+            if self._has_data():
+                self._on_outdated(Superseded(f"{peer.node_id} was recovered without {me}"))
                 return _LEFT_OUT.format(me)
             installation = self.id or theirs.installation
             self._saved = replace(
                 self._saved, installation=installation, recoveries=theirs.recoveries
             )
             self._is_dirty.set()
-            self.on_change()
+            self._on_change()
         if self._saved.recoveries != self._durable.recoveries:
             # If this node received data first, a crash would make that data look superseded.
             return f"{me} is joining the recovered cluster"
@@ -226,7 +240,7 @@ class Installation(BackgroundService):
         me, theirs, saved = self._config.node_id, peer.lineage, self._saved
         if is_reverted(self._incarnation, saved.starts, theirs.seen):
             reason = f"{peer.node_id} has seen a newer copy of the data directory of {me}"
-            self.on_outdated(EntriesLost(reason))
+            self._on_outdated(EntriesLost(reason))
             return reason
         # A peer that was rolled back to 0.2.0 sends no starts.
         seen = saved.peers.get(peer.node_id) if theirs.starts else None

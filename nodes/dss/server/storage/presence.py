@@ -31,10 +31,13 @@ def _inode(path: Path) -> int | None:
 class Presence(BackgroundService):
     """Checks a data directory from a thread, and calls `on_missing` if a part of it is gone."""
 
-    def __init__(self, path: Path, wal: Wal) -> None:
+    def __init__(
+        self, path: Path, wal: Wal, *, on_missing: Callable[[ConfigProblem], None]
+    ) -> None:
         super().__init__()
-        self.on_missing: Callable[[ConfigProblem], None] = lambda error: None
-        self._path, self._wal = path, wal
+        self._path = path
+        self._wal = wal
+        self._on_missing = on_missing
         # Only an open file is sure to keep its inode number, and the WAL keeps this one open.
         self._mark = path / "wal" / durable_mark.NAME
         self._mark_inode = _inode(self._mark)
@@ -53,7 +56,7 @@ class Presence(BackgroundService):
             await asyncio.sleep(CHECK_INTERVAL_S)
             with suppress(OSError):  # The WAL reports a broken disk.
                 part = await asyncio.to_thread(self.missing)
-        self.on_missing(
+        self._on_missing(
             ConfigProblem(
                 f"{part} was deleted, moved or replaced while the node was running. Put it back "
                 f"before the next start, unless it is lost. {IF_LOST}"

@@ -36,7 +36,7 @@ from dss.server.transport.dialer import NO_TLS, TlsRefused, dial
 from dss.server.transport.dispatch import Dispatcher, RaftListener
 from dss.server.transport.handshake import Identity
 from dss.server.transport.link import Link, describe_error
-from dss.server.transport.ports import NO_LINEAGE, CacheList, CallHandler, Gate, Lineage, Peer
+from dss.server.transport.ports import CacheList, CallHandler, Gate, Lineage, Peer
 from dss.server.transport.renewal import Renewals
 from dss.server.transport.tls import Tls
 from dss.server.transport.wire import CALLS, Call, Cast, Message
@@ -75,14 +75,17 @@ class Links:
         election_ms: the shortest election timeout, which limits the bytes in flight.
     """
 
+    _gate: Gate
+
     def __init__(
         self,
         identity: Identity,
         me: NodeSpec,
         bind_host: str,
         peers: Sequence[NodeSpec],
-        tls: Tls | None = None,
-        role_of: Callable[[str], str | None] = lambda node_id: None,
+        *,
+        tls: Tls | None,
+        role_of: Callable[[str], str | None],
         election_ms: int = 0,
     ) -> None:
         self.election_ms = election_ms
@@ -90,7 +93,6 @@ class Links:
         self.role_of = role_of
         self.loop = asyncio.get_running_loop()
         self.identity = identity
-        self.gate: Gate | None = None
         self.dropped = 0
         self.connections: dict[Link, None] = {}
         self._me = me
@@ -118,8 +120,12 @@ class Links:
 
     # --- lifecycle ---
 
-    async def start(self) -> None:
-        """Start listening, and start one background task per peer that keeps its link up."""
+    async def start(self, gate: Gate) -> None:
+        """Start listening, and start one background task per peer that keeps its link up.
+
+        `gate` decides which peers may connect. It uses these links, so it is created after them.
+        """
+        self._gate = gate
         tls = self.tls
         self._server = await listen(
             self._bind_host,
@@ -377,11 +383,11 @@ class Links:
     # --- called by Link ---
 
     def introduce(self, node_id: str) -> Lineage:
-        return self.gate.introduce(node_id) if self.gate else NO_LINEAGE
+        return self._gate.introduce(node_id)
 
     def refusal(self, peer: Peer) -> str:
         """Return why an authenticated peer may not connect, or ""."""
-        if reason := self.gate.refusal(peer) if self.gate else "":
+        if reason := self._gate.refusal(peer):
             self.refused(reason, dialed=False)
             if peer.node_id in self._state and peer.node_id not in self.up:
                 self._set_state(peer.node_id, False, reason)

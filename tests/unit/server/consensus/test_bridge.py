@@ -25,7 +25,7 @@ def cut(world, *names):
 
 @asynccontextmanager
 async def bridged(world):
-    bridges = [BridgeMonitor(member.host) for member in world.members.values()]
+    bridges = [BridgeMonitor(member.host, lambda: True) for member in world.members.values()]
     await asyncio.gather(*(bridge.start() for bridge in bridges))
     try:
         yield

@@ -29,15 +29,12 @@ def run_with_node(folder, scenario):
                 election_max_ms=150,
             )
         )
-        hosts = []
-        make = node._make_host
-        node._make_host = lambda *args: hosts.append(make(*args)) or hosts[0]
         ending = asyncio.get_running_loop().create_task(node.run())
-        await until(lambda: hosts and hosts[0].is_leader(LOCK_GROUP))
+        await until(lambda: node.handler and node.role.host.is_leader(LOCK_GROUP))
         try:
             async with aiohttp.ClientSession(f"http://127.0.0.1:{me.port}") as http:
                 await until(lambda: node.readiness() is None)
-                await scenario(node, hosts[0], http)
+                await scenario(node, node.role.host, http)
                 return await ending
         finally:
             node._stop.set()

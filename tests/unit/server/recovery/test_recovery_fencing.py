@@ -6,16 +6,16 @@ import pytest
 
 from dss.server.core.metadata.commands import VACANT, Member, RegisterNode
 from dss.server.core.metadata.machine import MetaMachine
-from dss.server.services.installation import Installation
 from dss.server.storage.lineage import SavedLineage, read_lineage, write_lineage
 from dss.server.transport.ports import NO_LINEAGE, Lineage
+from helpers.in_process.installations import make_installation
 from helpers.waiting import run
 
 
-def gate_of(path, role, recoveries=""):
+def gate_of(path, role, recoveries="", **options):
     write_lineage(path, SavedLineage("shop", recoveries=tuple(recoveries)))
     config = SimpleNamespace(data_dir=path, role=role, node_id="me", role_of=lambda _: "lock")
-    return Installation(config, "disk", None)
+    return make_installation(config, "disk", None, **options)
 
 
 def lock_node(recoveries, start=1, installation="shop"):
@@ -36,8 +36,8 @@ def lock_node(recoveries, start=1, installation="shop"):
     ],
 )
 def test_other_recoveries__are_refused_and_only_one_side_stops(tmp_path, own, peer, stops):
-    gate, errors = gate_of(tmp_path, "queue", own), []
-    gate.has_data, gate.on_outdated = lambda: True, errors.append
+    errors = []
+    gate = gate_of(tmp_path, "queue", own, has_data=True, on_outdated=errors.append)
     assert gate.refusal(peer)
     assert bool(errors) == stops
 

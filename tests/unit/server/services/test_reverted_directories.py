@@ -10,14 +10,13 @@ import pytest
 from dss.server.services import installation
 from dss.server.storage.lineage import LINEAGE_NAME
 from dss.server.transport.ports import NO_LINEAGE
+from helpers.in_process.installations import make_installation
 
 
 def start(path, name="node"):
     (path / "wal").mkdir(parents=True, exist_ok=True)
     config = SimpleNamespace(data_dir=path, role="queue", node_id=name, role_of=lambda _: "queue")
-    gate = installation.Installation(config, "disk", None)
-    gate.on_outdated = Mock()
-    return gate
+    return make_installation(config, "disk", None, on_outdated=Mock())
 
 
 def hello(name, lineage):
@@ -28,7 +27,7 @@ def connect(node, peer):
     """Return whether the node refuses, whether its peer refuses, and whether the node stops."""
     own, theirs = node.introduce("peer"), peer.introduce("node")
     refusals = node.refusal(hello("peer", theirs)), peer.refusal(hello("node", own))
-    return *map(bool, refusals), node.on_outdated.called
+    return *map(bool, refusals), node._on_outdated.called
 
 
 @pytest.mark.parametrize("seed", range(10))

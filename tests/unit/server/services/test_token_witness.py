@@ -7,10 +7,10 @@ import pytest
 
 from dss.base.ids import LOCK_GROUP
 from dss.server.config.nodes import NodeConfig, NodeSpec
-from dss.server.services.installation import Installation
 from dss.server.services.rollback.witness import Witness
 from dss.server.transport.ports import Lineage, Peer
 from helpers.fakes.transport import FakeTransport
+from helpers.in_process.installations import make_installation
 from helpers.waiting import run, until
 
 ID = "5f3a9c0e7b21d846"
@@ -28,7 +28,7 @@ def connect(folder):
         me = Peer(role, "disk", "boot", role=role, lineage=Lineage(is_witness=True))
         transport = FakeTransport(me, lambda name: nodes[name].transport)
         transport.links = lambda role=role: nodes.keys() - {role}
-        installation = Installation(config, "disk", transport)
+        installation = make_installation(config, "disk", transport)
         witness = Witness(config, installation, transport)
         nodes[role] = SimpleNamespace(transport=transport, own=installation, witness=witness)
     return nodes["lock"], nodes["cache"]

@@ -27,7 +27,7 @@ def wal(tmp_path):
     ],
 )
 def test_part_is_moved_or_replaced_by_a_copy__it_is_named(tmp_path, wal, pattern, is_replaced):
-    presence = Presence(tmp_path / "data", wal)
+    presence = Presence(tmp_path / "data", wal, on_missing=pytest.fail)
     [path] = tmp_path.glob(f"data/{pattern}")
     aside = path.rename(tmp_path / "aside")
     if is_replaced:
@@ -36,7 +36,7 @@ def test_part_is_moved_or_replaced_by_a_copy__it_is_named(tmp_path, wal, pattern
 
 
 def test_segments_are_reclaimed_and_the_lock_file_is_deleted__nothing_is_missing(tmp_path, wal):
-    presence = Presence(tmp_path / "data", wal)
+    presence = Presence(tmp_path / "data", wal, on_missing=pytest.fail)
     wal.create_group(1, Configuration(()))
     for term in range(1_000):
         wal.save_state(1, term, None)

@@ -16,8 +16,8 @@ from dss.server.config.nodes import NodeSpec
 from dss.server.transport import dialer
 from dss.server.transport import link as link_module
 from dss.server.transport import links as links_module
-from dss.server.transport.links import Links
 from dss.server.transport.wire import Cast, decode_messages, encode_frames
+from helpers.in_process.links import OpenLinks
 from helpers.in_process.raft_nodes import identity, make_links, specs
 from helpers.processes.free_ports import free_port
 from helpers.waiting import run, until
@@ -101,7 +101,7 @@ def test_secret_before_the_previous_one__refused():
 def test_unknown_node_dials__refused():
     async def scenario():
         nodes = specs("a", "z")
-        a = Links(identity("a"), nodes[0], "127.0.0.1", [nodes[0]])
+        a = OpenLinks(identity("a"), nodes[0], "127.0.0.1", [nodes[0]])
         z = make_links("z", nodes)
         await a.start()
         await z.start()
@@ -117,7 +117,7 @@ def test_dialed_address_is_another_node__refused():
         nodes = specs("a", "b", "c")
         wrong = [nodes[0], NodeSpec("b", "127.0.0.1", 1, nodes[0].peer_port), nodes[2]]
         a = make_links("a", nodes)
-        c = Links(identity("c"), nodes[2], "127.0.0.1", wrong)
+        c = OpenLinks(identity("c"), nodes[2], "127.0.0.1", wrong)
         await a.start()
         await c.start()
         await until(lambda: "this is node 'a'" in c.links()["b"]["reason"])

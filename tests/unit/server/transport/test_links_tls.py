@@ -16,8 +16,8 @@ from dss.local.certificates import CertificateDirectory
 from dss.server.core.raft.messages import TimeoutNow
 from dss.server.transport import links as links_module
 from dss.server.transport import renewal
-from dss.server.transport.links import Links
 from dss.server.transport.tls import Tls
+from helpers.in_process.links import OpenLinks
 from helpers.in_process.raft_nodes import identity, specs
 from helpers.inputs.tls_files import subject, tls_config
 from helpers.processes.free_ports import free_port
@@ -52,7 +52,9 @@ class Net:
         peers = options.pop("peers", [self.specs[each] for each in knows])
         role = options.pop("role", name.partition("-")[0])
         roles = self.roles[name] = {peer.id: peer.id.partition("-")[0] for peer in peers}
-        links = Links(identity(name, role=role, **options), me, "127.0.0.1", peers, tls, roles.get)
+        links = OpenLinks(
+            identity(name, role=role, **options), me, "127.0.0.1", peers, tls, roles.get
+        )
         self.started.append(links)
         await links.start()
         return links

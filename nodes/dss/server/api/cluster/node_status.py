@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 from aiohttp import web
@@ -32,6 +32,7 @@ from dss.server.engine.group import Group
 from dss.server.observe.metrics import Registry
 from dss.server.observe.resources import DiskProbe, Usage, resident_bytes
 from dss.server.observe.traffic import Traffic, TrafficSample
+from dss.server.services.installation import Installation
 from dss.server.transport.ports import Transport
 
 if TYPE_CHECKING:  # A node imports only the service of its own role.
@@ -255,12 +256,24 @@ def _used_share(used: int, capacity: int) -> float:
     return round(min(1.0, max(0, used) / capacity), 4) if capacity > 0 else 1.0
 
 
+class ReportedRole(Protocol):
+    """What the status needs from a node's role (node/role.py)."""
+
+    @property
+    def host(self) -> Host | None: ...
+
+    @property
+    def installation(self) -> Installation: ...
+
+    def current_nodes(self) -> NodeConfig: ...
+
+    def status(self) -> ServiceStatus: ...
+
+
 class NodeReporter:
     """Collects a node's status from its components.
 
     Args:
-        nodes: returns the node's settings, with the current list of the cluster's nodes.
-        host: None on a cache node, which has no Raft groups.
         readiness: returns None if the node is ready, or else the reason why it is not.
         tokens_reload_failed: returns True while the node cannot reload its token file.
         problems: returns the causes of the node's problems.
@@ -271,42 +284,39 @@ class NodeReporter:
     def __init__(
         self,
         *,
-        nodes: Callable[[], NodeConfig],
+        role: ReportedRole,
         boot_id: str,
         links: Transport,
-        host: Host | None,
         readiness: Callable[[], str | None],
         tokens_reload_failed: Callable[[], bool],
-        service: Callable[[], ServiceStatus],
         memory_limit: int | None,
         traffic: Traffic,
-        tls: Callable[[], NodeTls | None] = lambda: None,
-        problems: Callable[[], list[str]] = list,
-        installation: Callable[[], str] = str,
-        is_silent: Callable[[str], bool] = lambda node_id: False,
-        overloaded_ago_ms: Callable[[], int | None] = lambda: None,
+        tls: Callable[[], NodeTls | None],
+        problems: Callable[[], list[str]],
+        is_silent: Callable[[str], bool],
+        overloaded_ago_ms: Callable[[], int | None],
     ) -> None:
         self._overloaded_ago_ms = overloaded_ago_ms
         self._is_silent = is_silent
-        self._installation = installation
         self._problems = problems
         self._tls = tls
-        self._nodes = nodes
+        self._role = role
         self._boot_id = boot_id
         self._links = links
-        self._host = host
+        self._host = role.host
         self._readiness = readiness
         self._tokens_reload_failed = tokens_reload_failed
-        self._service = service
         self._memory_limit = memory_limit
         self._traffic = traffic
-        self._disk = DiskProbe(nodes().data_dir) if host is not None else None
+        self._disk = DiskProbe(role.current_nodes().data_dir) if role.host is not None else None
         self._started_s = time.monotonic()
 
     async def status(self, caller: NodeCaller | None, since_ms: int | None) -> NodeStatus:
         """Return the node's status, with the traffic after `since_ms` unless that is None."""
         disk = await self._disk.usage() if self._disk is not None else None
-        config, service, reason = self._nodes(), self._service(), self._readiness()
+        config = self._role.current_nodes()
+        service = self._role.status()
+        reason = self._readiness()
         groups = self._groups()
         led = [group for group in groups if group.raft.role == "leader"]
         leaderless = sorted(group.gid for group in groups if group.raft.leader is None)
@@ -316,7 +326,7 @@ class NodeReporter:
             role=config.role,
             version=__version__,
             boot_id=self._boot_id,
-            installation_id=self._installation(),
+            installation_id=self._role.installation.id,
             feature_level=config.feature_level_max,
             uptime_ms=int((time.monotonic() - self._started_s) * 1_000),
             ready=reason is None,

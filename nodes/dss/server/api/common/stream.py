@@ -81,7 +81,7 @@ POLICY_VIOLATION: Final = 1008
 SERVICE_RESTART: Final = 1012
 INTERNAL_ERROR: Final = 1011
 _SHUTDOWN_REASON: Final = "this node is shutting down"
-_ISOLATED_REASON: Final = "this node is cut off from the other nodes"
+ISOLATED_REASON: Final = "this node is cut off from the other nodes"
 _REVOKED_REASON: Final = "the token has expired, or was removed or narrowed"
 ISOLATION_GRACE_S: Final = 0.1
 """How long a node that is cut off from the cluster lets accepted requests finish. After that, the
@@ -353,7 +353,7 @@ def drain_streams(app: web.Application) -> None:
         connection.drain()
 
 
-def evict_streams(app: web.Application, reason: str = _ISOLATED_REASON) -> None:
+def evict_streams(app: web.Application, reason: str = ISOLATED_REASON) -> None:
     """Close all WebSockets because this node cannot serve them, so that clients go elsewhere.
 
     Requests in flight get ISOLATION_GRACE_S to finish. Any that remain fail with 504 (outcome

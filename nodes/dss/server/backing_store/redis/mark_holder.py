@@ -1,4 +1,4 @@
-"""Gives a challenge (challenge.py) access to the mark of a Redis server, whoever owns its data."""
+"""Gives a challenge (challenge.py) access to a Redis server's mark, without checking its owner."""
 
 from __future__ import annotations
 

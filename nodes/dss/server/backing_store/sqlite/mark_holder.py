@@ -1,4 +1,4 @@
-"""Gives a challenge (challenge.py) access to the mark of a SQLite file, whoever owns the file."""
+"""Gives a challenge (challenge.py) access to a SQLite file's mark, without checking its owner."""
 
 from __future__ import annotations
 

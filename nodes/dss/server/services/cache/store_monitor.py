@@ -72,13 +72,17 @@ class StoreMonitor:
 
     Args:
         has_lost_peers: returns True if there are other cache nodes, and all of them are silent.
-
-    Attributes:
         on_isolated: called each time this node becomes isolated.
     """
 
-    def __init__(self, memory: BackingStore, has_lost_peers: Callable[[], bool]) -> None:
-        self.on_isolated: Callable[[], None] = lambda: None
+    def __init__(
+        self,
+        memory: BackingStore,
+        has_lost_peers: Callable[[], bool],
+        *,
+        on_isolated: Callable[[], None],
+    ) -> None:
+        self._on_isolated = on_isolated
         self._memory = memory
         self._has_lost_peers = has_lost_peers
         self._missed_checks = self._checks_until_usage = 0
@@ -169,7 +173,7 @@ class StoreMonitor:
         self._is_isolated = self._is_silent and self._has_lost_peers()
         if self._is_isolated and not was_isolated:
             log.warning("%s: redirecting clients to them", _ISOLATED)
-            self.on_isolated()
+            self._on_isolated()
 
     def _on_response(self, probe: asyncio.Future[Owner]) -> None:
         self._is_probing = False

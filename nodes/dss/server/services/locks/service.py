@@ -93,7 +93,7 @@ class LockService:
     async def start(self) -> None:
         """Start serving reads that other nodes forward, and start publishing lock events.
 
-        This does not open the lock Raft group; `node.py` does.
+        This does not open the lock Raft group; consensus/bootstrap.py does.
         """
         self._reads.start()
         self.events.start()

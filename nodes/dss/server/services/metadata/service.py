@@ -110,9 +110,24 @@ class MetadataService:
 
     Those nodes register with `meta.register`, long-poll for changes with `meta.watch`, and submit
     changes with `meta.propose`.
+
+    Args:
+        partitions_of: returns the number of partitions to create for the named backup (or ""), or
+            None if the partition table must not be created yet.
+        is_restoring: returns True while the partition table must wait for a backup's cache values.
+        on_installation: called with the installation id whenever the metadata has one.
     """
 
-    def __init__(self, consensus: Consensus, transport: Transport, config: NodeConfig) -> None:
+    def __init__(
+        self,
+        consensus: Consensus,
+        transport: Transport,
+        config: NodeConfig,
+        *,
+        partitions_of: Callable[[str], Awaitable[int | None]],
+        is_restoring: Callable[[], bool],
+        on_installation: Callable[[str], None],
+    ) -> None:
         self._consensus = consensus
         self._transport = transport
         self._config = config
@@ -123,11 +138,9 @@ class MetadataService:
         """
         self._encoded: tuple[int, bytes] = (0, b"")
         self._making_table = False
-        self.is_restoring: Callable[[], bool] = lambda: False
-        """Returns True while the partition table must wait for a backup's cache values."""
-        self.partitions_of: Callable[[str], Awaitable[int | None]] | None = None
-        """Returns the number of partitions to create for the named backup (or ""), or None."""
-        self.on_installation: Callable[[str], None] = lambda installation: None
+        self._partitions_of = partitions_of
+        self._is_restoring = is_restoring
+        self._notify_installation = on_installation
         self._started_unix_us = time.time_ns() // 1_000
         self._waiting_for = ""
         self._announcing: asyncio.Future[tuple[int, Any]] | None = None
@@ -225,7 +238,7 @@ class MetadataService:
         if machine is None:
             return
         if machine.installation is not None:
-            self.on_installation(machine.installation.id)
+            self._notify_installation(machine.installation.id)
         for node_id, watcher in list(self._watchers.items()):
             if machine.version > watcher.since:
                 self._respond_to_watcher(node_id, self._state(machine))
@@ -400,7 +413,7 @@ class MetadataService:
             or self._awaits_installation(machine)
             or machine.table
             or self._making_table
-            or self.is_restoring()
+            or self._is_restoring()
             or not self._consensus.is_leader(META_GROUP)
             or self._consensus.awaits_level(META_GROUP)
         ):
@@ -422,15 +435,12 @@ class MetadataService:
     async def _propose_table(
         self, members: dict[str, Member], nodes: list[str], origin: Origin | None
     ) -> None:
-        config = self._config
         try:
-            if self.partitions_of is not None:
-                # Keys are placed by the number of partitions, so the backup overrides PARTITIONS.
-                if (
-                    partitions := await self.partitions_of(origin.backup if origin else "")
-                ) is None:
-                    return
-                config = msgspec.structs.replace(config, partitions=partitions)
+            # Keys are placed by the number of partitions, so the backup overrides PARTITIONS.
+            partitions = await self._partitions_of(origin.backup if origin else "")
+            if partitions is None:
+                return
+            config = msgspec.structs.replace(self._config, partitions=partitions)
             command = make_table(members, nodes, config)
             status, body = await self._consensus.call(META_GROUP, command)
         finally:

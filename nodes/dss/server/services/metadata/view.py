@@ -62,10 +62,15 @@ class MetadataView:
     """This node's copy of the cluster metadata, and the means to propose changes to it."""
 
     def __init__(
-        self, transport: Transport, config: NodeConfig, installation: Installation | None = None
+        self,
+        transport: Transport,
+        config: NodeConfig,
+        *,
+        installation: Installation | None,
+        on_reverted: Callable[[ConfigProblem], None],
     ) -> None:
         self._installation = installation
-        self.on_reverted: Callable[[ConfigProblem], None] = lambda error: None
+        self.on_reverted = on_reverted
         """Called with the evidence that the lock nodes have lost committed metadata."""
         self._transport = transport
         self._config = config

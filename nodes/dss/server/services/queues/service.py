@@ -73,7 +73,8 @@ class QueueService:
         resources: Resources,
         seeds: Seeds | None = None,
         requests: AdmissionControl | None = None,
-        refusal: Callable[[int], DssError | None] = lambda group: None,
+        *,
+        refusal: Callable[[int], DssError | None],
     ) -> None:
         partitions = self.partitions = Partitions(
             consensus, transport, view, config, self._became_ready, self._release_orphaned, seeds

@@ -110,8 +110,8 @@ class RollbackCheck(BackgroundService):
                 if self._host.node_id not in self._witness.rollbacks:
                     await self._confirm(group)
             # A follower may only lack the id and the tokens because it is still catching up.
-            is_new_cluster = self._installation.id and self._host.is_leader(LOCK_GROUP)
-            reason = self._rollback() or (self._foreign_store() if is_new_cluster else "")
+            has_latest_data = self._installation.id and self._host.is_leader(LOCK_GROUP)
+            reason = self._rollback() or (self._foreign_store() if has_latest_data else "")
             if reason and reason != logged:
                 log.error("%s grants nothing: %s", self._host.node_id, reason)
             logged = reason

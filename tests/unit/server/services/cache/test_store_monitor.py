@@ -27,8 +27,8 @@ class Store:
     error = pair = None
     size = Usage(0, 0, False)
 
-    def __init__(self, has_lost_peers=False):
-        self.monitor = StoreMonitor(self, lambda: has_lost_peers)
+    def __init__(self, has_lost_peers=False, on_isolated=lambda: None):
+        self.monitor = StoreMonitor(self, lambda: has_lost_peers, on_isolated=on_isolated)
 
     def is_transferring(self):
         return False
@@ -68,9 +68,8 @@ def test_store_hangs__reported_until_it_responds(has_lost_peers):
             probes.append(asyncio.Future())
             return probes[-1]
 
-        store = Store(has_lost_peers)
+        store = Store(has_lost_peers, on_isolated=lambda: evictions.append(1))
         store.slot_owner, monitor = slot_owner, store.monitor
-        monitor.on_isolated = lambda: evictions.append(1)
         for check in range(2 * MISSED_CHECKS_MAX):
             assert bool(monitor.problems()) == (check >= MISSED_CHECKS_MAX)
             assert not monitor.status().reachable
@@ -157,7 +156,9 @@ def test_only_server_dies__advice_is_reported_and_no_recovery_is_logged(caplog):
 def test_store_opened_from_a_url__reports_that_scheme(url):
     async def scenario():
         roles = SimpleNamespace(known=None, problem="")
-        monitor = StoreMonitor(open_store(url, "test", roles), lambda: False)
+        monitor = StoreMonitor(
+            open_store(url, "test", roles), lambda: False, on_isolated=pytest.fail
+        )
         assert monitor.status().kind == url.split(":")[0]
 
     run(scenario())

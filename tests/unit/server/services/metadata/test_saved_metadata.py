@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from dss.base.errors import Unavailable
 from dss.server.core.queues.commands import QueueSettings
-from dss.server.services.installation import Installation
 from dss.server.services.metadata import saved
 from dss.server.services.metadata.copy_file import NAME, read_copy, write_copy
 from dss.server.transport.ports import Lineage
+from helpers.in_process.installations import make_installation
 from helpers.in_process.queue_services import World
 from helpers.waiting import run, until
 
@@ -27,7 +27,9 @@ async def restarted(path):
     """Restart queue-1 without the lock node. Yield the world, the node and its idle service."""
 
     def add_service(node):
-        installation = Installation(replace(node.config, data_dir=str(path)), "", node.transport)
+        installation = make_installation(
+            replace(node.config, data_dir=str(path)), "", node.transport
+        )
         installation.adopt(first.view.state.installation.id)
         node.services.append(saved.SavedMetadata(node.transport, node.view, installation, path))
         return node.services[-1]

@@ -77,7 +77,7 @@ class Moves:
         view: MetadataView,
         partitions: Partitions,
         node_id: str,
-        check_capacity: Callable[[str, int], None] = lambda node, partition: None,
+        check_capacity: Callable[[str, int], None],
     ) -> None:
         self._check_capacity = check_capacity
         self._consensus = consensus
