@@ -21,33 +21,24 @@ OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or lowest 
 .PHONY: help up install test test-slow test-lowest test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache bench-load e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
+	@echo "First steps:"
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
 	@echo "                   (other counts: make up ARGS='--lock 5 --data-dir .dss-5')"
 	@echo "make install       install the dss command and Locust into $(BIN)"
 	@echo "make test          the tests to run after every change; needs only Python"
 	@echo "                   (a subset, in one process: make test ARGS=tests/unit/server/core JOBS=0)"
+	@echo "make lint          ruff, mypy, import contracts, and a check for stale generated files"
+	@echo
+	@echo "More tests:"
 	@echo "make test-slow     the tests marked slow: more seeds, restarts, backups, split votes"
 	@echo "make test-lowest   a cluster, the SDK and the CLI with the oldest dependencies allowed"
 	@echo "make test-celery   the integration tests of Celery and kombu, on DSS; needs redis-server"
 	@echo "make test-limits   the tests of the limits library, on DSS"
 	@echo "make test-apps     four real applications with the manual's settings; needs PostgreSQL"
 	@echo "make test-all      test, test-slow, test-lowest, sim, faults and fuzz"
-	@echo "make lint          ruff, mypy, import contracts, and a check for stale generated files"
-	@echo "make generate      regenerate the Compose files, manifests, Helm chart and reference pages"
-	@echo "make docs          build the manual as a searchable site in build/site"
-	@echo "make lock-files    update the images' pinned dependencies in docker/requirements"
-	@echo "                   (to the newest versions: make lock-files ARGS=--upgrade)"
-	@echo "make version       print the version, which is also the tag of the images"
-	@echo "make dist          build and check the wheel, source package, chart and install.yaml in dist"
-	@echo "make images        build the node and operator images"
-	@echo "make sbom          write an SBOM of each built image to build/sbom; needs syft"
+	@echo
+	@echo "Simulation and faults:"
 	@echo "make sim           run the deterministic simulation with many seeds"
-	@echo "make bench         benchmark DSS against etcd"
-	@echo "make bench-apps    benchmark Django, locks, Dramatiq and Celery on DSS against Redis"
-	@echo "make bench-locks   benchmark the locks against etcd and PySyncObj"
-	@echo "make bench-queues  benchmark the queues against NATS, RabbitMQ and Redis"
-	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
-	@echo "make bench-load    benchmark overload, scale-out and slow links, and compare with 0.2.0"
 	@echo "make sim-long      2,000 seeds each for the queues, the cache and the fault sequences"
 	@echo "make zoo           check that the simulator finds every deliberately injected bug"
 	@echo "make mutants       measure how many of 150 sampled bugs the tests notice; needs Linux"
@@ -57,11 +48,33 @@ help:
 	@echo "                   (another duration: make soak ARGS='--minutes 10')"
 	@echo "make chaos         run an application through the failure matrix; needs nginx, Redis, gcc"
 	@echo "make chaos-page    write the results of the last make chaos to the manual"
+	@echo
+	@echo "End-to-end tests:"
 	@echo "make e2e-ui        end-to-end tests of the web console, in Chromium"
 	@echo "make e2e-compose   end-to-end tests of the Docker Compose stack"
 	@echo "make e2e-kube      end-to-end tests of the operator, on the cluster in your KUBECONFIG"
 	@echo "make e2e-kube-full e2e-kube plus the long tests, which kill the operator at every API call"
+	@echo
+	@echo "Benchmarks:"
+	@echo "make bench         benchmark DSS against etcd"
+	@echo "make bench-apps    benchmark Django, locks, Dramatiq and Celery on DSS against Redis"
+	@echo "make bench-locks   benchmark the locks against etcd and PySyncObj"
+	@echo "make bench-queues  benchmark the queues against NATS, RabbitMQ and Redis"
+	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
+	@echo "make bench-load    benchmark overload, scale-out and slow links, and compare with 0.2.0"
+	@echo
+	@echo "Generated files and cleanup:"
+	@echo "make generate      regenerate the Compose files, manifests, Helm chart and reference pages"
+	@echo "make docs          build the manual as a searchable site in build/site"
+	@echo "make lock-files    update the images' pinned dependencies in docker/requirements"
+	@echo "                   (to the newest versions: make lock-files ARGS=--upgrade)"
 	@echo "make clean         remove the cluster's data (.dss) and caches"
+	@echo
+	@echo "Releases:"
+	@echo "make version       print the version, which is also the tag of the images"
+	@echo "make dist          build and check the wheel, source package, chart and install.yaml in dist"
+	@echo "make images        build the node and operator images"
+	@echo "make sbom          write an SBOM of each built image to build/sbom; needs syft"
 
 # With exec, Ctrl-C and SIGTERM go directly to dss up. It becomes the terminal's foreground process
 # group while it runs, so make does not report the interrupt as an error.

@@ -1,8 +1,9 @@
-"""The rules that keep a module's tests and helpers easy to find."""
+"""The rules that keep modules, their tests and their helpers easy to find."""
 
 from __future__ import annotations
 
 import ast
+import re
 from collections import defaultdict
 from functools import cache
 from pathlib import Path
@@ -14,6 +15,7 @@ pytestmark = pytest.mark.xdist_group("layout")  # only one worker then parses th
 TESTS = Path(__file__).parent
 ROOT = TESTS.parent
 HELPERS = TESTS / "helpers"
+UNMAPPED_FILES_MAX = 20
 OUTSIDE_DSS = {
     "benchmarks": ROOT / "benchmarks",
     "operator": ROOT / "operator/dss_operator",
@@ -45,6 +47,16 @@ def test_unit_folders__mirror_the_packages():
         top, *below = folder.parts
         source = OUTSIDE_DSS.get(top, ROOT / "nodes/dss" / top).joinpath(*below)
         assert source.is_dir() or source.with_suffix(".py").exists(), f"no package {folder}"
+
+
+def test_large_packages__name_each_module_in_their_map():
+    inits = [*ROOT.glob("nodes/dss/**/__init__.py"), *ROOT.glob("operator/**/__init__.py")]
+    large = [init for init in inits if len(list(init.parent.glob("*.py"))) > UNMAPPED_FILES_MAX]
+    assert large
+    for init in large:
+        named = set(re.findall(r"\w+\.py\b", ast.get_docstring(ast.parse(init.read_text()))))
+        missing = {path.name for path in init.parent.glob("[!_]*.py")} - named
+        assert not missing, f"add {sorted(missing)} to the map in {init.relative_to(ROOT)}"
 
 
 def test_imports__only_helpers_of_the_same_folder_or_shared_ones():

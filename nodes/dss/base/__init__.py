@@ -1,1 +1,18 @@
-"""Definitions that every layer, including the SDK, may import."""
+"""Definitions that both the SDK and the server need. This package imports nothing else from DSS.
+
+What clients and nodes must agree on:
+
+* `errors.py`, `error_text.py`: the exceptions, and the phrases in them that clients match.
+* `limits.py`, `names.py`: the limits, and the rules for the names of locks, queues and keys.
+* `ids.py`, `session_ids.py`, `slots.py`: Raft group ids, short session ids, and cache hash slots.
+* `levels.py`: the feature levels.
+* `bearer.py`, `client_identity.py`, `installation.py`: the HTTP headers that identify each side.
+* `compact_encoding.py`, `heartbeats.py`, `overload.py`: parts of the stream protocol.
+* `control_keys.py`: the cache keys that hold the control state of tasks.
+
+Tools that both sides use:
+
+* `websocket.py`, `sockets.py`, `trust.py`: WebSocket framing, socket progress, and TLS trust rules.
+* `backoff.py`, `clock.py`, `tasks.py`: retry delays, the lease clock, and background tasks.
+* `escapes.py`, `redaction.py`: keep control characters and secrets out of logs and errors.
+"""

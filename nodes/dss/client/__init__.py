@@ -1,6 +1,7 @@
 """The asyncio SDK: `from dss.client import connect`. `dss.client.sync` is the blocking one.
 
-The SDK imports only `dss.base`, aiohttp, msgspec and cronsim. Its packages, from the top down:
+The SDK imports only `dss.base`, `dss.client_common`, aiohttp, msgspec and cronsim. Its packages,
+from the top down:
 
 * `sync`: the blocking client, which runs the asyncio client in a thread.
 * `worker`: the task worker.

@@ -5,6 +5,15 @@ objects is the job of `dss_operator`.
 
 If you change how a pod template is rendered, the next operator upgrade restarts those pods in every
 cluster. The same applies to a ConfigMap whose checksum is in a pod template.
+
+* A cluster's objects: `nodes.py`, `redis.py`, `monitoring.py`, `services.py`, `ingress.py`,
+  `policies.py`, `secrets.py` and `tls.py`. `restore.py` adds the init containers of a restore.
+* Short-lived pods: `backup.py` for a DSSBackup, `move.py` for a member's move, and `trial.py` for a
+  new image.
+* The operator's own objects: `rbac.py` and `crd_protection.py`.
+* Building blocks: `names.py`, `pods.py` and `quantity.py`.
+* Users' settings: `override_checks.py` validates a `podTemplate`, and `overrides.py` merges it.
+  `spec_warnings.py` finds settings that are valid but unsafe.
 """
 
 from __future__ import annotations

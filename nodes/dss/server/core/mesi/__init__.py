@@ -21,4 +21,17 @@ Terms used throughout this package:
 
 Start reading at `agent.py` for the requester, `directory.py` for the home, and `takeover.py` for
 failover.
+
+* Shared: `node.py` routes events to the parts. `effects.py` has its inputs and outputs,
+  `messages.py` the peer messages, `states.py` the states, and `deadlines.py` the timer queue.
+* The requester: `agent.py` keeps the lines of `lines.py`, and evicts them with `eviction.py`.
+  `combining.py` merges requests for one key, and `load_requests.py` asks for load leases.
+  `near.py` tracks the clients' near caches.
+* The home: `directory.py` keeps the entries of `entries.py`. It uses `conditions.py` to check
+  writes, `request_ids.py` to deduplicate them, `leases.py` for copy leases, `load_leases.py` for
+  single-flight loading, and `watches.py` to notify waiting nodes.
+* Failover: `peers.py` and `failure_detector.py` tell which nodes are alive, and `routes.py` which
+  node serves a key. `ownership.py` has the ownership lease, and `owners.py` its name in the backing
+  store. `failover_home.py` serves another node's keys, after `handover.py` or `takeover.py`.
+* `audit.py` checks in the background that each home knows all copies of its keys.
 """

@@ -1,4 +1,24 @@
 """The replicated state machine of one queue partition, with at-least-once delivery.
 
-Start reading at `machine.py`.
+`QueueMachine` combines eight classes over one state:
+
+* `Partition` (`partition.py`): the state, and the transitions that all commands share.
+* `Sends` (`sends.py`): adds, withdraws and purges messages. `Restores` (`restores.py`) extends it,
+  to add the messages of a backup.
+* `DeadLetters` (`dead_letters.py`): stores, redrives and drops failed messages. `Receives`
+  (`receives.py`) extends it to lease messages, and `Settlements` (`settlements.py`) to end leases.
+* `Controls` (`controls.py`): pauses a queue or a key, and gives a key its own settings.
+* `QueueMachine` (`machine.py`): dispatches the commands of `commands.py`. Start reading here.
+
+The other modules hold and read the state:
+
+* One queue: `queue.py`, with its timers in `timers.py`, and the ids that prevent duplicates in
+  `dedup.py` and `unique.py`. `invariants.py` checks it.
+* Messages: `index.py` stores the rows of `records.py` in the blocks of `blocks.py`. `failures.py`
+  stores the failure details of `reports.py`. `receipts.py` formats message ids and receipts.
+* Order: `keys.py` for ordered queues; `fairness.py`, `turns.py` and `fair_index.py` for fair ones.
+* Limits: `flow.py`, with the token buckets of `buckets.py`, the refunds of `refunds.py`, and the
+  settings of single keys in `overrides.py`.
+* Reads: `views.py`, `search.py`, `ready_clock.py` and `sizes.py`.
+* Snapshots: `snapshots.py`, and `legacy_snapshots.py` for the formats of older releases.
 """
