@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.server.api.common.permissions import ANY_TOKEN
 from dss.server.api.common.routes import Route
 from dss.server.api.http_server.app import _node_routes
 from dss.server.api.http_server.reference.catalog import routes_by_role
@@ -38,7 +37,8 @@ def render_routes_page() -> str:
 
 
 def _row(route: Route) -> str:
-    needs = ["`admin`"] if route.admin else []
-    if route.action not in (None, ANY_TOKEN):
-        needs.append(f"`{route.action}`")
+    permission = route.permission
+    needs = ["`admin`"] if permission.admin else []
+    if permission.action is not None:
+        needs.append(f"`{permission.action}`")
     return f"| `{route.method} {route.path}` | {route.summary} | {', '.join(needs)} |"

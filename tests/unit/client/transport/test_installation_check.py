@@ -16,6 +16,7 @@ from dss.client.transport.discovery import Nodes
 from dss.client.transport.http import HttpTransport
 from dss.client.transport.installation import Installation
 from dss.client.transport.stream import Stream
+from dss.server.api.common.permissions import ANY_TOKEN
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.routes import Route
 from dss.server.api.common.stream import close_streams, evict_foreign_streams, session_handler
@@ -37,8 +38,20 @@ class Node:
         self.reports = []
         """The ids for the next discovery responses, as if a proxy had picked another node."""
         routes = [
-            Route(method="GET", path=STREAM, handler=session_handler(self._session), summary=""),
-            Route(method="POST", path="/v1/queues/{name}/{verb}", handler=self._post, summary=""),
+            Route(
+                method="GET",
+                path=STREAM,
+                handler=session_handler(self._session),
+                summary="",
+                permission=ANY_TOKEN,
+            ),
+            Route(
+                method="POST",
+                path="/v1/queues/{name}/{verb}",
+                handler=self._post,
+                summary="",
+                permission=ANY_TOKEN,
+            ),
         ]
         self.app = build_app(
             config=NodeConfig(node_id=f"{role}-1", role=role, data_dir="/nowhere", raft_peers=()),

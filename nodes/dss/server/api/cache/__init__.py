@@ -1,1 +1,1 @@
-"""The HTTP routes and the stream of the cache. Both use the table in `operations.py`."""
+"""The HTTP routes and the stream of the cache. execution.py runs a request on either."""

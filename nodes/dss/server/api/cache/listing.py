@@ -8,11 +8,20 @@ prefix.
 from __future__ import annotations
 
 from hashlib import blake2b
+from typing import Final
+
+import msgspec
+from aiohttp import web
 
 from dss.base.errors import Invalid
-from dss.base.limits import NAME_BYTES_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, NAME_BYTES_MAX
+from dss.server.api.cache.execution import TRANSIENT_ERRORS
 from dss.server.api.cache.schemas import CURSOR_DIGEST_CHARS, ListKeys
-from dss.server.api.common.callers import Caller
+from dss.server.api.common.callers import Caller, caller_of
+from dss.server.api.common.permissions import on_prefix
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import check_utf8, field_error
+from dss.server.api.common.routes import Route
 from dss.server.config.scopes import CACHE_READ
 from dss.server.services.cache import prefixes
 from dss.server.services.cache.service import CacheService
@@ -51,3 +60,31 @@ def _invalid_cursor() -> Invalid:
         "without it",
         field="after",
     )
+
+
+async def _list_over_http(
+    service: CacheService, route: Route, request: web.Request
+) -> web.Response:
+    check_utf8(request.rel_url.raw_query_string)
+    query = {name: request.query[name] for name in route.query if name in request.query}
+    try:
+        args = msgspec.convert(query, ListKeys, strict=False)
+    except msgspec.ValidationError as error:
+        raise field_error(str(error), "the query") from error
+    caller = caller_of(request)
+    caller.authorize(route, args)
+    return result_response(200, await list_keys(service, args, caller))
+
+
+_QUERY: Final = {
+    "prefix": "The key prefix, percent-encoded; by default all keys are listed",
+    "after": "The `next` cursor of the previous page",
+    "limit": f"The approximate page size, 1 to {BATCH_ITEMS_MAX:,} (the default)",
+}
+
+LIST_KEYS: Final = Route(
+    name="keys", id="list_keys", method="GET", path="/v1/cache:keys",
+    handler=_list_over_http, permission=on_prefix(CACHE_READ),
+    query=_QUERY, query_types=ListKeys, response=Keys, errors=TRANSIENT_ERRORS,
+    summary="List one page of the keys that start with a prefix, in no particular order",
+)  # fmt: skip

@@ -17,15 +17,18 @@ To invalidate a client's copy of `key`, the node pushes `{event: "near_drop", nu
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
 from dss.base.limits import CACHE_NEAR_KEYS_MAX
 from dss.server.api.cache.keys import check_key
 from dss.server.api.cache.schemas import DEFAULT_CONTENT_TYPE
+from dss.server.api.common.permissions import on_any_name, on_name
+from dss.server.api.common.routes import Operation
 from dss.server.api.common.stream import StreamConnection
-from dss.server.api.common.stream_dispatch import Op
+from dss.server.api.common.stream_dispatch import OpHandler
+from dss.server.config.scopes import CACHE_READ
 from dss.server.core.mesi.messages import TAGS
 from dss.server.services.cache.service import CacheService
 
@@ -60,6 +63,16 @@ class NearValue(msgspec.Struct, gc=False, omit_defaults=True):
     near: bool = False
 
 
+_ON_OWN_COPIES: Final = on_any_name(CACHE_READ)
+"""A node invalidates only the keys that the same connection has read with `near_get`."""
+
+OPERATIONS: Final = (
+    Operation(name="near_renew", args=RenewArgs, permission=_ON_OWN_COPIES, urgent=True),
+    Operation(name="near_get", args=KeyArgs, permission=on_name(CACHE_READ, "key")),
+    Operation(name="near_gone", args=DropAckArgs, permission=_ON_OWN_COPIES, urgent=True),
+)
+
+
 class NearCacheOps:
     """Handles the near-cache (client-side caching) operations of one WebSocket connection.
 
@@ -86,11 +99,11 @@ class NearCacheOps:
         client first requests a lease on it.
         """
 
-    def ops(self) -> Mapping[str, Op]:
+    def ops(self) -> Mapping[str, OpHandler]:
         return {
-            "near_renew": (RenewArgs, self._renew),
-            "near_get": (KeyArgs, self._get),
-            "near_gone": (DropAckArgs, self._acknowledge_drop),
+            "near_renew": self._renew,
+            "near_get": self._get,
+            "near_gone": self._acknowledge_drop,
         }
 
     def end(self) -> None:

@@ -1,97 +1,42 @@
-"""The table of cache operations that HTTP and the WebSocket stream share.
-
-Each operation has a request schema, a function that validates the request and starts the work in
-services/cache/, and a function that renders the result. A transport only decodes the request and
-encodes the response.
-
-`get` is not in the table. It is the hot path, so each transport has its own handler for it. `keys`
-is in listing.py, because its result depends on the caller.
-"""
+"""The cache operations whose HTTP requests and responses are JSON, such as batches and counters."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Awaitable, Callable, Sequence
+import base64
+import binascii
+from collections.abc import Awaitable, Sequence
 from typing import Any, Final
 
-import msgspec
+from aiohttp import web
 
 from dss.base import limits
-from dss.base.errors import Conflict, Invalid
+from dss.base.errors import Invalid
 from dss.server.api.cache import schemas
+from dss.server.api.cache.execution import (
+    TRANSIENT_ERRORS,
+    Response,
+    parse_request_id,
+    run,
+    serve,
+    to_store,
+)
 from dss.server.api.cache.keys import check_key
+from dss.server.api.cache.listing import LIST_KEYS
 from dss.server.api.cache.schemas import DEFAULT_CONTENT_TYPE, check_put, check_tags, check_ttl
 from dss.server.api.common.audit import CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED
-from dss.server.api.common.callers import Caller
-from dss.server.api.common.problem import ErrorReply
-from dss.server.core.mesi.agent import ID_EXPIRED, ID_UNSUPPORTED
+from dss.server.api.common.permissions import Permission, Requirement, on_name, on_names
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import is_disconnected, read_json
+from dss.server.api.common.routes import Route
+from dss.server.config.scopes import CACHE_READ, CACHE_WRITE
 from dss.server.core.mesi.effects import CacheResult
 from dss.server.core.mesi.lines import Line
-from dss.server.core.mesi.messages import ANY_VERSION, RequestId
 from dss.server.services.cache import load_leases, operations, prefixes, tags
 from dss.server.services.cache.errors import require_success
 from dss.server.services.cache.service import CacheService
-
-Response = tuple[int, Any]
-"""A status code and a response body that has not been encoded yet."""
-
-
-class Operation(msgspec.Struct, frozen=True):
-    """One cache operation, defined once for both HTTP and the WebSocket stream."""
-
-    schema: Any
-    """The struct type of the request."""
-    start: Callable[[CacheService, Any], Awaitable[Any]]
-    """Validates the request and starts the operation in the cache service. For a plain write, it
-    returns a future rather than a coroutine, so that the WebSocket handler need not create a task.
-    """
-    render: Callable[[Any, Any], Response]
-    """Builds the response from the request and the result of `start`, or raises the result's
-    error.
-    """
-    audit_event: str = ""
-    """The operation's event in the audit log, if it deletes anything."""
-
-    def run(self, service: CacheService, args: Any, caller: Caller) -> Awaitable[Response]:
-        """Validate and start a request, and return its pending response."""
-        started = self.start(service, args)
-        if self.audit_event and caller.is_audited(self.audit_event):
-            return self.finish_audited(args, started, caller)
-        return self._finish(args, started)
-
-    def finish_audited(
-        self, args: Any, started: Awaitable[Any], caller: Caller
-    ) -> Awaitable[Response]:
-        """Return the pending response of a started request, which writes an audit line."""
-        names = {field: getattr(args, field, None) for field in ("key", "keys", "prefix", "tags")}
-        return caller.audit_outcome(self.audit_event, self._finish(args, started), **names)
-
-    async def _finish(self, args: Any, started: Awaitable[Any]) -> Response:
-        return self.render(args, await started)
-
+from dss.server.services.cache.views import DeletedPage
 
 # --- validating and starting --------------------------------------------------------------
-
-
-def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[CacheResult]:
-    check_put(args)
-    if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
-    states = tags.decode_states(args.tag_states)
-    if args.request_id is None:
-        return operations.put(service, args, if_match, if_none_match, args.claim, None, states)
-    if args.if_none_match != "*" or if_match is not None or args.claim or args.ttl_ms == 0:
-        raise Invalid(
-            'request_id is only for a write that adds a value: with if_none_match "*", and '
-            "without if_match, claim or a ttl_ms of 0",
-            field="request_id",
-        )
-    request_id = _request_id(service, args.request_id)
-    return operations.put(service, args, None, if_none_match, request_id=request_id, states=states)
-
-
-def _delete(service: CacheService, args: schemas.DeleteArgs) -> Awaitable[CacheResult]:
-    if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
-    return operations.delete(service, check_key(args.key), if_match, if_none_match)
 
 
 def _increment(service: CacheService, args: schemas.Increment) -> Awaitable[CacheResult]:
@@ -110,24 +55,9 @@ def _increment(service: CacheService, args: schemas.Increment) -> Awaitable[Cach
         ttl_ms=args.ttl_ms,
         keep_expiry=keep_expiry,
         create=args.create,
-        request_id=None if args.request_id is None else _request_id(service, args.request_id),
+        request_id=None if args.request_id is None else parse_request_id(service, args.request_id),
         states=tags.decode_states(args.tag_states),
     )
-
-
-def _request_id(service: CacheService, uuid: str) -> RequestId:
-    """Return the time and the random bits of a UUID of version 7, or raise Conflict."""
-    if not service.supports_request_ids:
-        raise Conflict("feature_level", ID_UNSUPPORTED)
-    number = int(uuid.replace("-", ""), 16)
-    time_ms = number >> 80
-    if time_ms > time.time_ns() // 1_000_000 + limits.CACHE_ID_AHEAD_MS:
-        raise Conflict(
-            ID_EXPIRED,
-            "the time in request_id is ahead of this node's clock, so nothing was done: correct "
-            "the clock, or send the request without request_id",
-        )
-    return time_ms, (number ^ (number >> 64)) % 2**64
 
 
 def _touch(service: CacheService, args: schemas.Touch) -> Awaitable[CacheResult]:
@@ -148,10 +78,6 @@ def _claim(service: CacheService, args: schemas.ClaimValue) -> Awaitable[tuple[C
         tag_names=args.tags,
         states=tags.decode_states(args.tag_states),
     )
-
-
-def _claim_back(service: CacheService, args: schemas.ClaimBackArgs) -> Awaitable[CacheResult]:
-    return load_leases.release(service, check_key(args.key), args.claim, failed=args.failed)
 
 
 def _wait(service: CacheService, args: schemas.WaitForKeys) -> Awaitable[list[str]]:
@@ -198,34 +124,7 @@ def checked_keys(args: schemas.GetMany) -> list[str]:
     return args.keys
 
 
-def _versions(condition: schemas.Condition) -> operations.Versions:
-    if condition is None:
-        return None
-    return (ANY_VERSION,) if condition == "*" else tuple(condition)
-
-
 # --- rendering ----------------------------------------------------------------------------
-
-
-def is_not_modified(args: schemas.GetArgs, version: int) -> bool:
-    """Evaluate a read's preconditions. Return True if the client already has this version (304).
-
-    Raises:
-        ErrorReply: 412 `precondition_failed`; `if_match` does not list this version.
-    """
-    if args.if_match is not None and not _matches(args.if_match, version):
-        message = f"cache key {args.key!r}: the condition does not hold: its version is {version}"
-        code = "precondition_failed"
-        raise ErrorReply(412, {"code": code, "message": message, "version": version})
-    return args.if_none_match is not None and _matches(args.if_none_match, version)
-
-
-def _matches(condition: str | list[int], version: int) -> bool:
-    return isinstance(condition, str) or version in condition
-
-
-def _render_set(args: object, result: CacheResult) -> Response:
-    return require_success(result).status, schemas.Version(result.version)
 
 
 def _render_touch(args: object, result: CacheResult) -> Response:
@@ -234,11 +133,6 @@ def _render_touch(args: object, result: CacheResult) -> Response:
 
 def _render_counter(args: object, result: CacheResult) -> Response:
     return 200, schemas.Counted(int(require_success(result).value), result.version)
-
-
-def _render_no_content(args: object, result: CacheResult) -> Response:
-    require_success(result)
-    return 204, None
 
 
 def _render_claim(args: object, outcome: tuple[CacheResult, str]) -> Response:
@@ -298,29 +192,143 @@ def _batch_item(key: str, result: CacheResult) -> dict[str, Any]:
     return {"ok": True, "key": key, "version": result.version}
 
 
-OPERATIONS: Final[dict[str, Operation]] = {
-    "set": Operation(schemas.SetArgs, _set, _render_set),
-    "delete": Operation(schemas.DeleteArgs, _delete, _render_no_content, CACHE_KEYS_DELETED),
-    "incr": Operation(schemas.Increment, _increment, _render_counter),
-    "touch": Operation(schemas.Touch, _touch, _render_touch),
-    "claim": Operation(schemas.ClaimValue, _claim, _render_claim),
-    "claim_back": Operation(schemas.ClaimBackArgs, _claim_back, _render_no_content),
-    "wait": Operation(
-        schemas.WaitForKeys, _wait, lambda args, keys: (200, schemas.ReadyKeys(keys))
+# --- HTTP handlers for the operations whose values are text or base64 ---------------------
+
+
+async def _get_many_over_http(
+    service: CacheService, route: Route, request: web.Request
+) -> web.Response:
+    args = await read_json(request, schemas.GetMany)
+    status, body = await run(route, service, request, args)
+    for item in body.results:
+        if item["ok"]:
+            item |= _json_value(item.pop("value"))
+            item["content_type"] = item.pop("content_type")  # keep it after the value
+    return result_response(status, body)
+
+
+async def _set_many_over_http(
+    service: CacheService, route: Route, request: web.Request
+) -> web.Response:
+    items = (await read_json(request, schemas.SetMany)).items
+    args = schemas.SetManyArgs([_decode_item(item) for item in items])
+    return result_response(*await run(route, service, request, args))
+
+
+async def _claim_over_http(
+    service: CacheService, route: Route, request: web.Request
+) -> web.Response:
+    args = await read_json(request, schemas.ClaimValue)
+    status, body = await run(route, service, request, args)
+    if body.claim and is_disconnected(request):
+        load_leases.release(service, args.key, body.claim)
+    value = {} if body.value is None else _json_value(body.value)
+    claimed = schemas.Claimed(body.version, body.content_type, body.ttl_ms, body.claim, **value)
+    return result_response(status, claimed)
+
+
+def _decode_item(item: schemas.SetItem) -> schemas.Put:
+    """Convert a JSON batch item, whose value is text or base64, to an item that holds bytes."""
+    if (item.value is None) == (item.value_base64 is None):
+        raise Invalid(f"{item.key!r}: give exactly one of value and value_base64")
+    if item.value is not None:
+        value, default_type = item.value.encode(), "text/plain; charset=utf-8"
+    else:
+        try:
+            value = base64.b64decode(item.value_base64 or "", validate=True)
+        except (binascii.Error, ValueError) as error:
+            raise Invalid(f"{item.key!r}: value_base64: {error}") from error
+        default_type = DEFAULT_CONTENT_TYPE
+    return schemas.Put(item.key, value, item.content_type or default_type, item.ttl_ms, item.tags)
+
+
+def _json_value(value: bytes) -> dict[str, str]:
+    """Return the JSON field for a value: `value` if it is valid UTF-8, or else `value_base64`."""
+    try:
+        return {"value": value.decode()}
+    except UnicodeDecodeError:
+        return {"value_base64": base64.b64encode(value).decode()}
+
+
+# --- records ------------------------------------------------------------------------------
+
+
+def _check_tag_requirements(args: schemas.CheckTag) -> list[Requirement]:
+    return [Requirement(CACHE_READ if args.generation else CACHE_WRITE, args.tag)]
+
+
+ROUTES: Final = (
+    Route(
+        name="get_many", id="get_values", method="POST", path="/v1/cache:get",
+        handler=_get_many_over_http, execute=_get_many, render=render_values,
+        permission=on_names(CACHE_READ, "keys"), bulk_read=True,
+        request=schemas.GetMany, response=schemas.KeyResults, errors=(429,),
+        summary="Read up to 1,000 keys",
     ),
-    "forget": Operation(
-        schemas.Forget, _forget, lambda args, _: (200, schemas.Forgotten()), CACHE_TAGS_INVALIDATED
+    Route(
+        name="set_many", id="set_values", method="POST", path="/v1/cache:set",
+        handler=_set_many_over_http, execute=_set_many, render=_render_set_many,
+        permission=Permission(CACHE_WRITE, lambda args: to_store(*args.items)),
+        args=schemas.SetManyArgs, request=schemas.SetMany,
+        response=schemas.KeyResults, errors=(429,),
+        summary="Write up to 1,000 keys; each write succeeds or fails independently",
     ),
-    "check_tag": Operation(
-        schemas.CheckTag, _check_tag, lambda args, state: (200, schemas.CheckedTag(state))
+    Route(
+        name="incr", id="increment_counter", method="POST", path="/v1/cache:incr",
+        handler=serve, execute=_increment, render=_render_counter,
+        permission=on_name(CACHE_WRITE, "key"),
+        request=schemas.Increment, response=schemas.Counted, errors=(404, 409, *TRANSIENT_ERRORS),
+        summary="Add to an integer atomically",
     ),
-    "get_many": Operation(schemas.GetMany, _get_many, render_values),
-    "set_many": Operation(schemas.SetManyArgs, _set_many, _render_set_many),
-    "delete_many": Operation(
-        schemas.GetMany, _delete_many, _render_delete_many, CACHE_KEYS_DELETED
+    Route(
+        name="touch", id="set_ttl", method="POST", path="/v1/cache:touch",
+        handler=serve, execute=_touch, render=_render_touch,
+        permission=on_name(CACHE_WRITE, "key"),
+        request=schemas.Touch, response=schemas.Version, errors=(404, *TRANSIENT_ERRORS),
+        summary="Set a new TTL without sending the value again",
     ),
-    "delete_prefix": Operation(
-        schemas.DeletePrefix, _delete_prefix, lambda args, page: (200, page), "cache_prefix_deleted"
+    Route(
+        name="claim", id="claim_load_lease", method="POST", path="/v1/cache:claim",
+        handler=_claim_over_http, execute=_claim, render=_render_claim,
+        permission=Permission(CACHE_WRITE, to_store), waits=True,
+        request=schemas.ClaimValue, response=schemas.Claimed, errors=(409, *TRANSIENT_ERRORS),
+        summary="Read a value; on a miss, one client gets a lease to load it (single-flight)",
     ),
-}
-"""The cache operations, keyed by their name in the WebSocket stream protocol."""
+    Route(
+        name="wait", id="wait_for_values", method="POST", path="/v1/cache:wait",
+        handler=serve, execute=_wait, render=lambda args, keys: (200, schemas.ReadyKeys(keys)),
+        permission=on_names(CACHE_READ, "keys"), waits=True,
+        request=schemas.WaitForKeys, response=schemas.ReadyKeys, errors=(429, 503),
+        summary="Wait until any of up to 1,000 keys has a new value (long poll)",
+    ),
+    Route(
+        name="forget", id="invalidate_tags", method="POST", path="/v1/cache:forget",
+        handler=serve, execute=_forget, render=lambda args, _: (200, schemas.Forgotten()),
+        permission=on_names(CACHE_WRITE, "tags"), audit_event=CACHE_TAGS_INVALIDATED,
+        request=schemas.Forget, response=schemas.Forgotten, errors=(409, *TRANSIENT_ERRORS),
+        summary="Invalidate every value that has any of these tags",
+    ),
+    Route(
+        name="check_tag", id="check_tag", method="POST", path="/v1/cache:check-tag",
+        handler=serve, execute=_check_tag,
+        render=lambda args, state: (200, schemas.CheckedTag(state)),
+        permission=Permission(CACHE_READ, _check_tag_requirements),
+        request=schemas.CheckTag, response=schemas.CheckedTag, errors=(409, *TRANSIENT_ERRORS),
+        summary="Read a tag at its home, for a node that cannot reach that home",
+    ),
+    Route(
+        name="delete_many", id="delete_values", method="POST", path="/v1/cache:delete",
+        handler=serve, execute=_delete_many, render=_render_delete_many,
+        permission=on_names(CACHE_WRITE, "keys"), audit_event=CACHE_KEYS_DELETED,
+        request=schemas.GetMany, response=schemas.KeyResults, errors=(429,),
+        summary="Delete up to 1,000 keys",
+    ),
+    LIST_KEYS,
+    Route(
+        name="delete_prefix", id="delete_prefix", method="POST", path="/v1/cache:delete-prefix",
+        handler=serve, execute=_delete_prefix, render=lambda args, page: (200, page),
+        permission=on_name(CACHE_WRITE, "prefix"), audit_event="cache_prefix_deleted",
+        request=schemas.DeletePrefix, response=DeletedPage, errors=TRANSIENT_ERRORS,
+        summary="Delete one page of the keys that start with a prefix; continue with `next`",
+    ),
+)  # fmt: skip

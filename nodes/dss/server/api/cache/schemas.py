@@ -250,10 +250,6 @@ class ClaimBackArgs(msgspec.Struct, forbid_unknown_fields=True):
     """
 
 
-class NoArguments(msgspec.Struct, forbid_unknown_fields=True):
-    """The arguments of an operation that takes none."""
-
-
 class ListKeys(msgspec.Struct, forbid_unknown_fields=True):
     """List one page of the keys that start with `prefix`."""
 

@@ -21,7 +21,7 @@
 | homes | | 200 `{boot_id, nodes, slots}` |
 
 Values are msgpack bytes. The conditions are `if_match` and `if_none_match`: `"*"` or a list of
-versions. The ops for near caches are in cache_near.py. `set` also takes a `request_id`.
+versions. The ops for near caches are in near.py. `set` also takes a `request_id`.
 
 A read of a value in this node's memory is served synchronously, without a task or an await. Other
 requests go to the key's home node, which coordinates its reads and writes. A callback sends their
@@ -37,35 +37,27 @@ from typing import Any, Final
 
 from dss.base.clock import boottime_ms
 from dss.base.limits import KIB
+from dss.server.api.cache import near, values
+from dss.server.api.cache.execution import Response, finish_audited
 from dss.server.api.cache.keys import check_key
 from dss.server.api.cache.listing import list_keys
 from dss.server.api.cache.near import NearCacheOps
-from dss.server.api.cache.operations import (
-    OPERATIONS,
-    Operation,
-    Response,
-    checked_keys,
-    is_not_modified,
-    render_lines,
-    render_values,
-)
+from dss.server.api.cache.operations import ROUTES, checked_keys, render_lines, render_values
 from dss.server.api.cache.schemas import (
     DEFAULT_CONTENT_TYPE,
     CachedValue,
     ClaimedValue,
-    ClaimValue,
     GetArgs,
     GetMany,
     ListKeys,
-    NoArguments,
     Version,
-    WaitForKeys,
 )
-from dss.server.api.common import permissions
-from dss.server.api.common.permissions import ANY_TOKEN
-from dss.server.api.common.routes import Route
+from dss.server.api.cache.values import is_not_modified
+from dss.server.api.common.permissions import ANY_TOKEN, on_any_name
+from dss.server.api.common.routes import NoArgs, Operation, Route, stream_table
 from dss.server.api.common.stream import StreamConnection, session_handler
-from dss.server.api.common.stream_dispatch import Op, StreamDispatcher
+from dss.server.api.common.stream_dispatch import Op, OpHandler, StreamDispatcher
+from dss.server.config.scopes import CACHE_READ
 from dss.server.core.mesi.effects import FOREVER_MS, CacheResult
 from dss.server.core.mesi.lines import Line
 from dss.server.core.mesi.messages import TAGS
@@ -79,12 +71,20 @@ _HIT_BYTES_MAX: Final = 8 * KIB
 _ITEM_BYTES: Final = 100
 """The typical size of one result of `get_many`, without its value."""
 
+OPERATIONS: Final = stream_table(
+    *ROUTES,
+    *values.ROUTES,
+    values.CLAIM_BACK,
+    *near.OPERATIONS,
+    Operation(name="homes", permission=on_any_name(CACHE_READ), urgent=True),
+    Operation(name="node", permission=on_any_name(CACHE_READ)),
+)
+
 
 class CacheStream(StreamDispatcher):
     """Handles the cache requests of one WebSocket connection."""
 
-    waiting_ops = ("claim", "wait")
-    permissions = permissions.CACHE
+    operations = OPERATIONS
 
     def __init__(self, service: CacheService, connection: StreamConnection) -> None:
         self._near = NearCacheOps(service, connection, self._get_key, self.may_respond)
@@ -96,17 +96,20 @@ class CacheStream(StreamDispatcher):
         """
 
     def ops(self) -> Mapping[str, Op]:
-        return {
-            **{name: (op.schema, partial(self._start, op)) for name, op in OPERATIONS.items()},
-            "get": (GetArgs, self._get),
-            "get_many": (GetMany, self._get_many),
-            "claim": (ClaimValue, partial(self._start_waiting, OPERATIONS["claim"])),
-            "wait": (WaitForKeys, partial(self._start_waiting, OPERATIONS["wait"])),
-            "keys": (ListKeys, self._keys),
-            "homes": (NoArguments, self._homes),
-            "node": (NoArguments, self._node),
+        shared = {
+            name: partial(self._start_waiting if operation.waits else self._start, operation)
+            for name, operation in OPERATIONS.items()
+            if operation.execute is not None
+        }
+        specialized: dict[str, OpHandler] = {
+            "get": self._get,
+            "get_many": self._get_many,
+            "keys": self._keys,
+            "homes": self._homes,
+            "node": self._node,
             **self._near.ops(),
         }
+        return self.with_schemas({**shared, **specialized})
 
     def end(self) -> None:
         self._near.end()
@@ -117,9 +120,11 @@ class CacheStream(StreamDispatcher):
 
     def _start(self, operation: Operation, request_id: int, args: Any, size: int) -> bool:
         """Start a cache operation, and respond to the client when it completes."""
-        started = operation.start(self._service, args)
+        assert operation.execute is not None
+        assert operation.render is not None
+        started = operation.execute(self._service, args)
         if operation.audit_event and self.connection.caller.is_audited(operation.audit_event):
-            audited = operation.finish_audited(args, started, self.connection.caller)
+            audited = finish_audited(operation, args, started, self.connection.caller)
             task = asyncio.ensure_future(audited)
             return self.finish_when_done(request_id, task, lambda done: done)
         future = started if type(started) is asyncio.Future else asyncio.ensure_future(started)
@@ -129,11 +134,11 @@ class CacheStream(StreamDispatcher):
         future = asyncio.ensure_future(list_keys(self._service, args, self.connection.caller))
         return self.finish_when_done(request_id, future, lambda page: (200, page))
 
-    def _homes(self, request_id: int, args: NoArguments, size: int) -> bool:
+    def _homes(self, request_id: int, args: NoArgs, size: int) -> bool:
         self.connection.respond(request_id, 200, self._service.homes())
         return False
 
-    def _node(self, request_id: int, args: NoArguments, size: int) -> bool:
+    def _node(self, request_id: int, args: NoArgs, size: int) -> bool:
         service = self._service
         serving = {node.id: node.boot_id for node in service.homes().nodes if node.boot_id}
         self.connection.respond(request_id, 200, {"node_id": service.node_id, "serving": serving})
@@ -208,9 +213,11 @@ class CacheStream(StreamDispatcher):
         The request runs in a task that is cancelled if the client disconnects. A load lease can
         then pass to another client.
         """
-        pending = operation.start(self._service, args)
+        assert operation.execute is not None
+        pending = operation.execute(self._service, args)
 
         async def respond() -> None:
+            assert operation.render is not None
             status, body = operation.render(args, await pending)
             is_read = isinstance(body, ClaimedValue) and not body.claim
             if not is_read or self.may_respond(request_id, len(body.value or b""), "claim", args):
@@ -223,12 +230,13 @@ class CacheStream(StreamDispatcher):
 def stream_route(service: CacheService) -> Route:
     """Return the route that opens a WebSocket for cache requests."""
     return Route(
+        id="open_cache_stream",
         method="GET",
         path=PATH,
-        handler=session_handler(partial(CacheStream, service)),
+        handler=session_handler(partial(CacheStream, service), OPERATIONS.values()),
         status=101,
         errors=(400,),
-        action=ANY_TOKEN,
+        permission=ANY_TOKEN,
         summary="Open a WebSocket that carries msgpack arrays of [request_id, op, args]",
     )
 

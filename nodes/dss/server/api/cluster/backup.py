@@ -12,8 +12,9 @@ from aiohttp import web
 
 from dss.base.errors import Invalid, NotFound, Overloaded
 from dss.base.limits import BACKUP_IDLE_MS_MAX, BACKUP_READERS_MAX, SNAPSHOT_CHUNK_BYTES
+from dss.server.api.common.permissions import ADMIN_ONLY
 from dss.server.api.common.requests import path_name
-from dss.server.api.common.routes import Route
+from dss.server.api.common.routes import OCTETS, Route
 from dss.server.consensus.export import export, export_payloads
 from dss.server.consensus.host import Host
 from dss.server.storage.payloads import encode_file
@@ -29,7 +30,7 @@ def routes(host: Host, cluster_id: str) -> list[Route]:
     """
     readers = asyncio.Semaphore(BACKUP_READERS_MAX)
     common = {
-        "Content-Type": "application/octet-stream",
+        "Content-Type": OCTETS,
         "Cache-Control": "no-store",
         "Server": "dss",
         "DSS-Cluster-Id": cluster_id,
@@ -78,24 +79,30 @@ def routes(host: Host, cluster_id: str) -> list[Route]:
 
     return [
         Route(
-            method="GET", path="/v1/raft/groups/{group_id}/state", handler=state,
-            errors=(429, 503), admin=True, response=bytes,
+            id="export_group_state", method="GET", path="/v1/raft/groups/{group_id}/state",
+            handler=state, permission=ADMIN_ONLY,
+            query={"backup": _BACKUP}, query_types={"backup": str},
+            response=bytes, media_types=(OCTETS,), errors=(429, 503),
+            response_headers=("DSS-Cluster-Id", "DSS-Index", "DSS-Log-Ms", "DSS-SHA256"),
             summary="Export the state of a Raft group that this node leads, for a backup",
-            query={"backup": _BACKUP},
         ),
         Route(
-            method="GET", path="/v1/raft/groups/{group_id}/payloads", handler=payloads,
-            errors=(429, 503), admin=True, response=bytes,
-            summary="Export some of a queue partition's stored payloads, for a backup",
+            id="export_payloads", method="GET", path="/v1/raft/groups/{group_id}/payloads",
+            handler=payloads, permission=ADMIN_ONLY,
             query={
                 "after": "The sequence number after which the range starts. Required.",
                 "through": "The last sequence number of the range. Required.",
                 "backup": _BACKUP,
             },
+            query_types={"after": int, "through": int, "backup": str},
+            response=bytes, media_types=(OCTETS,), errors=(429, 503),
+            response_headers=("DSS-Cluster-Id",),
+            summary="Export some of a queue partition's stored payloads, for a backup",
         ),
         Route(
-            method="DELETE", path="/v1/raft/groups/{group_id}/hold", handler=release,
-            status=204, admin=True, query={"backup": _BACKUP},
+            id="release_payload_hold", method="DELETE", path="/v1/raft/groups/{group_id}/hold",
+            handler=release, permission=ADMIN_ONLY,
+            query={"backup": _BACKUP}, query_types={"backup": str}, status=204,
             summary="Release the payload files that this node holds for a backup",
         ),
     ]  # fmt: skip

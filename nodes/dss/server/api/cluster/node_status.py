@@ -437,9 +437,10 @@ def routes(reporter: NodeReporter) -> list[Route]:
 
     return [
         Route(
-            method="GET", path="/v1/node", handler=status, response=NodeStatus,
+            id="get_node_status", method="GET", path="/v1/node",
+            handler=status, permission=ANY_TOKEN,
             query={"since_ms": "Add `traffic` with the samples after this Unix time; 0 for all."},
-            action=ANY_TOKEN,
+            query_types={"since_ms": int}, response=NodeStatus,
             summary="Get this node's health: readiness, memory, disk, Raft groups and traffic",
         ),
     ]  # fmt: skip

@@ -9,6 +9,7 @@ from aiohttp import web
 
 from dss.base.limits import NAME_BYTES_MAX
 from dss.server.api.common.callers import caller_of
+from dss.server.api.common.permissions import ADMIN_ONLY
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import path_name, read_json
 from dss.server.api.common.routes import Route
@@ -48,38 +49,41 @@ def routes(nodes: QueueNodes) -> list[Route]:
         body = await read_json(request, AddQueueNodeRequest)
         return result_response(200, await nodes.add(body.node_id, dry_run=body.dry_run))
 
-    async def remove(request: web.Request) -> web.Response:
+    async def remove(route: Route, request: web.Request) -> web.Response:
         body = await read_json(request, ChangeQueueNodeRequest)
         node_id = path_name(request, "node_id")
         removal = nodes.remove(node_id, dry_run=body.dry_run)
         if not body.dry_run:
-            removal = caller_of(request).audit_removal(node_id, removal)
+            removal = caller_of(request).audit_removal(route.audit_event, node_id, removal)
         return result_response(200, await removal)
 
     async def replace(request: web.Request) -> web.Response:
         return result_response(200, await nodes.replace(path_name(request, "node_id")))
 
     errors = (409, 503, 504)
-    one = "/v1/queue-nodes/{node_id}"
     return [
         Route(
-            method="GET", path="/v1/queue-nodes", handler=view, errors=(503, 504), admin=True,
-            response=QueueNodesView,
+            id="list_queue_nodes", method="GET", path="/v1/queue-nodes",
+            handler=view, permission=ADMIN_ONLY,
+            response=QueueNodesView, errors=(503, 504),
             summary="List the queue nodes, with their assigned partition counts and disks",
         ),
         Route(
-            method="POST", path="/v1/queue-nodes", handler=add, errors=errors, admin=True,
-            request=AddQueueNodeRequest, response=Plan,
+            id="add_queue_node", method="POST", path="/v1/queue-nodes",
+            handler=add, permission=ADMIN_ONLY,
+            request=AddQueueNodeRequest, response=Plan, errors=errors,
             summary="Add a queue node and move its share of the partitions to it",
         ),
         Route(
-            method="POST", path=f"{one}/remove", handler=remove, errors=(404, *errors), admin=True,
-            request=ChangeQueueNodeRequest, response=Plan,
+            id="remove_queue_node", method="POST", path="/v1/queue-nodes/{node_id}/remove",
+            handler=remove, permission=ADMIN_ONLY, audit_event="node_removed",
+            request=ChangeQueueNodeRequest, response=Plan, errors=(404, *errors),
             summary="Remove a queue node and move its partitions to the other nodes",
-        ),
+        ).bind(),
         Route(
-            method="POST", path=f"{one}/replace", handler=replace, errors=(404, *errors),
-            admin=True, response=Plan,
+            id="replace_queue_node", method="POST", path="/v1/queue-nodes/{node_id}/replace",
+            handler=replace, permission=ADMIN_ONLY,
+            response=Plan, errors=(404, *errors),
             summary="Replace a queue node that has lost its disk",
         ),
     ]  # fmt: skip

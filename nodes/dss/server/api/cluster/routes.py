@@ -17,7 +17,7 @@ from dss.base.limits import (
     RESTART_REASON_CHARS_MAX,
 )
 from dss.server.api.common.callers import caller_of
-from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.permissions import ADMIN_ONLY, ANY_TOKEN
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import path_name, query_number, read_json
 from dss.server.api.common.routes import Route
@@ -324,28 +324,32 @@ def member_routes(config: NodeConfig, members: RaftMembers | None) -> list[Route
         body = await read_json(request, AddMemberRequest)
         return result_response(200, await service(request).add(body.node_id))
 
-    async def remove(request: web.Request) -> web.Response:
+    async def remove(route: Route, request: web.Request) -> web.Response:
         node_id = path_name(request, "node_id")
-        removal = caller_of(request).audit_removal(node_id, service(request).remove(node_id))
-        return result_response(200, await removal)
+        removal = service(request).remove(node_id)
+        audited = caller_of(request).audit_removal(route.audit_event, node_id, removal)
+        return result_response(200, await audited)
 
     errors = (409, 421, 503, 504)
     return [
         Route(
-            method="GET", path="/v1/raft/members", handler=view, errors=errors, admin=True,
-            response=MembersView,
+            id="list_members", method="GET", path="/v1/raft/members",
+            handler=view, permission=ADMIN_ONLY,
+            response=MembersView, errors=errors,
             summary="List the members of the lock nodes' Raft groups, as their leaders see them",
         ),
         Route(
-            method="POST", path="/v1/raft/members", handler=add, errors=errors, admin=True,
-            request=AddMemberRequest, response=MembersView,
+            id="add_member", method="POST", path="/v1/raft/members",
+            handler=add, permission=ADMIN_ONLY,
+            request=AddMemberRequest, response=MembersView, errors=errors,
             summary="Add a lock node as a learner; it becomes a voter when it has caught up",
         ),
         Route(
-            method="DELETE", path="/v1/raft/members/{node_id}", handler=remove,
-            errors=(404, *errors), admin=True, response=MembersView,
+            id="remove_member", method="DELETE", path="/v1/raft/members/{node_id}",
+            handler=remove, permission=ADMIN_ONLY, audit_event="node_removed",
+            response=MembersView, errors=(404, *errors),
             summary="Remove a lock node; if it is the leader, it transfers leadership first",
-        ),
+        ).bind(),
     ]  # fmt: skip
 
 
@@ -364,16 +368,19 @@ def event_routes(admin: RaftAdmin) -> list[Route]:
 
     return [
         Route(
-            method="GET", path="/v1/raft/events", handler=events, response=RaftEventList,
+            id="list_raft_events", method="GET", path="/v1/raft/events",
+            handler=events, permission=ANY_TOKEN,
             query={
                 "group_id": "Only list the events of this Raft group.",
                 "since_ms": "Only list the events after this Unix time, in ms.",
-            }, action=ANY_TOKEN,
+            },
+            query_types={"group_id": int, "since_ms": int}, response=RaftEventList,
             summary="List this node's recent role changes, votes, backoffs and restarts",
         ),
         Route(
-            method="POST", path="/v1/raft/events", handler=record_restart, errors=(404,),
-            admin=True, request=RestartReport, response=RestartRecorded,
+            id="record_restart", method="POST", path="/v1/raft/events",
+            handler=record_restart, permission=ADMIN_ONLY,
+            request=RestartReport, response=RestartRecorded, errors=(404,),
             summary="Record that a remediation has restarted one of this node's peers",
         ),
     ]  # fmt: skip
@@ -395,18 +402,21 @@ def routes(admin: RaftAdmin) -> list[Route]:
 
     return [
         Route(
-            method="GET", path="/v1/raft/status", handler=status, response=RaftStatus,
-            action=ANY_TOKEN,
+            id="get_raft_status", method="GET", path="/v1/raft/status",
+            handler=status, permission=ANY_TOKEN,
+            response=RaftStatus,
             summary="Get this node's peer links and Raft groups: role, term, leader, indexes",
         ),
         Route(
-            method="POST", path="/v1/raft/backoff", handler=backoff, errors=(404, 409),
-            admin=True, request=BackoffRequest, response=BackoffAnswer,
+            id="withdraw_candidacy", method="POST", path="/v1/raft/backoff",
+            handler=backoff, permission=ADMIN_ONLY,
+            request=BackoffRequest, response=BackoffAnswer, errors=(404, 409),
             summary="Withdraw this member's candidacy in one group and skip the next election",
         ),
         Route(
-            method="POST", path="/v1/raft/transfer", handler=transfer, errors=(404, 409, 503),
-            admin=True, request=TransferRequest, response=TransferAnswer,
+            id="transfer_leadership", method="POST", path="/v1/raft/transfer",
+            handler=transfer, permission=ADMIN_ONLY,
+            request=TransferRequest, response=TransferAnswer, errors=(404, 409, 503),
             summary="Transfer this member's leadership of one group to another voter",
         ),
     ]  # fmt: skip

@@ -13,7 +13,7 @@ from aiohttp import web
 from dss.base.errors import Conflict
 from dss.base.limits import NAME_BYTES_MAX
 from dss.server.api.common.callers import caller_of
-from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.permissions import ADMIN_ONLY, ANY_TOKEN
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import read_json
 from dss.server.api.common.routes import Route
@@ -56,10 +56,10 @@ def routes(monitor: StoreMonitor, memory: BackingStore, owner: StoreOwner) -> li
         await memory.pair.promote(body.server, force=body.force)
         return 200, memory.pair.status()
 
-    async def promote(request: web.Request) -> web.Response:
+    async def promote(route: Route, request: web.Request) -> web.Response:
         body = await read_json(request, PromoteRequest)
         result = await caller_of(request).audit_outcome(
-            "store_promoted", change_primary(body), server=body.server, force=body.force
+            route.audit_event, change_primary(body), server=body.server, force=body.force
         )
         return result_response(*result)
 
@@ -67,26 +67,30 @@ def routes(monitor: StoreMonitor, memory: BackingStore, owner: StoreOwner) -> li
         await owner.adopt(body.installation)
         return 200, body
 
-    async def adopt(request: web.Request) -> web.Response:
+    async def adopt(route: Route, request: web.Request) -> web.Response:
         body = await read_json(request, AdoptRequest)
         result = await caller_of(request).audit_outcome(
-            "store_adopted", take_over(body), installation=body.installation
+            route.audit_event, take_over(body), installation=body.installation
         )
         return result_response(*result)
 
     return [
         Route(
-            method="GET", path="/v1/store", handler=status, response=StoreStatus, action=ANY_TOKEN,
+            id="get_store", method="GET", path="/v1/store",
+            handler=status, permission=ANY_TOKEN,
+            response=StoreStatus,
             summary="Get the backing store's reachability and usage, and the roles in a Redis pair",
         ),
         Route(
-            method="POST", path="/v1/store/promote", handler=promote, errors=(409, 503),
-            admin=True, request=PromoteRequest, response=PairStatus,
+            id="promote_store_server", method="POST", path="/v1/store/promote",
+            handler=promote, permission=ADMIN_ONLY, audit_event="store_promoted",
+            request=PromoteRequest, response=PairStatus, errors=(409, 503),
             summary="Make one server of a Redis pair the primary",
-        ),
+        ).bind(),
         Route(
-            method="POST", path="/v1/store/adopt", handler=adopt, errors=(409,),
-            admin=True, request=AdoptRequest, response=AdoptRequest,
+            id="adopt_store", method="POST", path="/v1/store/adopt",
+            handler=adopt, permission=ADMIN_ONLY, audit_event="store_adopted",
+            request=AdoptRequest, response=AdoptRequest, errors=(409,),
             summary="Take over the backing store of another installation, with its values",
-        ),
+        ).bind(),
     ]  # fmt: skip

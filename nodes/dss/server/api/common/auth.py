@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.base.limits import NAME_BYTES_MAX
 from dss.server.api.common import audit
-from dss.server.api.common.permissions import Permission, Requirement
+from dss.server.api.common.permissions import Requirement, Requirements
 from dss.server.common import node_problems
 from dss.server.config.nodes import TokenSpec
 from dss.server.config.scopes import Scope
@@ -136,12 +136,14 @@ class Guard:
         return found
 
 
-def authorize(token: Token, permission: Permission | None, args: Any, role: str = VIEWER) -> None:
+def authorize(
+    token: Token, requirements: Requirements | None, args: Any, role: str = VIEWER
+) -> None:
     """Check a request against a token's expiry, role and scope.
 
     Args:
-        permission: the operation's requirements. None denies the operation to scoped tokens.
-        args: the request's arguments, for `permission`.
+        requirements: returns what the request needs. None denies it to scoped tokens.
+        args: the request's arguments, for `requirements`.
         role: the lowest role that may use the operation.
 
     Raises:
@@ -161,11 +163,11 @@ def authorize(token: Token, permission: Permission | None, args: Any, role: str 
     scope = token.scope
     if scope is None:
         return
-    if permission is None:
+    if requirements is None:
         raise Forbidden(
             f"the token {token.name!r} has a scope; this operation needs a token without `allow`"
         )
-    for need in permission(args):
+    for need in requirements(args):
         if not (scope.within if need.partial else scope.allows)(need.action, need.name):
             raise _out_of_scope(token.name, scope, need)
 

@@ -14,7 +14,7 @@ from dss.base.limits import LABEL_CHARS_MAX
 from dss.server.api.common import audit
 from dss.server.api.common.audit import AuditLog
 from dss.server.api.common.auth import Token, authorize
-from dss.server.api.common.permissions import Permission
+from dss.server.api.common.routes import Operation
 from dss.server.config.scopes import Scope
 from dss.server.core.machine import Result
 
@@ -44,10 +44,15 @@ class Caller(msgspec.Struct, frozen=True):
         """The token's current scope, or None if the caller may use all names."""
         return self.token.scope if self.token is not None else None
 
-    def authorize(self, permission: Permission | None, args: Any) -> None:
-        """Raise Forbidden unless the caller's scope allows a request with these arguments."""
+    def authorize(self, operation: Operation | None, args: Any) -> None:
+        """Raise Forbidden unless the caller's scope allows a request with these arguments.
+
+        Args:
+            operation: None if the operation has no record, which denies it to scoped tokens.
+        """
         if self.token is not None and self.token.scope is not None:
-            authorize(self.token, permission, args)
+            requirements = None if operation is None else operation.permission.requirements
+            authorize(self.token, requirements, args)
 
     def prefixes(self, action: str, prefix: str = "") -> tuple[str, ...]:
         """Return the prefixes of the names with `prefix` on which the caller may do `action`."""
@@ -74,13 +79,13 @@ class Caller(msgspec.Struct, frozen=True):
         admit = partial(self.audit_log.admit_no_op, event, self._token_name)
         return audit.write_outcome(event, work, admit, by=self.name, address=self.address, **fields)
 
-    async def audit_removal(self, node_id: str, removal: Awaitable[Value]) -> Value:
+    async def audit_removal(self, event: str, node_id: str, removal: Awaitable[Value]) -> Value:
         """Await the removal of a node from the cluster, and write an audit line."""
 
         async def work() -> Result:
             return 200, await removal
 
-        view: Value = (await self.audit_outcome("node_removed", work(), node_id=node_id))[1]
+        view: Value = (await self.audit_outcome(event, work(), node_id=node_id))[1]
         return view
 
     def audit_denial(self, operation: str, error: DssError) -> None:

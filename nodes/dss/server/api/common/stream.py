@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from time import perf_counter
 from typing import Any, Final, Protocol, cast
@@ -53,8 +53,8 @@ from dss.base.limits import (
 from dss.base.overload import BACKLOG_OP
 from dss.base.websocket import GOING_AWAY, INVALID_DATA, Pongs, WebSocketConnection
 from dss.server.api.common.callers import Caller, caller_of
-from dss.server.api.common.routes import Handler
-from dss.server.api.common.stream_admission import Request, StreamFlow
+from dss.server.api.common.routes import Handler, Operation
+from dss.server.api.common.stream_admission import Request, StreamFlow, urgent_names
 from dss.server.api.common.websocket_handshake import upgrade
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.observe.logs import log_unexpected
@@ -135,7 +135,13 @@ class StreamConnection:
         "wants_hints",
     )
 
-    def __init__(self, app: web.Application, transport: asyncio.Transport, caller: Caller) -> None:
+    def __init__(
+        self,
+        app: web.Application,
+        transport: asyncio.Transport,
+        caller: Caller,
+        urgent_ops: frozenset[str],
+    ) -> None:
         self.app = app
         self.caller = caller
         self.transport = transport
@@ -154,7 +160,7 @@ class StreamConnection:
         self._submit: _Submit | None = None
         self._metrics = app.get(STREAM_METRICS) or StreamMetrics(Registry())
         self._admission = app.get(ADMISSION) or AdmissionControl()
-        self.flow = StreamFlow(self._admission, transport, self._websocket, self)
+        self.flow = StreamFlow(self._admission, transport, self._websocket, self, urgent_ops)
         self._pending = self.flow.pending
         self._arrivals_s: dict[int, float] = {}
         """When the first request of each message arrived. Timing all would cost too much."""
@@ -387,8 +393,16 @@ def _connections_of(app: web.Application) -> list[StreamConnection]:
     return [connection for connection in _connections if connection.app is app]
 
 
-def session_handler(create_session: Callable[[StreamConnection], StreamSession]) -> Handler:
-    """Return the handler of a WebSocket route, which creates one StreamSession per connection."""
+def session_handler(
+    create_session: Callable[[StreamConnection], StreamSession],
+    operations: Iterable[Operation] = (),
+) -> Handler:
+    """Return the handler of a WebSocket route, which creates one StreamSession per connection.
+
+    Args:
+        operations: the records of the stream's operations, which say which of them are urgent.
+    """
+    urgent_ops = urgent_names(operations)
 
     async def handle(request: web.Request) -> web.StreamResponse:
         admission_check = request.app.get(ADMISSION_CHECK)
@@ -400,7 +414,7 @@ def session_handler(create_session: Callable[[StreamConnection], StreamSession])
         if transport is None or transport.is_closing():  # it closed during the handshake
             return response
         caller = caller_of(request)
-        connection = StreamConnection(request.app, transport, caller)
+        connection = StreamConnection(request.app, transport, caller, urgent_ops)
         if caller.token is not None:  # app.py removes the entry when this handler returns
             revoke = partial(connection.close, POLICY_VIOLATION, _REVOKED_REASON)
             caller.token.connections[transport] = revoke

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import groupby
 from operator import itemgetter
@@ -13,8 +13,9 @@ import msgspec
 
 from dss.base.errors import Invalid, Overloaded
 from dss.base.limits import KIB, SMALL_REQUEST_BYTES, STREAM_IN_FLIGHT_MAX
-from dss.base.overload import ABANDONED_REASON, BACKLOG_OP, CANCEL_OP, URGENT_OPS
+from dss.base.overload import ABANDONED_REASON, BACKLOG_OP, CANCEL_OP
 from dss.base.websocket import WebSocketConnection
+from dss.server.api.common.routes import Operation
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.services.admission.control import IN_FLIGHT, AdmissionControl
 from dss.server.services.admission.flows import Flow, Job
@@ -25,8 +26,6 @@ Request = tuple[int, str, msgspec.Raw]
 
 JOB_REQUESTS_MAX: Final = 128
 """A message with more requests, or with several that exceed LIGHT_BYTES, becomes several jobs."""
-_UNSHEDDABLE_OPS: Final = URGENT_OPS | {CANCEL_OP}
-"""A message that must wait is split if it has one of these."""
 _op_of: Final = itemgetter(1)
 
 
@@ -45,8 +44,17 @@ class Executor(Protocol):
     def flush_soon(self) -> None: ...
 
 
+def urgent_names(operations: Iterable[Operation]) -> frozenset[str]:
+    """Return the names of a stream's urgent operations, including the protocol's own."""
+    declared = [operation.name for operation in operations if operation.urgent]
+    return frozenset((BACKLOG_OP, *declared))
+
+
 class StreamFlow(Flow):
     """Turns a connection's messages into jobs.
+
+    Args:
+        urgent_ops: see `urgent_names`. A message that must wait is split if it has one of these.
 
     Attributes:
         pending: the job of each request that has no response yet, by request id.
@@ -59,6 +67,7 @@ class StreamFlow(Flow):
         transport: asyncio.Transport,
         websocket: WebSocketConnection,
         connection: Executor,
+        urgent_ops: frozenset[str],
     ) -> None:
         super().__init__(transport)
         self.pending: dict[int, Job] = {}
@@ -68,6 +77,7 @@ class StreamFlow(Flow):
         self._memory = admission.memory
         self._websocket = websocket
         self._connection = connection
+        self._urgent_ops = urgent_ops
         websocket.on_partial = self._on_partial
 
     def submit(self, requests: list[Request], payload: bytes) -> None:
@@ -89,7 +99,7 @@ class StreamFlow(Flow):
             self._connection.execute(requests, payload)
             return
         is_small = len(payload) <= SMALL_REQUEST_BYTES and before + count <= STREAM_IN_FLIGHT_MAX
-        if is_plain and is_small and _UNSHEDDABLE_OPS.isdisjoint(map(_op_of, requests)):
+        if is_plain and is_small and self._urgent_ops.isdisjoint(map(_op_of, requests)):
             job.requests = requests  # This is the usual case under overload, so it must be cheap.
             self._admission.enqueue(job)
             return
@@ -111,7 +121,9 @@ class StreamFlow(Flow):
         ordinary: list[Request] = []
         excess: list[Request] = []
         for request in requests:
-            is_urgent = request[1] in URGENT_OPS and len(request[2]) <= 2 * LIGHT_BYTES
+            _, op, args = request
+            # A cancel is never shed either, but it must not overtake the request that it cancels.
+            is_urgent = op in self._urgent_ops and op != CANCEL_OP and len(args) <= 2 * LIGHT_BYTES
             if free > 0 or ((is_urgent or _is_cancel(request)) and free > -STREAM_IN_FLIGHT_MAX):
                 (urgent if is_urgent else ordinary).append(request)
                 free -= 1

@@ -18,9 +18,9 @@ import msgspec
 
 from dss.base.errors import DssError, Forbidden, Invalid, Unauthenticated
 from dss.base.limits import SMALL_RESPONSE_BYTES
-from dss.server.api.common.permissions import Permission
 from dss.server.api.common.problem import add_home_url
 from dss.server.api.common.requests import field_error
+from dss.server.api.common.routes import Operation
 from dss.server.api.common.stream import StreamConnection
 from dss.server.api.common.stream_admission import Request
 from dss.server.core.machine import DECODE_ERRORS
@@ -42,13 +42,16 @@ _log = logging.getLogger("dss.http")
 class StreamDispatcher:
     """Dispatches each request of a WebSocket connection to the handler of its operation.
 
-    It implements StreamSession. Subclasses list their operations in `ops`.
+    It implements StreamSession. Subclasses set `operations`, and return the handlers from `ops`.
     """
 
-    waiting_ops: tuple[str, ...] = ()
+    operations: ClassVar[Mapping[str, Operation]]
+    """The records of the stream's operations, by name."""
+    waiting_ops: ClassVar[frozenset[str]]
     """The operations whose requests can wait for other clients, and are therefore not timed."""
-    permissions: ClassVar[Mapping[str, Permission]] = {}
-    """What each operation requires of a scoped token. The other operations are denied to it."""
+
+    def __init_subclass__(cls) -> None:
+        cls.waiting_ops = frozenset(name for name, op in cls.operations.items() if op.waits)
 
     def __init__(self, connection: StreamConnection) -> None:
         self.connection = connection
@@ -67,6 +70,10 @@ class StreamDispatcher:
     def ops(self) -> Mapping[str, Op]:
         """Return the operations that this connection accepts, by name."""
         raise NotImplementedError
+
+    def with_schemas(self, handlers: Mapping[str, OpHandler]) -> dict[str, Op]:
+        """Pair each handler with the schema in its operation's record, which must exist."""
+        return {name: (self.operations[name].schema, handle) for name, handle in handlers.items()}
 
     def after_message(self) -> None:
         """Let subclasses act once all requests of an incoming message have been dispatched."""
@@ -124,7 +131,7 @@ class StreamDispatcher:
     ) -> bool:
         caller = self.connection.caller
         try:
-            caller.authorize(self.permissions.get(op), args)
+            caller.authorize(self.operations.get(op), args)
         except (Forbidden, Unauthenticated) as error:
             caller.audit_denial(op, error)
             raise

@@ -34,7 +34,6 @@ from dss.base.limits import BODY_BYTES_MAX
 from dss.base.names import has_dot_segment
 from dss.server.api.cache.keys import unsafe_path_error
 from dss.server.api.cluster.routes import ClusterLookup, ClusterView, node_url
-from dss.server.api.common import permissions
 from dss.server.api.common.audit import AuditLog
 from dss.server.api.common.auth import GUARDED_PREFIX, Guard, Token, authorize, check_origin
 from dss.server.api.common.callers import AUDIT_LOG, TOKEN, caller_of
@@ -47,7 +46,7 @@ from dss.server.api.http_server import console, console_proxy
 from dss.server.api.http_server.connections import Site
 from dss.server.api.http_server.disk_watchdog import DISK_HEADER
 from dss.server.api.http_server.hosts import HostAllowlist
-from dss.server.api.http_server.http_admission import admitted
+from dss.server.api.http_server.http_admission import admitted, urgent_paths
 from dss.server.config.nodes import NodeConfig
 from dss.server.consensus.disk_monitor import DiskMonitor
 from dss.server.observe.logs import log_unexpected
@@ -188,12 +187,13 @@ def build_app(
     app[AUDIT_LOG] = AuditLog()
     admission = app[ADMISSION] = admission or AdmissionControl()
     app.on_cleanup.append(_flush_audit_log)
+    urgent = urgent_paths(all_routes)
     for route in all_routes:
         is_for_clients = route.path.startswith(CLIENT_PREFIXES)
         handler = route.handler
         if is_for_clients:
             handler = _unless_stalled(handler, disk) if disk else handler
-            handler = admitted(admission, route, handler)
+            handler = admitted(admission, route, handler, urgent)
         # A client finds out from /v1/cluster that its endpoint has a new installation.
         if route.path.startswith(GUARDED_PREFIX) and route.path != "/v1/cluster":
             handler = _unless_foreign(handler, config.node_id, installation)
@@ -288,7 +288,11 @@ def _add_console(
         # The destination cannot check the browser's Host and Origin, so this node does. The
         # destination checks the token's scope.
         like = Route(
-            method=method, path=GUARDED_PREFIX, handler=proxy.forward, summary="", action=ANY_TOKEN
+            method=method,
+            path=GUARDED_PREFIX,
+            handler=proxy.forward,
+            summary="",
+            permission=ANY_TOKEN,
         )
         check = _access_check(guard, hosts, like)
         handler = _instrumented(proxy.forward, "/ui/api", method, registry, shutdown, check)
@@ -390,11 +394,12 @@ def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Ch
                 check_origin(request.headers)
 
         return check_host_and_origin
-    permission, role = permissions.for_route(route.action, any_name=route.any_name), route.role
+    requirements = route.permission.for_path()
+    role = route.role
 
     def check_access(request: web.Request) -> Token:
         token = request[TOKEN] = guard.authenticate(request.headers.get(AUTHORIZATION))
-        authorize(token, permission, request.match_info, role)
+        authorize(token, requirements, request.match_info, role)
         return token
 
     return check_access
@@ -414,7 +419,7 @@ def _unmatched_access_check(guard: Guard | None, hosts: HostAllowlist) -> Check:
             hosts.check(request.headers)
         else:
             token = request[TOKEN] = guard.authenticate(request.headers.get(AUTHORIZATION))
-            authorize(token, permissions.unrestricted, None)
+            authorize(token, ANY_TOKEN.requirements, None)
 
     return check_access
 
@@ -526,16 +531,21 @@ def _node_routes(
 
     return [
         Route(
-            method="GET", path="/healthz", handler=healthz, response=Alive,
+            id="check_liveness", method="GET", path="/healthz",
+            handler=healthz, permission=ANY_TOKEN,
+            response=Alive,
             summary="Liveness probe: succeeds whenever the process is running",
         ),
         Route(
-            method="GET", path="/readyz", handler=readyz, response=Ready, errors=(503,),
+            id="check_readiness", method="GET", path="/readyz",
+            handler=readyz, permission=ANY_TOKEN,
+            response=Ready, errors=(503,),
             summary="Readiness probe: 200 if the node can serve, or else 503 with the reason",
         ),
         Route(
-            method="GET", path="/v1/cluster", handler=get_cluster, response=ClusterView,
-            action=ANY_TOKEN,
+            id="get_cluster", method="GET", path="/v1/cluster",
+            handler=get_cluster, permission=ANY_TOKEN,
+            response=ClusterView,
             summary="List all nodes with their role, URL and link state",
         ),
     ]  # fmt: skip
@@ -547,9 +557,7 @@ def _unmatched(config: NodeConfig, routes: Sequence[Route]) -> Handler:
     The handler's error says what is wrong: the request is for another kind of node (lock, queue or
     cache), a name in the path is invalid, the method is not allowed, or the path is unknown.
     """
-    patterns = [
-        (re.compile(re.sub(r"{\w+}", "[^/]+", route.path)), route.method) for route in routes
-    ]
+    patterns = [(re.compile(route.path_pattern), route.method) for route in routes]
     peers = {"lock": config.raft_peers, "queue": config.queue_nodes, "cache": config.cache_peers}
 
     async def handle(request: web.Request) -> web.StreamResponse:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from collections.abc import Awaitable, Iterable
 
 from aiohttp import web
 
@@ -11,7 +13,6 @@ from dss.base.overload import ABANDONED_REASON
 from dss.server.api.common.problem import problem_response
 from dss.server.api.common.requests import read_body, unread_body
 from dss.server.api.common.routes import CLIENT_PREFIXES, Handler, Route
-from dss.server.api.http_server.http_screen import URGENT_PATH
 from dss.server.services.admission.control import AdmissionControl
 from dss.server.services.admission.flows import Flow, Job
 from dss.server.services.admission.memory import LIGHT_BYTES
@@ -55,23 +56,56 @@ class _Exchange(Flow):
 
 def is_controlled(route: Route) -> bool:
     """Return True if the requests of a route can wait, and be refused."""
-    return route.path.startswith(CLIENT_PREFIXES) and not URGENT_PATH.fullmatch(route.path)
+    return route.path.startswith(CLIENT_PREFIXES) and not (route.urgent or route.stays_open)
 
 
-def admitted(admission: AdmissionControl, route: Route, handler: Handler) -> Handler:
-    """Wrap the handler of a route for clients."""
+def urgent_paths(routes: Iterable[Route]) -> re.Pattern[str]:
+    """Return a pattern for the paths of the client routes whose requests never wait."""
+    patterns = [
+        route.path_pattern
+        for route in routes
+        if route.path.startswith(CLIENT_PREFIXES) and not is_controlled(route)
+    ]
+    return re.compile("|".join(patterns))
+
+
+def admitted(
+    admission: AdmissionControl, route: Route, handler: Handler, urgent: re.Pattern[str]
+) -> Handler:
+    """Wrap the handler of a route for clients.
+
+    Args:
+        urgent: the `urgent_paths` of all routes of the node.
+    """
     if not is_controlled(route):
         return handler
-    memory, overload = admission.memory, admission.overload
-    is_read = route.method == "GET" or route.path == "/v1/cache:get"
-    has_body = route.request is not None and not route.admin  # A restore has its own size limit.
+    controlled = _controlled(admission, route, handler, urgent)
+    urgent_parameters = {name for name, variant in route.variants.items() if variant.urgent}
+    if not urgent_parameters:
+        return controlled
+
+    def handle(request: web.Request) -> Awaitable[web.StreamResponse]:
+        is_ordinary = urgent_parameters.isdisjoint(request.query)
+        return controlled(request) if is_ordinary else handler(request)
+
+    return handle
+
+
+def _controlled(
+    admission: AdmissionControl, route: Route, handler: Handler, urgent: re.Pattern[str]
+) -> Handler:
+    memory = admission.memory
+    overload = admission.overload
+    is_read = route.method == "GET" or route.bulk_read
+    # An admin route reads its own body, because a restore has a higher size limit.
+    has_body = route.request is not None and not route.permission.admin
 
     async def handle(request: web.Request) -> web.StreamResponse:
         transport = request.transport
         if transport is None:
             raise admission.refusal(ABANDONED_REASON, 1)
         if overload.is_shedding and (tracker := getattr(request.protocol, "tracker", None)):
-            tracker.screen.add(route.path, admission)
+            tracker.screen.add(route.path, admission, urgent)
         flow, size, response_bytes, upload = _Exchange(transport), 0, 0, b""
         if has_body:
             if is_read or not request.content.is_eof():  # A repeated read needs its body again.

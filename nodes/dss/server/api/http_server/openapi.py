@@ -2,7 +2,7 @@
 
 Every node serves the same document, with the routes of lock, queue and cache nodes alike. The page
 (docs.html) embeds it and makes no further requests, so it works behind any proxy and without a
-token. The names, descriptions and examples come from the `reference` package.
+token. The longer descriptions and the examples come from the `reference` package.
 
 The functions here read source files and import modules, so call them off the event loop.
 """
@@ -21,7 +21,7 @@ from dss import __version__
 from dss.server.api.common.auth import GUARDED_PREFIX
 from dss.server.api.common.permissions import ANY_TOKEN
 from dss.server.api.common.problem import JSON_TYPE, PROBLEM_TYPE
-from dss.server.api.common.routes import Route
+from dss.server.api.common.routes import ANY_MEDIA_TYPE, Route
 from dss.server.api.http_server.http_admission import is_controlled
 from dss.server.api.http_server.reference import cache, cluster, locks, queues, workers
 from dss.server.api.http_server.reference.catalog import routes_by_role
@@ -31,14 +31,9 @@ from dss.server.api.http_server.reference.model import (
     ERRORS,
     INTRODUCTION,
     PATH_PARAMETERS,
+    RESPONSE_HEADERS,
     OperationDoc,
     Reply,
-)
-from dss.server.api.http_server.reference.signatures import (
-    ANY_MEDIA_TYPE,
-    RESPONSE_HEADERS,
-    SIGNATURES,
-    Signature,
 )
 from dss.server.config.tokens import VIEWER
 
@@ -163,7 +158,6 @@ def _operation(
 ) -> dict[str, Any]:
     name = f"{route.method} {route.path}"
     doc = OPERATIONS.get(name, _UNDESCRIBED)
-    signature = SIGNATURES.get(name) or Signature(_path_id(route.method, route.path))
 
     def content(body_type: Any, example: Any, raw_types: Sequence[str]) -> dict[str, Any]:
         media = {} if example is None else {"example": example}
@@ -175,13 +169,13 @@ def _operation(
         }
 
     operation: dict[str, Any] = {
-        "operationId": signature.id,
+        "operationId": route.id or _path_id(route.method, route.path),
         "summary": route.summary,
         "description": " ".join([doc.description, *_access_notes(route)]),
         "tags": [_tag(route.path)],
         "x-roles": roles,
     }
-    if parameters := _parameters(route, signature):
+    if parameters := _parameters(route):
         operation["parameters"] = parameters
     if route.request is not None:
         operation["requestBody"] = {
@@ -194,9 +188,9 @@ def _operation(
     for status, body_type in ({route.status: route.response} | route.also).items():
         reply = doc.replies.get(status) or Reply(HTTPStatus(status).phrase)
         response = responses[str(status)] = dict[str, Any](description=reply.description)
-        if signature.headers:
-            response["headers"] = _headers(signature.headers)
-        body = content(body_type, reply.example, signature.media_types)
+        if route.response_headers:
+            response["headers"] = _headers(route.response_headers)
+        body = content(body_type, reply.example, route.media_types)
         if body and status != HTTPStatus.NOT_MODIFIED:
             response["content"] = body
     for status in sorted(_error_statuses(route, roles, tokens)):
@@ -220,20 +214,20 @@ def _error_statuses(route: Route, roles: list[str], tokens: bool) -> set[int]:
     if len(roles) == 1:
         errors.add(421)
     if tokens and route.path.startswith(GUARDED_PREFIX):
-        errors |= {401} if route.action == ANY_TOKEN and route.role == VIEWER else {401, 403}
+        errors |= {401} if route.permission is ANY_TOKEN and route.role == VIEWER else {401, 403}
     elif route.writes and route.path.startswith(GUARDED_PREFIX):
         errors.add(403)
     return errors
 
 
 def _access_notes(route: Route) -> list[str]:
-    notes = [ADMIN_NOTE] if route.admin else []
-    if route.action not in (None, ANY_TOKEN):
-        notes.append(f"A scoped token needs `{route.action}`.")
+    notes = [ADMIN_NOTE] if route.permission.admin else []
+    if route.permission.action is not None:
+        notes.append(f"A scoped token needs `{route.permission.action}`.")
     return notes
 
 
-def _parameters(route: Route, signature: Signature) -> list[dict[str, Any]]:
+def _parameters(route: Route) -> list[dict[str, Any]]:
     in_path = {
         name: PATH_PARAMETERS.get(segments, "") for segments, name in _PARAMETER.findall(route.path)
     }
@@ -247,11 +241,18 @@ def _parameters(route: Route, signature: Signature) -> list[dict[str, Any]]:
         }
         for location, texts, types in (
             ("path", in_path, {"group_id": int}),
-            ("query", route.query, signature.query_types()),
+            ("query", route.query, query_types(route)),
             ("header", route.headers, {}),
         )
         for name, text in texts.items()
     ]
+
+
+def query_types(route: Route) -> dict[str, Any]:
+    """Return the type of each of a route's query parameters, by name."""
+    if isinstance(route.query_types, dict):
+        return route.query_types
+    return {field.encode_name: field.type for field in msgspec.structs.fields(route.query_types)}
 
 
 def _headers(names: Sequence[str]) -> dict[str, Any]:

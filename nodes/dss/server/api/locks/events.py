@@ -18,9 +18,9 @@ from aiohttp import web
 
 from dss.base.errors import Invalid, NoQuorum, Overloaded
 from dss.base.limits import EVENTS_COMMENT_S, NAME_BYTES_MAX
-from dss.server.api.common import permissions
 from dss.server.api.common.callers import caller_of
-from dss.server.api.common.routes import Route
+from dss.server.api.common.permissions import on_any_name, on_prefix
+from dss.server.api.common.routes import Operation, Route
 from dss.server.config.scopes import LOCK_READ
 from dss.server.core.locks.commands import FollowEvents
 from dss.server.services.locks.events import RETRY_MS, LockEvents
@@ -41,37 +41,39 @@ _QUERY: Final = {
 }
 
 
-def routes(events: LockEvents) -> list[Route]:
-    async def handle(request: web.Request) -> web.StreamResponse:
-        prefix = request.query.get("prefix", "")
-        if len(prefix) > NAME_BYTES_MAX:
-            raise Invalid(f"prefix has at most {NAME_BYTES_MAX} characters")
-        caller_of(request).authorize(permissions.LOCKS["events"], FollowEvents(prefix))
-        since = _since(request)
-        reconnect = request.query.get("reconnect", "false")
-        if reconnect not in ("true", "false"):
-            raise Invalid(f"reconnect must be true or false, not {reconnect[:40]!r}")
-        try:
-            events.open_stream()
-        except (NoQuorum, Overloaded) as refusal:
-            if reconnect == "false":
-                raise
-            position = "" if since is None else f"id: {since}\n"
-            body = f"retry: {RETRY_MS}\n{position}: {refusal.message}\n\n"
-            return web.Response(body=body.encode(), headers=_HEADERS)
-        try:
-            return await _stream(request, events, prefix, since)
-        finally:
-            events.close_stream()
+async def _follow(events: LockEvents, route: Route, request: web.Request) -> web.StreamResponse:
+    prefix = request.query.get("prefix", "")
+    if len(prefix) > NAME_BYTES_MAX:
+        raise Invalid(f"prefix has at most {NAME_BYTES_MAX} characters")
+    caller_of(request).authorize(route, FollowEvents(prefix))
+    since = _since(request)
+    reconnect = request.query.get("reconnect", "false")
+    if reconnect not in ("true", "false"):
+        raise Invalid(f"reconnect must be true or false, not {reconnect[:40]!r}")
+    try:
+        events.open_stream()
+    except (NoQuorum, Overloaded) as refusal:
+        if reconnect == "false":
+            raise
+        position = "" if since is None else f"id: {since}\n"
+        body = f"retry: {RETRY_MS}\n{position}: {refusal.message}\n\n"
+        return web.Response(body=body.encode(), headers=_HEADERS)
+    try:
+        return await _stream(request, events, prefix, since)
+    finally:
+        events.close_stream()
 
-    return [
-        Route(
-            method="GET", path="/v1/locks:events", handler=handle, query=_QUERY, errors=(429, 503),
-            headers={LAST_EVENT_ID: "Overrides `since`. Browsers send it when they reconnect."},
-            waits=True, action=LOCK_READ,
-            summary="Stream lock grants, releases and waits as server-sent events",
-        ),
-    ]  # fmt: skip
+
+FOLLOW: Final = Route(
+    name="events", id="follow_lock_events", method="GET", path="/v1/locks:events",
+    handler=_follow, permission=on_prefix(LOCK_READ), waits=True,
+    query=_QUERY, query_types={"prefix": str, "since": int, "reconnect": bool},
+    headers={LAST_EVENT_ID: "Overrides `since`. Browsers send it when they reconnect."},
+    media_types=("text/event-stream",), errors=(429, 503),
+    summary="Stream lock grants, releases and waits as server-sent events",
+)  # fmt: skip
+UNFOLLOW: Final = Operation(name="events.stop", permission=on_any_name(LOCK_READ))
+"""Ends a subscription on a WebSocket. An HTTP client closes its connection instead."""
 
 
 def _since(request: web.Request) -> int | None:

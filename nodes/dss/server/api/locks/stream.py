@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from dss.base.errors import Forbidden, Unauthenticated
-from dss.server.api.common import permissions
-from dss.server.api.common.stream import StreamConnection
+from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.routes import Route, stream_table
+from dss.server.api.common.stream import StreamConnection, session_handler
 from dss.server.api.common.stream_admission import Request
+from dss.server.api.locks import events, operations
 from dss.server.api.locks import scopes as lock_scopes
 from dss.server.core.locks.commands import CLIENT_CODEC
 from dss.server.services.locks.disconnects import Waiting
@@ -20,6 +23,9 @@ HINT_EVERY_MESSAGES: Final = 64
 """How often a node checks whether a connection needs a leader hint. Clients with little traffic
 thus move late, and do not all reconnect to a leader that has just been elected.
 """
+OPERATIONS: Final = stream_table(
+    *operations.ROUTES, operations.WATCH_SESSION, events.FOLLOW, events.UNFOLLOW
+)
 
 
 class LockStream:
@@ -65,7 +71,7 @@ class LockStream:
     def _decode_and_authorize(self, op: str, args: bytes | msgspec.Raw) -> Any:
         command, caller = CLIENT_CODEC.decode_args(op, args), self._connection.caller
         try:
-            caller.authorize(permissions.LOCKS.get(op), command)
+            caller.authorize(OPERATIONS.get(op), command)
         except (Forbidden, Unauthenticated) as error:
             caller.audit_denial(op, error)
             raise
@@ -107,3 +113,17 @@ class LockStream:
     def push(self, body: Any) -> None:
         """Queue a push notification for the client."""
         self._connection.push(body)
+
+
+def stream_route(service: LockService) -> Route:
+    """Return the route that opens a WebSocket for lock requests."""
+    return Route(
+        id="open_lock_stream",
+        method="GET",
+        path="/v1/locks:stream",
+        handler=session_handler(partial(LockStream, service), OPERATIONS.values()),
+        status=101,
+        errors=(400, 503),
+        permission=ANY_TOKEN,
+        summary="Open a WebSocket for batched msgpack requests: [request_id, op, args]",
+    )

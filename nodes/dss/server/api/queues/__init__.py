@@ -1,1 +1,28 @@
-"""The HTTP routes and the stream of queues. Both use the tables in `operations.py`."""
+"""The HTTP and WebSocket API of a queue node.
+
+The operations, each with its record and its handler:
+
+* settings.py: create, configure and delete a queue.
+* listing.py: list the queues.
+* stats.py: a queue's consumers and counts.
+* messages.py: send, receive, withdraw and purge.
+* settlements.py: ack, nack, reject, release and extend.
+* controls.py: timed pauses, and the keys of a queue.
+* browsing.py: peek, and dead letters. waiting.py explains why a peeked message is not running.
+* tasks.py: promote, interrupt and heartbeat.
+* workers.py: list the workers and their tasks.
+* restore.py: restore a backup's messages.
+* ring.py: the placement of the partitions.
+
+What they share:
+
+* execution.py: executes a request on either transport.
+* schemas.py: the types of requests and responses.
+* operations.py: collects the records, which routes.py binds to the service.
+
+The WebSocket stream:
+
+* stream.py: dispatches one connection's requests, and batches its receives.
+* stream_sends.py, stream_settlements.py: merge the requests of all connections.
+* stream_schemas.py, compact.py: the types and encodings that differ from HTTP.
+"""

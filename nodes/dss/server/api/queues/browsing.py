@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Annotated, Any, ClassVar, Literal
+from collections.abc import Iterator
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -12,16 +12,27 @@ from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
-    BUSIEST_KEYS_MAX,
     DEAD_REASONS_MAX,
     LIST_ITEMS_DEFAULT,
     LIST_ITEMS_MAX,
     PARTITIONS_MAX,
     SEARCH_CHARS_MAX,
 )
+from dss.server.api.common.permissions import Permission, Requirement
+from dss.server.api.common.routes import Route
+from dss.server.api.queues.execution import (
+    QUEUE_PATH,
+    READ_ERRORS,
+    WRITE_ERRORS,
+    BodyRenderer,
+    destination,
+    on_queue,
+    serve,
+)
 from dss.server.api.queues.schemas import ReceivedMessage
 from dss.server.api.queues.waiting import Waiting, explain
 from dss.server.api.queues.workers import RunningTask
+from dss.server.config.scopes import QUEUE_MANAGE, QUEUE_PEEK
 from dss.server.core.machine import Result
 from dss.server.core.queues.commands import Key, Name, Reason
 from dss.server.core.queues.failures import pattern_of
@@ -38,10 +49,6 @@ from dss.server.services.queues.service import QueueService
 Id = Annotated[str, msgspec.Meta(max_length=64)]
 Ids = Annotated[list[Id], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 PageSize = Annotated[int, msgspec.Meta(ge=1, le=LIST_ITEMS_MAX)]
-BodyRenderer = Callable[[bytes, bool], dict[str, Any]]
-"""The type of `render_body(body, is_binary)`, which returns the response field that holds a
-message's body. HTTP and the WebSocket stream each have their own implementation.
-"""
 _BodyBytes = Annotated[int, msgspec.Meta(ge=0, le=BODY_BYTES_MAX)]
 _SearchText = Annotated[str, msgspec.Meta(max_length=SEARCH_CHARS_MAX)]
 
@@ -55,10 +62,6 @@ class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
     body_bytes_max: _BodyBytes | None = None
     search: _SearchText | None = None
     key: Key | None = None
-
-
-class KeysRequest(msgspec.Struct, forbid_unknown_fields=True):
-    limit: Annotated[int, msgspec.Meta(ge=1, le=BUSIEST_KEYS_MAX)] = 10
 
 
 class DeadMatch(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -267,7 +270,7 @@ class DeadReasons(msgspec.Struct):
     """The number of dead letters that `items` does not count."""
 
 
-async def list_messages(
+async def _list_messages(
     service: QueueService, queue: str, args: PeekRequest, render_body: BodyRenderer
 ) -> Result:
     partition, sequence = _parse_optional_id(args.id)
@@ -289,12 +292,6 @@ async def list_messages(
     return 200, {"items": items, "next": cursor or None}
 
 
-async def list_keys(
-    service: QueueService, queue: str, args: KeysRequest, _: BodyRenderer
-) -> Result:
-    return 200, await service.busiest_keys.collect(await service.get(queue), args.limit)
-
-
 def _parse_optional_id(text: str | None) -> tuple[int, int] | tuple[None, None]:
     return parse_id(text) if text else (None, None)
 
@@ -310,7 +307,7 @@ def _parse_positions(cursor: str) -> peek.Positions:
         ) from None
 
 
-async def list_dead(
+async def _list_dead(
     service: QueueService, queue: str, args: DeadPageRequest, render_body: BodyRenderer
 ) -> Result:
     partition, sequence = _parse_optional_id(args.id)
@@ -329,20 +326,27 @@ async def list_dead(
     return 200, {"items": items, "next": message_id(*last) if last is not None else None}
 
 
-async def list_reasons(
+async def _list_reasons(
     service: QueueService, queue: str, args: ReasonsRequest, _: BodyRenderer
 ) -> Result:
     groups, other = await service.dead_groups(queue, args.source, args.limit)
     return 200, DeadReasons([_render_group(group) for group in groups], other)
 
 
-async def redrive(
+async def _redrive(
     service: QueueService, queue: str, args: RedriveRequest, _: BodyRenderer
 ) -> Result:
     return 200, Count(await service.management.redrive(queue, _selection(args), args.to))
 
 
-async def drop_dead(
+def _redrive_requirements(args: dict[str, Any]) -> Iterator[Requirement]:
+    yield Requirement(QUEUE_MANAGE, str(args.get("queue", "")))
+    # Without `to`, a message returns to the queue in which it failed. That queue needs no check,
+    # because its manager chose this queue as its dead-letter queue.
+    yield from destination(args.get("to"))
+
+
+async def _drop_dead(
     service: QueueService, queue: str, args: DropDeadRequest, _: BodyRenderer
 ) -> Result:
     return 200, Count(await service.management.drop_dead(queue, _selection(args)))
@@ -395,3 +399,68 @@ def _render_message(message: peek.PeekedItem, render_body: BodyRenderer) -> dict
     for name in ("body_size", "headers", "key", "due_ms", "dead_ms", "cause", "reason", "source"):
         view[name] = getattr(message, name)
     return {name: value for name, value in view.items() if value is not None}
+
+
+_BROWSE_QUERY: Final = {
+    "cursor": "The `next` cursor of the previous page",
+    "id": "Only the message with this id",
+    "key": "Only the messages with this key",
+    "body_bytes_max": "Replace a longer body with `body_preview` and `body_size`",
+    "search": "Only tasks whose name, id, key or arguments contain this text, in any case, and "
+    "other messages that have it near the start of the body. A long search returns `next` early",
+}
+_PEEK_QUERY: Final = {
+    "limit": "The number of messages, 1 to 1,000; default 10",
+    "newest": "`true` for the newest messages instead of the oldest; default `false`",
+    "state": "Only messages that are `ready`, `leased`, `delayed` or `behind`",
+    **_BROWSE_QUERY,
+}
+_DEAD_QUERY: Final = {
+    "limit": "The page size, 1 to 1,000; default 100",
+    **_BROWSE_QUERY,
+    "reason": "Only dead letters with exactly this reason",
+    "contains": "Only dead letters whose reason contains this text",
+    "cause": "Only dead letters with this cause: `nacked`, `expired`, `rejected` or `ttl`",
+    "group": "Only the group with this id, from the `match` of a reason",
+    "source": "List the messages that this other queue has moved here, instead of dead letters",
+}
+_REASONS_QUERY: Final = {
+    "limit": "The number of groups, 1 to 200; default 50",
+    "source": "Count only the messages that this other queue has moved here",
+}
+
+PEEK: Final = Route(
+    name="peek", id="peek_messages", method="GET", path=f"{QUEUE_PATH}/messages",
+    handler=serve, execute=_list_messages, permission=on_queue(QUEUE_PEEK), bulk_read=True,
+    query=_PEEK_QUERY, query_types=PeekRequest, response=PeekedMessages, errors=READ_ERRORS,
+    summary="Peek at the oldest or the newest messages without receiving them",
+)  # fmt: skip
+DEAD_LETTER_ROUTES: Final = (
+    Route(
+        name="dead.list", id="list_dead_letters", method="GET", path=f"{QUEUE_PATH}/dead",
+        handler=serve, execute=_list_dead, permission=on_queue(QUEUE_PEEK), bulk_read=True,
+        query=_DEAD_QUERY, query_types=DeadPageRequest, response=DeadPage, errors=READ_ERRORS,
+        summary="List dead letters, oldest first",
+    ),
+    Route(
+        name="dead.reasons", id="list_dead_letter_reasons",
+        method="GET", path=f"{QUEUE_PATH}/dead/reasons",
+        handler=serve, execute=_list_reasons, permission=on_queue(QUEUE_PEEK),
+        query=_REASONS_QUERY, query_types=ReasonsRequest, response=DeadReasons, errors=READ_ERRORS,
+        summary="Count the dead letters by cause and reason",
+    ),
+    Route(
+        name="dead.redrive", id="redrive_dead_letters",
+        method="POST", path=f"{QUEUE_PATH}/dead/redrive",
+        handler=serve, execute=_redrive, permission=Permission(QUEUE_MANAGE, _redrive_requirements),
+        request=RedriveRequest, response=Count, errors=WRITE_ERRORS,
+        summary="Send dead letters again, to their own queue or to another one",
+    ),
+    Route(
+        name="dead.drop", id="drop_dead_letters", method="POST", path=f"{QUEUE_PATH}/dead/drop",
+        handler=serve, execute=_drop_dead, permission=on_queue(QUEUE_MANAGE),
+        audit_event="dead_letters_dropped",
+        request=DropDeadRequest, response=Count, errors=WRITE_ERRORS,
+        summary="Delete dead letters",
+    ),
+)  # fmt: skip

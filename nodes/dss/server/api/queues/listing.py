@@ -6,10 +6,15 @@ from bisect import bisect_right
 from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
+from aiohttp import web
 
 from dss.base.errors import Invalid
 from dss.base.limits import LIST_ITEMS_MAX, NAME_BYTES_MAX
-from dss.server.api.common.callers import Caller
+from dss.server.api.common.callers import Caller, caller_of
+from dss.server.api.common.permissions import on_prefix
+from dss.server.api.common.problem import result_response
+from dss.server.api.common.requests import read_query
+from dss.server.api.common.routes import Route
 from dss.server.api.queues.schemas import QueueStats
 from dss.server.config.scopes import QUEUE_DESCRIBE
 from dss.server.services.queues.service import QueueService
@@ -121,3 +126,30 @@ def _position(cursor: str) -> int:
             field="cursor",
         )
     return int(cursor)
+
+
+async def _list_over_http(
+    service: QueueService, route: Route, request: web.Request
+) -> web.Response:
+    args = read_query(request, ListRequest)
+    caller = caller_of(request)
+    caller.authorize(route, args)
+    return result_response(200, await list_queues(service, args, caller))
+
+
+_LIST_QUERY: Final = {
+    "prefix": "List only the queues whose names start with this text",
+    "sort": "`name` (default), or the highest first of `ready`, `dead` or `age`, which is "
+    "`oldest_ready_age_ms`",
+    "limit": "The page size, 1 to 1,000; by default all queues",
+    "cursor": "The `next` cursor of the previous page",
+}
+
+ROUTES: Final = (
+    Route(
+        name="queue.list", id="list_queues", method="GET", path="/v1/queues",
+        handler=_list_over_http, permission=on_prefix(QUEUE_DESCRIBE),
+        query=_LIST_QUERY, query_types=ListRequest, response=QueuePage, errors=(503,),
+        summary="List queues with their message counts, ages and numbers of consumers",
+    ),
+)  # fmt: skip

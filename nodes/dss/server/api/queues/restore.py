@@ -3,34 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 import msgspec
 from aiohttp import web
 
 from dss.base.limits import BODY_BYTES_MAX, BODY_MS_MAX, RESTORE_BODY_BYTES_MAX
+from dss.server.api.common.permissions import ADMIN_ONLY
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import BodyTimeout, field_error, path_name, read_body
 from dss.server.api.common.routes import Route
+from dss.server.api.queues.execution import QUEUE_PATH, WRITE_ERRORS
 from dss.server.services.queues.admin.restore import RestoreRequest, RestoreStatus
 from dss.server.services.queues.service import QueueService
 
 
-def restore_route(service: QueueService) -> Route:
-    """Return the route. It needs an admin token, because it ignores the queue's size limits."""
-
-    async def restore(request: web.Request) -> web.Response:
-        name = path_name(request)
-        try:
-            batch = msgspec.msgpack.decode(await _read_batch(request), type=RestoreRequest)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise field_error(str(error), "the body is not from `dss queue restore`") from error
-        return result_response(200, await service.restorer.restore(name, batch))
-
-    return Route(
-        method="POST", path="/v1/queues/{name}/restore", handler=restore, request=bytes,
-        response=RestoreStatus, errors=(404, 409, 429, 503, 504), admin=True,
-        summary="Add a backup's messages and dead letters to a queue",
-    )  # fmt: skip
+async def _restore(service: QueueService, route: Route, request: web.Request) -> web.Response:
+    name = path_name(request)
+    try:
+        batch = msgspec.msgpack.decode(await _read_batch(request), type=RestoreRequest)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise field_error(str(error), "the body is not from `dss queue restore`") from error
+    return result_response(200, await service.restorer.restore(name, batch))
 
 
 async def _read_batch(request: web.Request) -> bytes:
@@ -42,3 +36,13 @@ async def _read_batch(request: web.Request) -> bytes:
             return await request.content.readexactly(length)
     except (TimeoutError, EOFError, web.RequestPayloadError):
         raise BodyTimeout("the body did not arrive in full; nothing was done") from None
+
+
+ROUTES: Final = (
+    Route(
+        id="restore_queue", method="POST", path=f"{QUEUE_PATH}/restore",
+        handler=_restore, permission=ADMIN_ONLY,  # A restore ignores the queue's size limits.
+        request=bytes, response=RestoreStatus, errors=WRITE_ERRORS,
+        summary="Add a backup's messages and dead letters to a queue",
+    ),
+)  # fmt: skip

@@ -99,30 +99,34 @@ def _arcs(nodes: tuple[str, ...]) -> dict[str, tuple[float, tuple[float, ...]]]:
     return {node: (round(shares[node], 6), tokens[node]) for node in nodes}
 
 
-def routes(service: QueueService) -> list[Route]:
-    """Return the routes that show the placement of the partitions."""
+async def _read(service: QueueService, request: web.Request) -> tuple[list[PartitionView], bool]:
+    detail = read_query(request, _Query).detail
+    return await service.placement.detailed() if detail else service.placement.local(), detail
 
-    async def read(request: web.Request) -> tuple[list[PartitionView], bool]:
-        detail = read_query(request, _Query).detail
-        return await service.placement.detailed() if detail else service.placement.local(), detail
 
-    async def ring(request: web.Request) -> web.Response:
-        return result_response(200, _ring(*await read(request)))
+async def _get_ring(service: QueueService, route: Route, request: web.Request) -> web.Response:
+    return result_response(200, _ring(*await _read(service, request)))
 
-    async def partitions(request: web.Request) -> web.Response:
-        reject_cursor(request)
-        rows, _ = await read(request)
-        return result_response(200, PartitionPage(rows))
 
-    return [
-        Route(
-            method="GET", path="/v1/ring", handler=ring, query=_QUERY, response=RingView,
-            action=ANY_TOKEN,
-            summary="List the nodes on the hash ring and their share of the partitions",
-        ),
-        Route(
-            method="GET", path="/v1/partitions", handler=partitions, query=_QUERY,
-            response=PartitionPage, action=ANY_TOKEN,
-            summary="List each partition's assigned replicas and its leader",
-        ),
-    ]  # fmt: skip
+async def _list_partitions(
+    service: QueueService, route: Route, request: web.Request
+) -> web.Response:
+    reject_cursor(request)
+    rows, _ = await _read(service, request)
+    return result_response(200, PartitionPage(rows))
+
+
+ROUTES: Final = (
+    Route(
+        id="get_ring", method="GET", path="/v1/ring",
+        handler=_get_ring, permission=ANY_TOKEN,
+        query=_QUERY, query_types=_Query, response=RingView,
+        summary="List the nodes on the hash ring and their share of the partitions",
+    ),
+    Route(
+        id="list_partitions", method="GET", path="/v1/partitions",
+        handler=_list_partitions, permission=ANY_TOKEN,
+        query=_QUERY, query_types=_Query, response=PartitionPage,
+        summary="List each partition's assigned replicas and its leader",
+    ),
+)  # fmt: skip

@@ -8,7 +8,7 @@
 | ack, nack, reject, release, extend | `receipts` or `receipt`, and the options as over HTTP | 200 |
 | queue.put, queue.change | `settings` | 201 or 200, the queue |
 | queue.list | `prefix`, `limit`, `cursor`, `sort`; no `queue` | 200 `{items, next, total}` |
-| all others | operations.py | 200 or 204 |
+| all others | as over HTTP; operations.py lists them | 200 or 204 |
 
 Bodies are msgpack bytes: `body_json` holds JSON text (`body` over HTTP), and `body_bytes` holds
 binary data (`body_base64` over HTTP). A received message has the field that it was sent with.
@@ -33,19 +33,17 @@ import msgspec
 
 from dss.base.errors import Invalid, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, SMALL_RESPONSE_BYTES
-from dss.server.api.common import permissions
-from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.permissions import ANY_TOKEN, on_any_name
 from dss.server.api.common.requests import check_name, field_error
-from dss.server.api.common.routes import Route
+from dss.server.api.common.routes import Operation, Route, stream_table
 from dss.server.api.common.stream import StreamConnection, session_handler
-from dss.server.api.common.stream_dispatch import Op, StreamDispatcher
+from dss.server.api.common.stream_dispatch import Op, OpHandler, StreamDispatcher
 from dss.server.api.queues import compact as queue_compact
-from dss.server.api.queues import operations as queue_operations
+from dss.server.api.queues import execution, operations, settings
 from dss.server.api.queues.listing import ListRequest, list_queues
-from dss.server.api.queues.operations import OPERATIONS, SETTLEMENTS, note_settlement
 from dss.server.api.queues.schemas import BatchResults, parse_receipts, render_settled
+from dss.server.api.queues.settlements import SETTLEMENTS, note_settlement
 from dss.server.api.queues.stream_schemas import (
-    SETTLEMENT_ARGS,
     CancelArgs,
     HeartbeatArgs,
     ReceiveArgs,
@@ -57,6 +55,7 @@ from dss.server.api.queues.stream_schemas import (
 )
 from dss.server.api.queues.stream_sends import SendBatches, SendRequest
 from dss.server.api.queues.stream_settlements import BatchKey, SettlementBatches
+from dss.server.config.scopes import QUEUE_RECEIVE
 from dss.server.core.machine import Result
 from dss.server.services.queues.receive.consumers import Client
 from dss.server.services.queues.service import QueueService
@@ -70,8 +69,11 @@ SPREAD_CHECKS: Final = 20
 HINT_CHECK_S: Final = 0.05
 """How often a node checks whether a connection needs a hint. A check per request costs too much."""
 UNREAD_POLL_S: Final = 0.005
-_LISTINGS: Final = ("peek", "dead.list")
-"""The reads whose responses contain message bodies."""
+
+_CANCEL: Final = Operation(
+    name="cancel", args=CancelArgs, permission=on_any_name(QUEUE_RECEIVE), urgent=True
+)
+OPERATIONS: Final = stream_table(*operations.ROUTES, _CANCEL)
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -105,8 +107,7 @@ _Options = tuple[Any, ...]
 class QueueStream(StreamDispatcher):
     """Handles the queue requests of one WebSocket connection."""
 
-    waiting_ops = ("receive",)
-    permissions = permissions.QUEUES
+    operations = OPERATIONS
 
     def __init__(
         self,
@@ -137,17 +138,22 @@ class QueueStream(StreamDispatcher):
         self._unread_lock = asyncio.Lock()
 
     def ops(self) -> Mapping[str, Op]:
-        return {
-            "send": (SendArgs, self._send),
-            "receive": (ReceiveArgs, self._receive),
-            "cancel": (CancelArgs, self._cancel),
-            "heartbeat": (HeartbeatArgs, self._heartbeat),
-            "queue.put": (SettingsArgs, self._put),
-            "queue.change": (SettingsArgs, self._change),
-            "queue.list": (ListRequest, self._list),
-            **{op: (SETTLEMENT_ARGS[op], partial(self._settle, op)) for op in SETTLEMENTS},
-            **{op: (dict[str, Any], partial(self._operation, op)) for op in OPERATIONS},
+        shared: dict[str, Op] = {
+            name: (dict[str, Any], partial(self._execute, operation))
+            for name, operation in OPERATIONS.items()
+            if operation.execute is not None
         }
+        specialized: dict[str, OpHandler] = {
+            "send": self._send,
+            "receive": self._receive,
+            "cancel": self._cancel,
+            "heartbeat": self._heartbeat,
+            "queue.put": self._put,
+            "queue.change": self._change,
+            "queue.list": self._list,
+            **{op: partial(self._settle, op) for op in SETTLEMENTS},
+        }
+        return shared | self.with_schemas(specialized)
 
     # --- op handlers --------------------------------------------------------------------------
 
@@ -196,12 +202,12 @@ class QueueStream(StreamDispatcher):
 
     def _put(self, request_id: int, args: SettingsArgs, size: int) -> bool:
         check_name(args.queue)
-        work = queue_operations.put(self._service, args.queue, args.settings, nested=True)
+        work = settings.put(self._service, args.queue, args.settings, nested=True)
         return self._respond_later(request_id, work)
 
     def _change(self, request_id: int, args: SettingsArgs, size: int) -> bool:
         check_name(args.queue)
-        work = queue_operations.change(self._service, args.queue, args.settings, nested=True)
+        work = settings.change(self._service, args.queue, args.settings, nested=True)
         return self._respond_later(request_id, work)
 
     def _list(self, request_id: int, args: ListRequest, size: int) -> bool:
@@ -210,19 +216,21 @@ class QueueStream(StreamDispatcher):
 
         return self._respond_later(request_id, page())
 
-    def _operation(self, op: str, request_id: int, args: dict[str, Any], size: int) -> bool:
+    def _execute(
+        self, operation: Operation, request_id: int, args: dict[str, Any], size: int
+    ) -> bool:
+        op = operation.name
         queue = args.pop("queue", None)
         if not isinstance(queue, str):
             raise Invalid("field 'queue': the queue's name is missing", field="queue")
         check_name(queue)
-        operation = OPERATIONS[op]
         try:
             converted = msgspec.convert(args, operation.schema)
         except msgspec.ValidationError as error:
             raise field_error(str(error), f"the args of {op}") from error
         caller = self.connection.caller
-        work = operation.run(self._service, queue, converted, render_stream_body, caller)
-        if op not in _LISTINGS:
+        work = execution.run(operation, self._service, queue, converted, render_stream_body, caller)
+        if not operation.bulk_read:
             return self._respond_later(request_id, work)
 
         async def respond() -> None:
@@ -416,15 +424,15 @@ class QueueStream(StreamDispatcher):
 
 def stream_route(service: QueueService) -> Route:
     """Return the route that opens a WebSocket for queue requests."""
+    create_session = partial(QueueStream, service, SendBatches(service), SettlementBatches(service))
     return Route(
+        id="open_queue_stream",
         method="GET",
         path=PATH,
-        handler=session_handler(
-            partial(QueueStream, service, SendBatches(service), SettlementBatches(service))
-        ),
+        handler=session_handler(create_session, OPERATIONS.values()),
         status=101,
         errors=(400, 503),
-        action=ANY_TOKEN,
+        permission=ANY_TOKEN,
         summary="Open a WebSocket that carries msgpack arrays of [request_id, op, args]",
     )
 

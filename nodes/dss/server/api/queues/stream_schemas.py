@@ -13,7 +13,6 @@ import msgspec
 from dss.base.errors import Invalid
 from dss.base.heartbeats import Heartbeat
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.server.api.queues.operations import SETTLEMENTS
 from dss.server.api.queues.schemas import (
     MessageFields,
     ReceiveRequest,
@@ -56,17 +55,6 @@ class ReceiveArgs(ReceiveRequest, forbid_unknown_fields=True, kw_only=True):
 
 class HeartbeatArgs(Heartbeat, kw_only=True):
     queue: str
-
-
-SETTLEMENT_ARGS: Final = {
-    op: msgspec.defstruct(
-        f"{op.title()}Args", [("queue", str)], bases=(settlement.schema,), kw_only=True
-    )
-    for op, settlement in SETTLEMENTS.items()
-}
-"""The argument schemas of ack, nack, reject, release and extend on the WebSocket stream. Each is
-the operation's HTTP request body plus the field `queue`.
-"""
 
 
 class SettingsArgs(msgspec.Struct, forbid_unknown_fields=True):

@@ -14,7 +14,7 @@ import msgspec
 
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.tasks import TaskSet
-from dss.server.api.queues.operations import SETTLEMENTS
+from dss.server.api.queues.settlements import SETTLEMENTS
 from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.types import Outcome
 
@@ -50,8 +50,8 @@ class SettlementBatches:
         self._open.pop(key, None)
         op, queue, options = key
         try:
-            method, settlements = SETTLEMENTS[op].method, self._service.settlements
-            outcomes = await method(settlements, queue, batch.receipts, *options)
+            settle = SETTLEMENTS[op].settle
+            outcomes = await settle(self._service.settlements, queue, batch.receipts, *options)
         except Exception as error:
             for _, on_result in batch.parts:
                 on_result(error)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from heapq import nlargest
-from typing import Any
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -12,10 +11,10 @@ from aiohttp import web
 from dss.base.heartbeats import RunningAttempt
 from dss.base.limits import LIST_ITEMS_MAX
 from dss.server.api.common.callers import caller_of
-from dss.server.api.common.permissions import for_route
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import check_name, read_query
 from dss.server.api.common.routes import Route
+from dss.server.api.queues.execution import READ_ERRORS, on_queue
 from dss.server.config.scopes import QUEUE_DESCRIBE, QUEUE_PEEK
 from dss.server.services.queues.admin.finished import FinishedTasks
 from dss.server.services.queues.receive.workers import WorkerRecord
@@ -102,51 +101,66 @@ def running_task(worker: WorkerRecord, attempt: RunningAttempt) -> RunningTask:
     return RunningTask(**fields, queue=worker.queue, worker=worker.id, process=process)
 
 
-def routes(service: QueueService) -> list[Route]:
-    async def workers(queues: list[str]) -> WorkerList:
-        records, missing = await service.workers.collect(queues)
-        views: dict[str, WorkerView] = {}
-        for one in records:
-            views.setdefault(one.id, worker_view(one)).queues.append(one.queue)
-        items = sorted(views.values(), key=lambda one: (one.process, one.id))[:LIST_ITEMS_MAX]
-        for view in items:
-            view.queues.sort()
-        return WorkerList(items, len(views), missing)
+async def _workers(service: QueueService, route: Route, request: web.Request) -> web.Response:
+    records, missing = await service.workers.collect(await _queues(service, route, request))
+    views: dict[str, WorkerView] = {}
+    for record in records:
+        views.setdefault(record.id, worker_view(record)).queues.append(record.queue)
+    items = sorted(views.values(), key=lambda view: (view.process, view.id))[:LIST_ITEMS_MAX]
+    for view in items:
+        view.queues.sort()
+    return result_response(200, WorkerList(items, len(views), missing))
 
-    async def running(queues: list[str]) -> RunningTasks:
-        records, missing = await service.workers.collect(queues)
-        pairs = [(worker, attempt) for worker in records for attempt in worker.running]
-        oldest = nlargest(LIST_ITEMS_MAX, pairs, lambda one: one[0].silent_ms + one[1].running_ms)
-        return RunningTasks([running_task(*pair) for pair in oldest], len(pairs), missing)
 
-    async def finished(queues: list[str]) -> FinishedTasks:
-        return await service.finished.collect(queues)
+async def _running(service: QueueService, route: Route, request: web.Request) -> web.Response:
+    records, missing = await service.workers.collect(await _queues(service, route, request))
+    pairs = [(worker, attempt) for worker in records for attempt in worker.running]
+    oldest = [running_task(*pair) for pair in nlargest(LIST_ITEMS_MAX, pairs, _running_ms)]
+    return result_response(200, RunningTasks(oldest, len(pairs), missing))
 
-    def route(
-        name: str, read: Callable[[list[str]], Awaitable[object]], action: str, **more: Any
-    ) -> Route:
-        async def handle(request: web.Request) -> web.Response:
-            queue, caller = read_query(request, QueueFilter).queue, caller_of(request)
-            if queue is None:
-                prefixes = caller.prefixes(action)
-                queues = [one for one in service.queue_names() if one.startswith(prefixes)]
-            else:
-                check_name(queue)
-                caller.authorize(for_route(action), {"name": queue})
-                queues = [(await service.get(queue)).name]
-            return result_response(200, await read(queues))
 
-        return Route(
-            method="GET", path=f"/v1/queues:{name}", handler=handle, errors=(404, 503),
-            query={"queue": "Only this queue; by default all that the token may read"},
-            action=action, **more,
-        )  # fmt: skip
+def _running_ms(pair: tuple[WorkerRecord, RunningAttempt]) -> int:
+    worker, attempt = pair
+    return worker.silent_ms + attempt.running_ms
 
-    return [
-        route("workers", workers, QUEUE_DESCRIBE, response=WorkerList,
-              summary="List the workers with their queues and slots"),
-        route("running", running, QUEUE_PEEK, response=RunningTasks,
-              summary="List the running tasks with their processes"),
-        route("finished", finished, QUEUE_PEEK, response=FinishedTasks,
-              summary="Get the counts and durations of finished tasks, and the latest ones"),
-    ]  # fmt: skip
+
+async def _finished(service: QueueService, route: Route, request: web.Request) -> web.Response:
+    queues = await _queues(service, route, request)
+    return result_response(200, await service.finished.collect(queues))
+
+
+async def _queues(service: QueueService, route: Route, request: web.Request) -> list[str]:
+    """Return the queue that the request names, or else all that the caller may read."""
+    queue = read_query(request, QueueFilter).queue
+    caller = caller_of(request)
+    if queue is None:
+        assert route.permission.action is not None
+        prefixes = caller.prefixes(route.permission.action)
+        return [name for name in service.queue_names() if name.startswith(prefixes)]
+    check_name(queue)
+    caller.authorize(route, {"queue": queue})
+    return [(await service.get(queue)).name]
+
+
+_QUERY: Final = {"queue": "Only this queue; by default all that the token may read"}
+
+ROUTES: Final = (
+    Route(
+        id="list_workers", method="GET", path="/v1/queues:workers",
+        handler=_workers, permission=on_queue(QUEUE_DESCRIBE),
+        query=_QUERY, query_types=QueueFilter, response=WorkerList, errors=READ_ERRORS,
+        summary="List the workers with their queues and slots",
+    ),
+    Route(
+        id="list_running_tasks", method="GET", path="/v1/queues:running",
+        handler=_running, permission=on_queue(QUEUE_PEEK),
+        query=_QUERY, query_types=QueueFilter, response=RunningTasks, errors=READ_ERRORS,
+        summary="List the running tasks with their processes",
+    ),
+    Route(
+        id="list_finished_tasks", method="GET", path="/v1/queues:finished",
+        handler=_finished, permission=on_queue(QUEUE_PEEK),
+        query=_QUERY, query_types=QueueFilter, response=FinishedTasks, errors=READ_ERRORS,
+        summary="Get the counts and durations of finished tasks, and the latest ones",
+    ),
+)  # fmt: skip

@@ -133,7 +133,7 @@ def test_bad_range_or_group__is_refused_and_the_field_is_named():
             assert (status, problem["field"]) == (422, "through"), query
         for group in (GROUP, PARTITION + 1, "x", f"0{PARTITION}"):
             assert (await get("after=0&through=9", group))[0] == 404, group
-        assert all(route.admin for route in routes(leader, "test"))
+        assert all(route.permission.admin for route in routes(leader, "test"))
 
     run_with_route(scenario)
 

@@ -12,15 +12,18 @@ import pytest
 from dss.base.limits import MIB
 from dss.client.transport.link import Link
 from dss.client.transport.stream import UNSENT_BYTES_MAX, Stream
-from dss.server.api.common.stream_admission import StreamFlow
+from dss.server.api.common.stream_admission import StreamFlow, urgent_names
 from dss.server.api.http_server import connections
+from dss.server.api.http_server.http_admission import urgent_paths
+from dss.server.api.locks.operations import ROUTES
 from dss.server.services.admission.control import AdmissionControl
 from helpers.instant_timers import instant
 
 
 def new_flow(admission):
     connection = Mock()
-    return StreamFlow(admission, Mock(is_closing=lambda: False), Mock(), connection), connection
+    transport = Mock(is_closing=lambda: False)
+    return StreamFlow(admission, transport, Mock(), connection, urgent_names(ROUTES)), connection
 
 
 async def executed_after_waiting(*ops):
@@ -98,7 +101,7 @@ async def test_half_closed_connection__only_a_sheddable_request_is_dropped(
 ):
     monkeypatch.setattr(connections, "has_hung_up", lambda _: True)
     admission, tracker = AdmissionControl(), connections.Connections(Mock(), 1)
-    tracker.screen.add("/v1/locks/{name}", admission)
+    tracker.screen.add("/v1/locks/{name}", admission, urgent_paths(ROUTES))
     admission.overload.is_shedding = is_shedding
     request = f"POST /v1/locks/a/{op} HTTP/1.1\r\n\r\n".encode()
     assert tracker.refuses(Mock(recv=lambda *_: request)) == is_dropped

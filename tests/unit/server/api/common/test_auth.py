@@ -15,7 +15,7 @@ from aiohttp import ClientSession, WSServerHandshakeError, web
 
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.server.api.common.auth import Guard, authorize
-from dss.server.api.common.permissions import ANY_TOKEN
+from dss.server.api.common.permissions import ADMIN_ONLY, ANY_TOKEN
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.routes import Route
 from dss.server.api.common.stream import session_handler
@@ -38,10 +38,14 @@ async def plain(request: web.Request) -> web.Response:
 
 
 ROUTES = [
-    Route(method="GET", path="/v1/locks/{name}", handler=plain, summary="Look", action=ANY_TOKEN),
-    Route(method="POST", path="/v1/raft/backoff", handler=plain, summary="Admin", admin=True),
     Route(
-        method="GET", path="/v1/locks:stream", summary="Stream", status=101,
+        method="GET", path="/v1/locks/{name}", handler=plain, summary="Look", permission=ANY_TOKEN
+    ),
+    Route(
+        method="POST", path="/v1/raft/backoff", handler=plain, summary="", permission=ADMIN_ONLY
+    ),
+    Route(
+        method="GET", path="/v1/locks:stream", summary="Stream", status=101, permission=ANY_TOKEN,
         handler=session_handler(lambda connection: Mock()),
     ),
 ]  # fmt: skip
@@ -235,11 +239,11 @@ def test_viewer__reaches_exactly_the_reads_among_all_routes_of_all_roles() -> No
                 headers = {"Authorization": "Bearer viewer-token"}
                 async with http.request(method, url, headers=headers) as response:
                     is_read = method in ("GET", "HEAD") and route.status != 101
-                    if is_read and not route.admin:
+                    if is_read and not route.permission.admin:
                         assert response.status == 200, (method, path)
                         continue
                     assert response.status == 403, (method, path)
-                    needed = "an admin" if route.admin else "a client or admin"
+                    needed = "an admin" if route.permission.admin else "a client or admin"
                     assert f"needs {needed} token" in (await response.json())["detail"]
 
     run(main())

@@ -16,7 +16,9 @@ from dss.base.errors import Overloaded
 from dss.base.limits import MIB, STREAM_IN_FLIGHT_MAX
 from dss.client import connect
 from dss.server.api.common.stream import ADMISSION, drain_streams
+from dss.server.api.http_server.http_admission import urgent_paths
 from dss.server.api.http_server.http_screen import Screen
+from dss.server.api.locks.operations import ROUTES
 from dss.server.services.admission.control import AdmissionControl
 from dss.server.services.admission.memory import TransferMemory
 from helpers.clients.raw_stream import RawStream
@@ -257,7 +259,7 @@ async def test_screened_requests__get_a_429_on_open_and_new_connections(consensu
 def test_screen__sheds_only_exactly_one_ordinary_request(data, is_shed):
     admission, screen = AdmissionControl(), Screen()
     admission.overload.is_shedding, admission.sheds_arrival = True, lambda: True
-    screen.add("/v1/locks/{name}", admission)
+    screen.add("/v1/locks/{name}", admission, urgent_paths(ROUTES))
     assert (screen.refusal(data, closes=False) is not None) == is_shed
 
 

@@ -11,12 +11,14 @@ import pytest
 
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.base.limits import SCOPE_PREFIXES_MAX
-from dss.server.api.common import auth, permissions
+from dss.server.api.cache.stream import OPERATIONS as CACHE
+from dss.server.api.common import auth
 from dss.server.api.common.audit import AuditLog
 from dss.server.api.common.auth import Guard, Token, authorize, check_origin
 from dss.server.api.common.callers import Caller, caller_of
-from dss.server.api.common.permissions import Requirement, for_route
+from dss.server.api.common.permissions import Permission, Requirement, on_any_name
 from dss.server.api.common.token_monitor import TokenMonitor
+from dss.server.api.queues.stream import OPERATIONS as QUEUES
 from dss.server.config import tokens
 from dss.server.config.scopes import ACTION_PATTERNS, Rule, rules_problem
 from dss.server.observe.metrics import Registry
@@ -85,20 +87,20 @@ async def test_expiry__a_running_monitor_closes_the_connections(is_stopped, monk
 )
 def test_denial__names_the_missing_right(spec, action, role, words):
     with pytest.raises(Forbidden, match=words):
-        authorize(Token(spec), for_route(action), {"name": "x"}, role)
+        authorize(Token(spec), Permission(action).for_path(), {"name": "x"}, role)
 
 
 def test_requirements__include_destinations_and_any_name_for_listings():
-    change = permissions.QUEUES["queue.change"]
+    change = QUEUES["queue.change"].permission.requirements
     assert list(change(Mock(queue="q", settings={}))) == [Requirement("queue.create", "q")]
     found = change(Mock(queue="q", settings={"dead_letter_queue": "dead"}))
     assert list(found) == [Requirement("queue.manage", "q"), Requirement("queue.send", "dead")]
-    redrive = permissions.QUEUES["dead.redrive"]({"queue": "q", "to": "r"})
+    redrive = QUEUES["dead.redrive"].permission.requirements({"queue": "q", "to": "r"})
     assert list(redrive) == [Requirement("queue.manage", "q"), Requirement("queue.send", "r")]
     token = Token(token_spec("t", "a/b"))
-    authorize(token, for_route("cache.read"), {})
-    authorize(token, for_route("cache.read", any_name=True), {"name": "x"})
-    authorize(token, permissions.CACHE["keys"], Mock(prefix="a/"))
+    authorize(token, Permission("cache.read").for_path(), {})
+    authorize(token, on_any_name("cache.read").for_path(), {"name": "x"})
+    authorize(token, CACHE["keys"].permission.requirements, Mock(prefix="a/"))
 
 
 @pytest.mark.parametrize(
@@ -112,7 +114,7 @@ async def test_caller__is_audited_by_token_or_else_by_address(token, name, prefi
     assert caller.prefixes("lock.read") == prefixes
     caller.audit_denial("get", Forbidden("denied"))
     caller.audit_log.admit.assert_called_once_with("access_denied", "t" if token else "")
-    assert await caller.audit_removal("lock-3", sleep(0, "view")) == "view"
+    assert await caller.audit_removal("node_removed", "lock-3", sleep(0, "view")) == "view"
     lines = [(event, fields["by"], fields["status"]) for event, fields in audit_lines(caplog)]
     assert lines == [("access_denied", name, 403), ("node_removed", name, 200)]
 

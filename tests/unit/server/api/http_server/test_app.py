@@ -14,6 +14,7 @@ from yarl import URL
 from dss.base.errors import Conflict
 from dss.server.api.cluster.routes import cluster_view
 from dss.server.api.cluster.routes import routes as cluster_routes
+from dss.server.api.common.permissions import ANY_TOKEN
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import path_name, read_json
 from dss.server.api.common.routes import Route
@@ -61,10 +62,11 @@ async def endless(request: web.Request) -> web.StreamResponse:
 ROUTES = [
     Route(
         method="POST", path="/v1/locks/{name}/acquire", handler=acquire, summary="Acquire",
-        request=Acquire, response=Granted, errors=(409,),
+        request=Acquire, response=Granted, errors=(409,), permission=ANY_TOKEN,
     ),
     Route(
-        method="GET", path="/v1/locks", handler=endless, summary="List", query={"prefix": "P"}
+        method="GET", path="/v1/locks", handler=endless, summary="List", query={"prefix": "P"},
+        permission=ANY_TOKEN,
     ),
 ]  # fmt: skip
 

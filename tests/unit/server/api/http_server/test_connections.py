@@ -12,6 +12,7 @@ import pytest
 from aiohttp import ClientSession, web
 
 from dss.server.api.common import requests
+from dss.server.api.common.permissions import ANY_TOKEN
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import read_body
 from dss.server.api.common.routes import Route
@@ -35,8 +36,8 @@ async def poll(request: web.Request) -> web.Response:
 
 
 ROUTES = [
-    Route(method="POST", path="/v1/locks/{name}", handler=echo, summary="Echo"),
-    Route(method="GET", path="/v1/locks", handler=poll, summary="Poll", query={"s": "seconds"}),
+    Route(method="POST", path="/v1/locks/{name}", handler=echo, summary="", permission=ANY_TOKEN),
+    Route(method="GET", path="/v1/locks", handler=poll, summary="", permission=ANY_TOKEN),
 ]
 
 

@@ -14,12 +14,12 @@ import msgspec
 import pytest
 from jsonschema import Draft202012Validator
 
-from dss.server.api.cache import routes as cache
+from dss.server.api.cache import operations as cache
 from dss.server.api.cache import schemas as cache_schemas
 from dss.server.api.common.routes import Route
 from dss.server.api.http_server import app, openapi
 from dss.server.api.http_server.reference import catalog, docstrings
-from dss.server.api.http_server.reference.signatures import RESPONSE_HEADERS, SIGNATURES
+from dss.server.api.http_server.reference.model import RESPONSE_HEADERS
 from dss.server.api.locks import schemas as lock_schemas
 from dss.server.api.queues import browsing as queue_browsing
 from dss.server.api.queues import schemas as queue_schemas
@@ -47,15 +47,13 @@ def api() -> Any:
     return json.loads(openapi.document(NODE_ROUTES, tokens=True))
 
 
-def test_signatures__give_each_route_a_readable_id_and_each_parameter_a_type() -> None:
-    assert SIGNATURES.keys() == ROUTES.keys(), "list every route in reference/signatures.py"
-    assert len({signature.id for signature in SIGNATURES.values()}) == len(ROUTES)
+def test_records__give_each_route_a_readable_id_and_each_parameter_a_type() -> None:
+    assert len({route.id for route in ROUTES.values()}) == len(ROUTES)
     for name, route in ROUTES.items():
-        signature = SIGNATURES[name]
-        assert re.fullmatch("[a-z]+(_[a-z]+)+", signature.id), name
-        assert signature.query_types().keys() >= route.query.keys(), f"{name} needs query types"
-        assert set(signature.headers) <= RESPONSE_HEADERS.keys(), name
-        assert signature.media_types or route.response is not bytes, f"{name} needs media types"
+        assert re.fullmatch("[a-z]+(_[a-z]+)+", route.id), name
+        assert openapi.query_types(route).keys() >= route.query.keys(), f"{name} needs query types"
+        assert set(route.response_headers) <= RESPONSE_HEADERS.keys(), name
+        assert route.media_types or route.response is not bytes, f"{name} needs media types"
 
 
 def test_parameters__have_the_types_and_limits_that_the_handlers_accept(api: Any) -> None:
@@ -189,7 +187,8 @@ def test_imports__a_node_loads_the_reference_and_other_roles_only_on_demand() ->
 import sys, dss.node
 lazy = ("dss.server.api.http_server.openapi", "dss.server.api.http_server.reference")
 assert not [name for name in sys.modules if name.startswith(lazy)]
-routes = {f"dss.server.api.{role}.routes" for role in ("locks", "queues", "cache")}
+roles = ("locks", "queues", "cache")
+routes = {f"dss.server.api.{role}.{name}" for role in roles for name in ("routes", "operations")}
 assert not routes & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

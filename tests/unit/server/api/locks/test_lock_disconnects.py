@@ -6,7 +6,7 @@ import aiohttp
 import pytest
 
 from dss.base.tasks import TaskSet
-from dss.server.api.locks import routes as api
+from dss.server.api.locks import operations as api
 from dss.server.api.locks.stream import LockStream
 from dss.server.core.locks.commands import (
     Acquire,

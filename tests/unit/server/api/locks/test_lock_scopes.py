@@ -11,8 +11,8 @@ import pytest
 
 from dss.base.levels import CHECKED_CURSORS_LEVEL
 from dss.client import Forbidden, connect
-from dss.server.api.common import permissions
 from dss.server.api.common.auth import Guard
+from dss.server.api.locks.stream import OPERATIONS
 from dss.server.core.locks.commands import SessionEnd
 from helpers.clients.raw_stream import RawStream
 from helpers.in_process.lock_machine import sid
@@ -120,7 +120,7 @@ def test_idempotency_key__of_a_scoped_token_never_equals_that_of_another_client(
 
 
 def test_operation_without_a_declaration__is_denied_only_to_scoped_tokens(monkeypatch):
-    monkeypatch.delitem(permissions.LOCKS, "get")
+    monkeypatch.delitem(OPERATIONS, "get")
 
     async def scenario(guard, machine, http):
         assert (await (await open_stream(http)).one("get", name="a-1"))[0] == 200

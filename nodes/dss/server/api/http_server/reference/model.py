@@ -61,6 +61,17 @@ PATH_PARAMETERS: Final = {
 `locks/{name}`.
 """
 
+RESPONSE_HEADERS: Final[dict[str, tuple[type, str]]] = {
+    "ETag": (str, "The value's version in quotes, for `If-Match`. Absent if there is no value."),
+    "DSS-TTL-MS": (int, "The value's remaining TTL in ms. Absent if it never expires."),
+    "DSS-Cluster-Id": (str, "The id of the cluster."),
+    "DSS-Index": (int, "The log index of the state."),
+    "DSS-Log-Ms": (int, "The log time of the state, in ms."),
+    "DSS-SHA256": (str, "The digest of the body, in hexadecimal."),
+    "Retry-After": (int, "`retry_after_ms` in whole seconds, if the error has that field."),
+}
+"""The type and the description of each response header."""
+
 ERRORS: Final = {
     400: "The URL or a header is too long or malformed, or the WebSocket handshake is invalid.",
     401: "`unauthenticated`: the bearer token is missing, unknown or expired.",
