@@ -69,7 +69,7 @@ def test_lasting_requests__are_those_of_the_routes_that_wait_or_stay_open() -> N
     for route in (route for routes in ROUTES.values() for route in routes):
         # An interrupt waits only briefly, for the worker's confirmation.
         is_lasting = (route.waits or route.stays_open) and route.name != "interrupt"
-        assert bool(_LASTING.search(route.path)) == is_lasting, route.path
+        assert bool(_LASTING.search(route.path)) == is_lasting, f"{route.path} in _LASTING"
 
 
 def test_record_without_a_permission__cannot_be_declared() -> None:
