@@ -105,7 +105,8 @@ class BlockingConnection(FrameParser):
         self._wait_readable = socket_waiter(self._socket.fileno())
         self._wait_writable = socket_waiter(self._socket.fileno(), writing=True)
         self._tls: ssl.SSLObject | None = None
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._deadline_s = clock_s() + CONNECT_S
         self._should_stop: Callable[[], bool] | None = None
         self._close_code = 0
@@ -190,7 +191,8 @@ class BlockingConnection(FrameParser):
             BrokenError: the connection ended, the node is unresponsive, `deadline_s` has passed,
                 or `should_stop` has returned True.
         """
-        self._deadline_s, self._should_stop = deadline_s, should_stop
+        self._deadline_s = deadline_s
+        self._should_stop = should_stop
         try:
             self._send(frame(BINARY, ONE_ITEM + item, self._request_mask))
             self._request_mask = self._next_mask()  # while the node is working
@@ -198,7 +200,7 @@ class BlockingConnection(FrameParser):
                 self.parse(self._receive())
                 if self._messages and (response := self._take_response(None)) is not None:
                     return response
-            return self._watch((REQUEST_ID, None, item, op, args), 0 if was_ready else 1)
+            return self._watch(InFlight(REQUEST_ID, None, item, op, args), 0 if was_ready else 1)
         except OSError as error:
             if error.errno is None:
                 raise
@@ -232,7 +234,7 @@ class BlockingConnection(FrameParser):
             if not watchdog.unresponsive_s:
                 comparison = None
             elif comparison in (None, [False]):
-                comparison = self._compare(request[4])
+                comparison = self._compare(request.args)
         raise BrokenError("the connection was closed", self._close_code)
 
     def _send_probe(self, probe: Request) -> int:

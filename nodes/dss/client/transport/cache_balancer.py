@@ -61,7 +61,8 @@ class CacheBalancer:
             return
         if link is not self._link:
             is_baseline = self._link is None and self._nodes.may_be_proxy(link.endpoint)
-            self._link, self._poll_at_s = link, 0.0 if is_baseline else clock_s() + POLL_S
+            self._link = link
+            self._poll_at_s = 0.0 if is_baseline else clock_s() + POLL_S
         elif clock_s() >= self._poll_at_s:
             self._poll_at_s = clock_s() + POLL_S
             self._tasks.spawn(self._poll(link), "dss-balance")
@@ -118,9 +119,10 @@ class CacheBalancer:
             bypasses = nodes.may_be_proxy(old.endpoint) and not nodes.may_be_proxy(url)
             if bypasses or nodes.health["cache"].avoided_s(url):
                 continue
-            link, is_right = await self._stream.open_link(url), False
+            link = await self._stream.open_link(url)
             if link is None:
                 continue
+            is_right = False
             try:
                 status, view = await link.request(("node", {})) or (0, {})
                 is_right = status == 200 and view["node_id"] == node_id
@@ -142,8 +144,8 @@ class CacheBalancer:
             stream.on_broken()
             stream.notify("near_renew", {"fresh": True})
         old.pause(True)
-        pending = [future for _, future, _, op, _ in old.sent.values() if op != "wait"]
+        pending = [request.future for request in old.sent.values() if request.op != "wait"]
         if pending:
             await asyncio.wait(pending, timeout=drain_s)
         # A write whose caller was cancelled has a done future, but is still in flight.
-        return old is stream.link and all(op == "wait" for *_, op, _ in old.sent.values())
+        return old is stream.link and all(request.op == "wait" for request in old.sent.values())

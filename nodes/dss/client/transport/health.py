@@ -23,6 +23,8 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
+import msgspec
+
 from dss.base.backoff import Backoff
 from dss.base.limits import KIB
 from dss.client.clock import clock_s
@@ -77,8 +79,20 @@ AVOID_CLOSED_S: Final = 1.0
 
 Request = tuple[str, Any]
 """An operation's name and its arguments."""
-InFlight = tuple[int, Any, bytes, str, Any]
-"""A request's id, future, encoding, operation and arguments."""
+
+
+# Garbage collection stays on, because `future` leads back to the stream through the calling task.
+# Without it, a client that is dropped with requests in flight would never be freed.
+class InFlight(msgspec.Struct):
+    """A request that is queued, or that has been sent and awaits its response."""
+
+    id: int
+    future: Any
+    """The future for the response, or None on a blocking connection."""
+    encoded: bytes
+    """The request as an item of a WebSocket message. It is empty for a candidate link's probe."""
+    op: str
+    args: Any
 
 
 class NodeHealth:
@@ -90,7 +104,7 @@ class NodeHealth:
     def avoid(self, url: str, duration_s: float | None = None) -> None:
         """Try `url` last for `duration_s`, which is AVOID_S by default."""
         now_s = clock_s()
-        self._until_s = {each: at_s for each, at_s in self._until_s.items() if at_s > now_s}
+        self._until_s = {other: at_s for other, at_s in self._until_s.items() if at_s > now_s}
         self._until_s[url] = now_s + max(duration_s or AVOID_S, self.avoided_s(url))
 
     def restore(self, url: str) -> None:
@@ -163,14 +177,19 @@ class Watchdog:
         self._role = role
         self._ping = ping
         self._send_probe = send_probe
-        self._now_s = self._heard_s = self._probed_s = self._upload_s = 0.0
+        self._now_s = 0.0
+        self._heard_s = 0.0
+        self._probed_s = 0.0
+        self._upload_s = 0.0
         self._pinged_s: float | None = None
         self._seen_s: dict[int, float] = {}
         """When a tick first saw each request in flight."""
-        self._late_id = self._probe_id = 0
+        self._late_id = 0
+        self._probe_id = 0
         self._other_works_s: float | None = None
         """When another connection was first known to work during this fault."""
-        self._refused_until_s = self._busy_until_s = 0.0
+        self._refused_until_s = 0.0
+        self._busy_until_s = 0.0
         self._crowded_until_s = 0.0
         self._overdue_id = 0
         self._late_ends_s = (-BUSY_S, -BUSY_S)
@@ -205,9 +224,8 @@ class Watchdog:
 
     def should_abandon(self, request: InFlight) -> bool:
         """Return True if a request should fail now. Call it only if another connection works."""
-        _, _, encoded, op, args = request
-        if is_retryable(self._role, op, args):
-            return self.unresponsive_s >= min(upload_s(len(encoded)), DEAD_S)
+        if is_retryable(self._role, request.op, request.args):
+            return self.unresponsive_s >= min(upload_s(len(request.encoded)), DEAD_S)
         if self._other_works_s is None or not self.unresponsive_s:
             self._other_works_s = self._now_s
         if self._now_s - self._other_works_s < RESUME_S:
@@ -237,9 +255,12 @@ class Watchdog:
 
     def on_no_quorum(self, args: Any) -> None:
         """Probe the node for up to DEAD_S, because it has refused a request with `no_quorum`."""
-        self._refused_until_s, self._late_ends_s = self._now_s + DEAD_S, (-BUSY_S, -BUSY_S)
+        self._refused_until_s = self._now_s + DEAD_S
+        self._late_ends_s = (-BUSY_S, -BUSY_S)
         if self.probe is None:
-            self.probe, self._probed_s, self._probe_id = probe_for(self._role, args), self._now_s, 0
+            self.probe = probe_for(self._role, args)
+            self._probed_s = self._now_s
+            self._probe_id = 0
 
     def follow(self, request_id: int) -> None:
         """Apply the outstanding probe to this request, after the client has abandoned others."""
@@ -247,7 +268,8 @@ class Watchdog:
 
     def on_activity(self, *, is_transferring: bool) -> None:
         """Record that bytes have moved. A probe has to wait for a transfer that is under way."""
-        self._heard_s, self._pinged_s = self._now_s, None
+        self._heard_s = self._now_s
+        self._pinged_s = None
         if is_transferring:
             self._probed_s = self._now_s
 
@@ -256,36 +278,44 @@ class Watchdog:
         if request_id == self._probe_id:
             self._probe_id = 0
             if status < 500:
-                self.probe, self._refused_until_s = None, 0.0
+                self.probe = None
+                self._refused_until_s = 0.0
 
     def tick(self, requests: Mapping[int, InFlight]) -> None:
         """Advance by TICK_S, and send a ping or a probe if one is due."""
         quiet_s = self._now_s - self._heard_s
-        now_s = self._now_s = self._now_s + TICK_S
-        self._seen_s = {each: self._seen_s.get(each, now_s) for each in requests}
+        self._now_s += TICK_S
+        now_s = self._now_s
+        self._seen_s = {request_id: self._seen_s.get(request_id, now_s) for request_id in requests}
         if self._overdue_id and self._overdue_id not in requests:
-            self._overdue_id, self._late_ends_s = 0, (self._late_ends_s[1], now_s)
+            self._overdue_id = 0
+            self._late_ends_s = (self._late_ends_s[1], now_s)
         if self._late_id not in requests and now_s > self._refused_until_s:
             self.probe = None
         late = None if self.probe else self._find_late(requests)
         if now_s < self._crowded_until_s:
-            late = self.probe = None
+            # After a mass reconnect, probes would delay the election and the keepalives.
+            late = None
+            self.probe = None
         ping_s = TICK_S if late or self.probe else PING_WAITING_S if requests else PING_IDLE_S
         if self._pinged_s is None and quiet_s >= ping_s:
             self._measure_upload(requests)
             self.ping()
         if self._is_busy and now_s - self._probed_s < PING_WAITING_S:
             late = None
-        if late is not None and (probe := probe_for(self._role, late[4])):
+        if late is not None and (probe := probe_for(self._role, late.args)):
             self._measure_upload(requests)
-            self.probe, self._late_id, self._probed_s, self._probe_id = probe, late[0], now_s, 0
+            self.probe = probe
+            self._late_id = late.id
+            self._probed_s = now_s
+            self._probe_id = 0
             self._waits_probed_s = now_s
         if self.probe and not self._probe_id:
             self._probe_id = self._send_probe(self.probe)
 
     def _measure_upload(self, requests: Mapping[int, InFlight]) -> None:
         if not self.unresponsive_s:
-            self._upload_s = upload_s(sum(len(request[2]) for request in requests.values()))
+            self._upload_s = upload_s(sum(len(request.encoded) for request in requests.values()))
 
     def _find_late(self, requests: Mapping[int, InFlight]) -> InFlight | None:
         """Return the oldest request that gives a reason to check the node."""
@@ -294,7 +324,7 @@ class Watchdog:
             if seen_s == self._now_s:
                 break
             request = requests[request_id]
-            if self._now_s - seen_s > wait_s(self._role, request[3], request[4]):
+            if self._now_s - seen_s > wait_s(self._role, request.op, request.args):
                 self._overdue_id = request_id
                 return request
             # Most acquires and receives that are allowed to wait complete at once.

@@ -75,7 +75,7 @@ class Link:
     ) -> None:
         self.endpoint = endpoint
         self.opened = opened
-        self.end = end = opened.end
+        self.end = opened.end
         self.sent: dict[int, InFlight] = {}
         self.watchdog = Watchdog(role, self._ping, self._send)
         self.usable_until_s = 0.0
@@ -86,15 +86,16 @@ class Link:
         self._on_check: Callable[[], None] = lambda: None
         self._timer: asyncio.TimerHandle | None = None
         self._ticked_s = clock_s()
-        self._read_s = end.last_read_s
-        self._unsent, self._reported_s = 0, 0.0
+        self._read_s = self.end.last_read_s
+        self._unsent = 0
+        self._reported_s = 0.0
         self._abandoned: set[int] = set()
         self._awaited_pong = b""
         """After a freeze, the payload of the pong that proves the connection alive. Other input
         proves nothing, because it may have arrived long ago.
         """
-        end.deliver_to(self._on_message)
-        end.on_pong = self._on_pong
+        self.end.deliver_to(self._on_message)
+        self.end.on_pong = self._on_pong
 
     async def passes(self, probe: Request) -> bool:
         """Return True if a candidate's node executes `probe` in time."""
@@ -103,8 +104,9 @@ class Link:
 
     async def request(self, probe: Request) -> Response | None:
         """Return the response of a candidate's node to `probe`, or None if it is late."""
-        future, request_id = self.end.loop.create_future(), self._send(probe)
-        self.sent[request_id] = (request_id, future, b"", *probe)
+        future = self.end.loop.create_future()
+        request_id = self._send(probe)
+        self.sent[request_id] = InFlight(request_id, future, b"", *probe)
         await asyncio.wait([future], timeout=health.SUSPECT_S)
         return future.result() if future.done() else None
 
@@ -153,7 +155,7 @@ class Link:
         if (request := self.sent.get(request_id)) is None:
             return None
         future = _LateResponse(loop=self.end.loop)
-        self.sent[request_id] = (request_id, future, *request[2:])
+        request.future = future
         return future
 
     def report_backlog(self, unsent: int) -> None:
@@ -161,15 +163,16 @@ class Link:
         if not self.usable_until_s or not self.opened.has_admission:
             return
         abandoned = {
-            request[0]
+            request.id
             for request in self.sent.values()
-            if request[1].done() or type(request[1]) is _LateResponse
+            if request.future.done() or type(request.future) is _LateResponse
         }
         change = abs(unsent - self._unsent)
         is_due = change >= REPORT_STEP or (change and clock_s() - self._reported_s >= REPORT_S)
         if (new := abandoned - self._abandoned) or is_due:
             self._send((BACKLOG_OP, {"unsent": unsent, "abandoned": list(new)}))
-            self._unsent, self._reported_s = unsent, clock_s()
+            self._unsent = unsent
+            self._reported_s = clock_s()
         self._abandoned = abandoned
 
     def is_suspect(self) -> bool:
@@ -183,8 +186,10 @@ class Link:
         self._timer = self.end.loop.call_later(health.TICK_S, self._tick)
         self._note_activity()
         self.watchdog.tick(self.sent)
-        ticked_s, self._ticked_s = self._ticked_s, clock_s()
-        if self._ticked_s - ticked_s >= health.STALE_S:
+        previous_s = self._ticked_s
+        self._ticked_s = clock_s()
+        if self._ticked_s - previous_s >= health.STALE_S:
+            # The process was frozen, and the node may have dropped the connection meanwhile.
             self._awaited_pong = str(self._next_id()).encode()
         if self._awaited_pong:
             self.watchdog.ping()
@@ -212,7 +217,8 @@ class Link:
         if payload == PROGRESS:
             self.watchdog.on_activity(is_transferring=True)
         elif not self.usable_until_s and payload == self._awaited_pong:
-            self._awaited_pong, self._ticked_s = b"", clock_s()
+            self._awaited_pong = b""
+            self._ticked_s = clock_s()
             self._note_activity()
             self._check()
 
@@ -229,16 +235,17 @@ class Link:
             self.end.abort()
             return
         for request_id, status, body in responses:
-            if (request := self.sent.pop(request_id, None)) and not request[1].done():
-                request[1].set_result((status, body))
+            request = self.sent.pop(request_id, None)
+            if request is not None and not request.future.done():
+                request.future.set_result((status, body))
             elif request_id:
                 self.watchdog.on_probe(request_id, status)
 
     def _abandon_overdue(self) -> None:
         for request_id, request in list(self.sent.items()):
-            if request[1].done() or self.watchdog.should_abandon(request):
+            if request.future.done() or self.watchdog.should_abandon(request):
                 self._fail(request_id, f"{self.endpoint} became unresponsive")
-                if request[3] == "receive":  # or a node that recovers would lease messages to it
+                if request.op == "receive":  # or a node that recovers would lease messages to it
                     self._send(("cancel", {"request": request_id}))
         if self.sent:
             self.watchdog.follow(next(iter(self.sent)))
@@ -246,6 +253,7 @@ class Link:
             self.end.abort()
 
     def _fail(self, request_id: int, cause: str) -> None:
-        _, future, encoded, _, _ = self.sent.pop(request_id)
-        if encoded and not future.done():  # nothing awaits the probe of a discarded candidate
-            future.set_exception(Indeterminate(f"{cause} before the response arrived"))
+        request = self.sent.pop(request_id)
+        # Only a candidate's probe has no encoding, and nothing awaits it after a failure.
+        if request.encoded and not request.future.done():
+            request.future.set_exception(Indeterminate(f"{cause} before the response arrived"))

@@ -169,11 +169,11 @@ class Stream:
     @property
     def backlog_bytes(self) -> int:
         """The size of the requests that are queued or in flight."""
-        return sum(len(each[2]) for each in (*self._sent.values(), *self._waiting))
+        return sum(len(request.encoded) for request in (*self._sent.values(), *self._waiting))
 
     def pending(self) -> list[health.Request]:
         """Return the requests that are queued or in flight."""
-        return [(each[3], each[4]) for each in (*self._sent.values(), *self._waiting)]
+        return [(request.op, request.args) for request in (*self._sent.values(), *self._waiting)]
 
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
@@ -238,21 +238,23 @@ class Stream:
         """
         if self.closed:
             raise Closed()
-        request_id = self.last_id = self.last_id + 1
-        item = encode_request(request_id, op, args)
+        request_id = self.last_id + 1
+        self.last_id = request_id
+        encoded = encode_request(request_id, op, args)
         end = self._end
         # get_running_loop makes a system call
         loop = asyncio.get_running_loop() if end is None else end.loop
         if future is None:
             future = loop.create_future()
+        request = InFlight(request_id, future, encoded, op, args)
         if self._send_at_once:
             self._send_at_once = False
             link = self.link
             if link is not None and link.end.is_open and clock_s() < link.usable_until_s:
-                self._sent[request_id] = (request_id, future, item, op, args)
-                link.end.send(ONE_ITEM + item)
+                self._sent[request_id] = request
+                link.end.send(ONE_ITEM + encoded)
                 return future
-        self._waiting.append((request_id, future, item, op, args))
+        self._waiting.append(request)
         if end is not None:
             if not self._flush_scheduled:
                 self._flush_scheduled = True
@@ -329,7 +331,8 @@ class Stream:
         """Open a connection for the queued requests, or fail them."""
         error: DssError = Unavailable("the stream ended")
         try:
-            endpoints, self._move_to = self._move_to or self._endpoints, ()
+            endpoints = self._move_to or self._endpoints
+            self._move_to = ()
             urls = await endpoints() if callable(endpoints) else endpoints
             connector = self._connector()
             link = await connector.connect(self.nodes.health[self.role].ordered(urls))
@@ -338,6 +341,8 @@ class Stream:
                 error = await connector.error()
             else:
                 is_reconnect = self.role == "lock" and clock_s() - self._broken_s < health.BUSY_S
+                # A slow handshake after a break suggests that the failed node's other clients are
+                # reconnecting to this node too.
                 if is_reconnect and link.handshake_s >= health.HEDGE_S:
                     link.watchdog.on_mass_reconnect()
                 self._attach(link)
@@ -346,15 +351,23 @@ class Stream:
                 self._fail_waiting(error)
 
     def _attach(self, link: Link) -> None:
-        self.link, self._end, self._sent, self._checked_id = link, link.end, link.sent, 0
-        self.opened, self.endpoint = link.opened, link.endpoint
+        self.link = link
+        self._end = link.end
+        self._sent = link.sent
+        self._checked_id = 0
+        self.opened = link.opened
+        self.endpoint = link.endpoint
         link.end.closed.add_done_callback(lambda closed: self._on_closed(link, closed.result()))
         self.installation.on_reset.add(link.end.abort)
         link.activate(self._on_message, self._on_check)
 
     def _detach(self) -> None:
-        self.link = self._end = self.opened = self.endpoint = None
-        self._sent, self._send_at_once = {}, False
+        self.link = None
+        self._end = None
+        self.opened = None
+        self.endpoint = None
+        self._sent = {}
+        self._send_at_once = False
         if self.on_broken is not None and not self.closed:
             self.on_broken()
 
@@ -363,9 +376,11 @@ class Stream:
         self._write_queued()
         for callback in self.on_tick:
             callback()
-        link, task = self.link, self._replacing
+        link = self.link
+        task = self._replacing
         if link is not None:
-            self._cancelled = self._cancelled if self._waiting else 0
+            if not self._waiting:
+                self._cancelled = 0
             withheld = self.withheld + self.count_throttled()
             link.report_backlog(len(self._waiting) + self._cancelled + withheld)
         if link is not None and link.watchdog.is_suspect:
@@ -392,7 +407,8 @@ class Stream:
             return
         if new.endpoint != old.endpoint:
             nodes.health[self.role].avoid(old.endpoint)
-        self._replacing, self._move_to = None, ()
+        self._replacing = None
+        self._move_to = ()
         self.switch_to(new)
 
     async def open_link(self, url: str) -> Link | None:
@@ -419,6 +435,7 @@ class Stream:
                 self.nodes.health[self.role].avoid(link.endpoint, duration_s)
             self._detach()
         if close_code == GOING_AWAY and not self.closed and self._moves < MOVES_MAX:
+            # The node has not executed the unanswered requests, so even writes can be resent.
             self._moves += 1
             self._waiting.extendleft(reversed(link.sent.values()))
             link.sent.clear()
@@ -455,41 +472,45 @@ class Stream:
 
     def _expedite(self, link: Link) -> None:
         """Let the urgent requests, such as keepalives, overtake those that must stay queued."""
-        waiting, unchecked = self._waiting, []
-        while waiting and waiting[-1][0] > self._checked_id:
+        waiting = self._waiting
+        # Both lists are ordered newest first, because `extendleft` reverses its argument.
+        unchecked = []
+        while waiting and waiting[-1].id > self._checked_id:
             unchecked.append(waiting.pop())
         self._checked_id = self.last_id
-        urgent = [each for each in unchecked if each[3] in URGENT_OPS]
-        earlier = []
-        while urgent and waiting and waiting[0][3] in URGENT_OPS:
-            earlier.append(waiting.popleft())
-        urgent += reversed(earlier)  # Urgent requests keep their order among themselves.
-        waiting.extend(each for each in reversed(unchecked) if each[3] not in URGENT_OPS)
+        urgent = [request for request in unchecked if request.op in URGENT_OPS]
+        # Urgent requests keep their order, so those that were expedited before stay in front.
+        expedited = []
+        while urgent and waiting and waiting[0].op in URGENT_OPS:
+            expedited.append(waiting.popleft())
+        urgent += reversed(expedited)
+        waiting.extend(request for request in reversed(unchecked) if request.op not in URGENT_OPS)
         waiting.extendleft(urgent)
+        # Urgent requests may exceed the usual limits, but only if the node has admission control.
         if link.opened.has_admission and link.end.unsent_bytes <= 2 * UNSENT_BYTES_MAX:
-            live = sum(not each[1].done() for each in urgent)
+            live = sum(not request.future.done() for request in urgent)
             if batch := self._take_batch(min(len(self._sent) + live, 2 * STREAM_IN_FLIGHT_MAX - 2)):
                 link.end.send(batch)
 
     def _take_batch(self, in_flight_max: int) -> bytes | None:
         """Dequeue as many requests as the limits allow and encode them as one message, if any."""
-        waiting, sent = self._waiting, self._sent
+        waiting = self._waiting
+        sent = self._sent
         capacity = in_flight_max - len(sent)
         size = HEADER_BYTES
         pieces: list[bytes] = []
         while waiting and len(pieces) < capacity:
-            entry = waiting[0]
-            request_id, future, item, _, _ = entry
-            size += len(item)
+            request = waiting[0]
+            size += len(request.encoded)
             if pieces and size > STREAM_MESSAGE_BYTES_MAX:
                 break
             waiting.popleft()
-            if future.done():  # the caller was cancelled before the request was sent
-                size -= len(item)
+            if request.future.done():  # the caller was cancelled before the request was sent
+                size -= len(request.encoded)
                 self._cancelled += 1
                 continue
-            sent[request_id] = entry
-            pieces.append(item)
+            sent[request.id] = request
+            pieces.append(request.encoded)
         if not pieces:
             return None
         return b"\xdd" + len(pieces).to_bytes(4, "big") + b"".join(pieces)
@@ -502,10 +523,10 @@ class Stream:
         in_flight = len(sent)
         try:
             for request_id, status, body in decode_responses(message):
-                entry = sent.pop(request_id, None)
-                if entry is not None:
-                    if not entry[1].done():
-                        entry[1].set_result((status, body))
+                request = sent.pop(request_id, None)
+                if request is not None:
+                    if not request.future.done():
+                        request.future.set_result((status, body))
                 elif request_id == 0 and self.on_push is not None:
                     self.on_push(status, body)
                 elif request_id and self.link is not None:
@@ -530,10 +551,11 @@ class Stream:
             end.loop.call_soon(self._flush)
 
     def _fail_waiting(self, error: DssError) -> None:
-        waiting, self._waiting = self._waiting, deque()
-        for _, future, *_ in waiting:
-            if not future.done():
-                future.set_exception(copy.copy(error))
+        waiting = self._waiting
+        self._waiting = deque()
+        for request in waiting:
+            if not request.future.done():
+                request.future.set_exception(copy.copy(error))
 
 
 def _ignore_result(future: asyncio.Future[Response]) -> None:

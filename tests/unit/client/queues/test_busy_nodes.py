@@ -49,7 +49,8 @@ def test_silent_node__gets_more_time_if_it_was_busy(late_responses, quiet_s, pat
     watchdog = health.Watchdog("queue", lambda: None, lambda _: 0)
 
     def tick(*ids):
-        watchdog.tick({each: (each, None, b"", "ack", {"queue": "jobs"}) for each in ids})
+        acks = [health.InFlight(number, None, b"", "ack", {"queue": "jobs"}) for number in ids]
+        watchdog.tick({ack.id: ack for ack in acks})
 
     for request_id in range(1, 1 + late_responses):
         tick(request_id)
