@@ -18,19 +18,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final, Protocol
 
 from dss.base.errors import DssError, Indeterminate
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
+from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import Isolation
-
-if TYPE_CHECKING:
-    from dss.client.queues.subscription import Subscription
 
 SLOT_WAIT_S: Final = 0.25
 """How long a received message waits for a free slot before it is released."""
@@ -46,6 +44,25 @@ RECHECK_S: Final = 0.25
 """How often a waiting queue counts the free slots. Frameworks do not report every change."""
 
 
+class Member(Protocol):
+    """A queue that shares the slots. `Subscription` implements and documents these members."""
+
+    leases: Leases
+    limits: dict[str, Any]
+    loop: asyncio.AbstractEventLoop
+    requests: set[asyncio.Task[None]]
+
+    def keepalive_s(self) -> float: ...
+
+    async def refresh_settings(self, wait: Duration | None) -> None: ...
+
+    def release(self, *messages: Message) -> object: ...
+
+    def release_unstarted(self, is_selected: Callable[[Message], bool] | None = None) -> None: ...
+
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> object: ...
+
+
 class Slots:
     """The task slots of one worker process. Only `wake` is thread-safe.
 
@@ -58,11 +75,13 @@ class Slots:
     def __init__(self, free: Callable[[], int], *, prefetches: bool) -> None:
         self.free = free
         self._nonce = os.urandom(6).hex()
-        self.members: set[Subscription] = set()
-        self.isolation = Isolation(lambda: sum(one.leases.in_progress for one in self.members))
+        self.members: set[Member] = set()
+        self.isolation = Isolation(
+            lambda: sum(member.leases.in_progress for member in self.members)
+        )
         self.is_draining = False
         """True if the worker is stopping, so that it receives no message."""
-        self.waiting: dict[Subscription, asyncio.Event] = {}
+        self.waiting: dict[Member, asyncio.Event] = {}
         """The queues that wait for their turn, in FIFO order. The first one may be having it."""
         self.unplaced = 0
         """The number of leased messages that still wait for a slot. `free` must not count them."""
@@ -78,13 +97,14 @@ class Slots:
         return f"{self._nonce}{os.getpid():x}"
 
     async def receive(
-        self, member: Subscription, count: int, wait: Duration | None
+        self, member: Member, count: int, wait: Duration | None
     ) -> list[Message] | None:
         """Lease up to `count` messages. The caller must then call `end_turn`.
 
         Returns None instead if no slot became free in time. The queue then keeps its position.
         """
-        leases, needs_slot = member.leases, self._needs_slot(member)
+        leases = member.leases
+        needs_slot = self._needs_slot(member)
         messages: list[Message] = []
         if needs_slot or any(map(self._needs_slot, self.waiting)):
             free = await self._turn(member, min(check_wait(wait), member.keepalive_s()))
@@ -101,7 +121,8 @@ class Slots:
         self.end_turn(member)
         if not needs_slot:
             return await leases.receive(count, wait)
-        messages, kept = messages or await self._poll(member, count, wait), 0
+        messages = messages or await self._poll(member, count, wait)
+        kept = 0
         self.unplaced += len(messages)
         try:
             if messages:
@@ -114,12 +135,13 @@ class Slots:
                 member.release(*messages[kept:])
         return messages[:kept]
 
-    def _needs_slot(self, member: Subscription) -> bool:
+    def _needs_slot(self, member: Member) -> bool:
         return bool(member.limits) or not self._prefetches
 
-    async def _turn(self, member: Subscription, timeout_s: float) -> int:
+    async def _turn(self, member: Member, timeout_s: float) -> int:
         """Wait for the queue's turn and return the number of free slots, or 0 on timeout."""
-        self._loop, end_s = member.loop, clock_s() + timeout_s
+        self._loop = member.loop
+        end_s = clock_s() + timeout_s
         woken = self.waiting.setdefault(member, asyncio.Event())
         while not self.is_draining:
             if next(iter(self.waiting), None) is member and (free := self.free()) > 0:
@@ -133,7 +155,7 @@ class Slots:
         return 0
 
     @contextmanager
-    def bounded_turn(self, member: Subscription) -> Iterator[None]:
+    def bounded_turn(self, member: Member) -> Iterator[None]:
         """End the queue's turn if the block is slow, so that its outage stalls no other queue."""
         timer = member.loop.call_later(SLOT_WAIT_S, self.end_turn, member)
         try:
@@ -141,7 +163,7 @@ class Slots:
         finally:
             timer.cancel()
 
-    def end_turn(self, member: Subscription) -> None:
+    def end_turn(self, member: Member) -> None:
         """Let the next queue receive, once the caller has counted its messages as tasks."""
         self.waiting.pop(member, None)
         if self.waiting or self._polls:
@@ -150,21 +172,23 @@ class Slots:
     def watch(self, loop: asyncio.AbstractEventLoop) -> None:
         """Keep the watchdog running until the received messages have started."""
         if self._prefetches and not self._is_watching:
-            unstarted = {one: one.leases.unstarted - one.leases.throttled for one in self.members}
+            unstarted = {
+                member: member.leases.unstarted - member.leases.throttled for member in self.members
+            }
             if any(unstarted.values()):
                 self._is_watching = True
                 loop.call_later(SLOT_WAIT_S, self._release_stuck, loop, unstarted)
 
     def _release_stuck(
-        self, loop: asyncio.AbstractEventLoop, earlier: dict[Subscription, set[str]]
+        self, loop: asyncio.AbstractEventLoop, earlier: dict[Member, set[str]]
     ) -> None:
-        async def release(member: Subscription) -> None:
+        async def release(member: Member) -> None:
             with suppress(DssError):
                 if not member.limits:
                     await member.refresh_settings(0.0)
             if member.limits:
                 stuck = earlier[member] - member.leases.throttled
-                member.release_unstarted(lambda one: one.receipt in stuck)
+                member.release_unstarted(lambda message: message.receipt in stuck)
 
         for member in self.members & earlier.keys() if self.free() < 0 else ():
             # The settings wait for earlier requests, or reads would pile up during an outage.
@@ -173,7 +197,7 @@ class Slots:
         self._is_watching = False
         self.watch(loop)
 
-    async def _poll(self, member: Subscription, count: int, wait: Duration | None) -> list[Message]:
+    async def _poll(self, member: Member, count: int, wait: Duration | None) -> list[Message]:
         """Wait for messages without reserving a slot. Return none if the worker fills up."""
         has_rate = "rate" in member.limits or "key_rate" in member.limits
         with suppress(TimeoutError):
