@@ -56,9 +56,11 @@ from dss.client.transport.http import HttpTransport, default_context, http_sessi
 from dss.client.transport.lock_router import LockRouter
 from dss.client.transport.node_streams import NodeStreams
 from dss.client.transport.queue_router import QueueRouter
+from dss.client.transport.routing import CacheRouting, LockRouting, QueueRouting, RoutingPolicy
 from dss.client.transport.stream import Stream
 
 DEFAULT_TTL_S = SESSION_TTL_MS_DEFAULT / 1_000
+_LOCK_STREAM = "/v1/locks:stream"
 _QUEUE_STREAM = "/v1/queues:stream"
 _CACHE_STREAM = "/v1/cache:stream"
 
@@ -83,11 +85,6 @@ class Client:
         self._stack = stack
         self._queues = queues
         self.cache = cache
-
-    def _use_direct_transport(self, direct: DirectTransport) -> None:
-        """Let the blocking client's direct calls send their requests with `direct`."""
-        for channel in (self._locks.channel, self._queues, self.cache._requests.channel):
-            channel.direct = direct
 
     async def aclose(self) -> None:
         """Release all locks and disconnect. Leaving `async with connect(…)` calls this."""
@@ -312,8 +309,12 @@ class Connection(AsyncOnly):
     def __await__(self) -> Generator[Any, None, Client]:
         return self.__aenter__().__await__()
 
-    @scrubbed
     async def __aenter__(self) -> Client:
+        return await self._open()
+
+    @scrubbed
+    async def _open(self, direct: DirectTransport | None = None) -> Client:
+        """Create the client. The blocking client passes its transport for direct calls."""
         tls = self._tls or await default_context(self._endpoints)
         if self._client is not None:
             raise DssError("this connection is in use: call connect() for another one")
@@ -323,40 +324,53 @@ class Connection(AsyncOnly):
             http = await stack.enter_async_context(http_session(headers, tls))
             nodes = Nodes(http, self._endpoints, tls)
 
-            def channel_to(kind: type[C], role: str, path: str, **options: Any) -> C:
-                endpoints = (
-                    nodes.locks_to_connect if role == "lock" else partial(nodes.newest, role)
-                )
-                stream = Stream(endpoints, nodes=nodes, path=path, role=role, **options)
-                return kind(role, stream, HttpTransport(role, http, nodes), affinity)
+            def channel_to(kind: type[C], policy: RoutingPolicy) -> C:
+                return kind(policy, HttpTransport(policy.role, http, nodes), affinity, direct)
 
-            to_locks = channel_to(LockChannel, "lock", "/v1/locks:stream", hints=True)
+            lock_stream = Stream(
+                nodes.locks_to_connect, nodes=nodes, path=_LOCK_STREAM, role="lock", hints=True
+            )
+            to_locks = channel_to(LockChannel, LockRouting(lock_stream))
             locks = Locks(to_locks, partial(LockEvents, http, nodes), affinity, self._name)
-            lock_router = LockRouter(to_locks.stream, nodes, locks.pool.pushed)
-            to_locks.stream.on_broken = locks.pool.disconnected
+            lock_router = LockRouter(lock_stream, nodes, locks.pool.pushed)
+            lock_stream.on_broken = locks.pool.disconnected
             nodes.installation.on_reset.add(locks.pool.disconnected)
-            queues = channel_to(Channel, "queue", _QUEUE_STREAM, brief=True, hints=True)
-            direct = partial(
+
+            to_queue_node = partial(
                 Stream, nodes=nodes, path=_QUEUE_STREAM, role="queue", brief=True, hints=True
             )
-            router = QueueRouter(queues.stream, nodes, lambda url: direct([url]))
-            queues.interceptor = router
-            queues.spares = NodeStreams("queue", nodes, lambda url: direct([url], hints=False))
-            queues.spares.on_served = router.prefer
-            caches = channel_to(
-                Channel, "cache", _CACHE_STREAM, message_requests=REQUESTS_PER_MESSAGE
+            queue_stream = to_queue_node(partial(nodes.newest, "queue"))
+            queue_router = QueueRouter(queue_stream, nodes, lambda url: to_queue_node([url]))
+            spares = NodeStreams("queue", nodes, lambda url: to_queue_node([url], hints=False))
+            queues = channel_to(Channel, QueueRouting(queue_stream, queue_router, spares))
+
+            to_cache_node = partial(Stream, nodes=nodes, path=_CACHE_STREAM, role="cache")
+            cache_stream = to_cache_node(
+                partial(nodes.newest, "cache"), message_requests=REQUESTS_PER_MESSAGE
             )
-            to_home = partial(Stream, nodes=nodes, path=_CACHE_STREAM, role="cache")
-            cache_router = caches.interceptor = CacheRouter(
-                caches.stream, nodes, lambda url: to_home([url]), affinity.post
+            cache_router = CacheRouter(
+                cache_stream, nodes, lambda url: to_cache_node([url]), affinity.post
             )
-            caches.detours = Detours(caches.stream, nodes, lambda url: to_home([url]))
+            detours = Detours(cache_stream, nodes, lambda url: to_cache_node([url]))
+            near = None
+            if self._near_bytes:
+                # The channel is created from the near cache, so the lambda looks it up later.
+                near = NearCache(
+                    cache_stream,
+                    lambda op, args: caches.submit_to_stream(op, args),
+                    self._near_bytes,
+                )
             # A near cache replaces the router: its copies and writes belong on one node.
-            near = NearCache(caches, self._near_bytes) if self._near_bytes else None
+            cache_routing = CacheRouting(cache_stream, near or cache_router, detours)
+            caches: Channel = channel_to(Channel, cache_routing)
+
             kept = AsyncExitStack()
-            client = self._client = Client(locks, queues, Cache(caches, self._limits, near), kept)
-            stack.push_async_callback(CacheBalancer(caches.stream, nodes).close)
-            for part in (lock_router, to_locks, locks.pool, router, queues, cache_router, caches):
+            client = Client(locks, queues, Cache(caches, self._limits, near), kept)
+            self._client = client
+            # The parts close in reverse order, so each router closes after its channel's stream.
+            stack.push_async_callback(CacheBalancer(cache_stream, nodes).close)
+            parts = (lock_router, to_locks, locks.pool, queue_router, queues, cache_router, caches)
+            for part in parts:
                 stack.push_async_callback(part.close)
             if near is not None:
                 stack.push_async_callback(near.close)
@@ -366,7 +380,8 @@ class Connection(AsyncOnly):
         return client
 
     async def __aexit__(self, *error: object) -> None:
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             await client.aclose()
 

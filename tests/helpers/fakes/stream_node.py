@@ -15,6 +15,7 @@ from dss.client.affinity import Affinity
 from dss.client.transport.channel import Channel
 from dss.client.transport.discovery import Nodes
 from dss.client.transport.http import HttpTransport
+from dss.client.transport.routing import RoutingPolicy
 from dss.client.transport.send_batcher import SendBatcher
 from dss.client.transport.stream import Stream
 from helpers.waiting import run
@@ -83,9 +84,8 @@ async def running(node: FakeNode, role: str) -> AsyncIterator[Channel]:
     async with aiohttp.ClientSession() as http:
         nodes = Nodes(http, [f"http://127.0.0.1:{runner.addresses[0][1]}"])
         stream = Stream(partial(nodes.newest, role), nodes=nodes, path=path, role=role)
-        channel = Channel(role, stream, HttpTransport(role, http, nodes), Affinity("", ""))
-        if role == "queue":
-            channel.interceptor = SendBatcher(stream)
+        policy = RoutingPolicy(role, stream, SendBatcher(stream) if role == "queue" else None)
+        channel = Channel(policy, HttpTransport(role, http, nodes), Affinity("", ""))
         try:
             yield channel
         finally:

@@ -211,7 +211,8 @@ def test_backlog_of_reads__overflows_but_never_overtakes_a_write(nodes, monkeypa
 
 def test_partitioned_queue__clients_spread_over_its_leaders(nodes):
     def nodes_in_use():
-        return {one._queues.interceptor.stream_for("", {"queue": "q"}).endpoint for one in clients}
+        routers = [client._queues.policy.interceptor for client in clients]
+        return {router.stream_for("", {"queue": "q"}).endpoint for router in routers}
 
     async def main():
         url = nodes.url(place(4, nodes.names("queue"), 3)[0][0])

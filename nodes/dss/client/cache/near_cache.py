@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -24,7 +24,6 @@ from dss.client.cache.near_copies import NearCopies, Renewal
 from dss.client.clock import clock_s
 from dss.client.forks import in_child
 from dss.client.transport.base import LateResponseHandler, Response
-from dss.client.transport.channel import Channel
 from dss.client.transport.stream import Stream
 
 IDLE_S: Final = 5.0
@@ -62,18 +61,25 @@ def size_of(near_cache: str | int | None) -> int:
 class NearCache:
     """A client's near cache: an in-process cache of values, which the cache node invalidates.
 
-    It installs itself as the channel's interceptor, so that it sees each cache request first.
+    It is the interceptor of the cache's routing policy, so it sees each cache request first.
 
     Args:
-        channel: the channel to the cache nodes.
+        stream: the stream to the cache node, which pushes the invalidations.
+        submit: the channel's `submit_to_stream`, which sends nothing during the HTTP fallback.
         capacity_bytes: the limit on the total size of the locally cached values.
     """
 
-    def __init__(self, channel: Channel, capacity_bytes: int) -> None:
+    def __init__(
+        self,
+        stream: Stream,
+        submit: Callable[[str, dict[str, Any]], asyncio.Future[Response] | None],
+        capacity_bytes: int,
+    ) -> None:
         self.copies = NearCopies(capacity_bytes)
         self.find = self.copies.find
         """`NearCopies.find`, bound here to save an attribute lookup."""
-        self._channel = channel
+        self._stream = stream
+        self._submit = submit
         self._is_supported = False
         """True if the connected node supports near caches."""
         self._renewing = False
@@ -83,9 +89,8 @@ class NearCache:
         self._unread_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
         in_child(self.copies.clear)
-        channel.interceptor = self
-        channel.stream.on_push = lambda _, body: self.pushed(body)
-        channel.stream.on_broken = self.broken
+        stream.on_push = lambda _, body: self.pushed(body)
+        stream.on_broken = self.broken
 
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
@@ -95,7 +100,7 @@ class NearCache:
         A `near_get` also asks the node for permission to keep the value in the near cache.
         """
         future = self._near_get(args["key"]) if op == "get" else None
-        return future or self._channel.stream.request(op, args, on_late_response)
+        return future or self._stream.request(op, args, on_late_response)
 
     def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
         """Keep reads on the stream that receives the invalidations. See `Interceptor.stream_for`.
@@ -103,7 +108,7 @@ class NearCache:
         A write may use any connection, because the node completes it only after this client has
         dropped its copy.
         """
-        return None if op == "get" else self._channel.stream
+        return None if op == "get" else self._stream
 
     def _near_get(self, key: str) -> asyncio.Future[Response] | None:
         """Send a read whose value may be cached locally, or return None to use a plain `get`."""
@@ -113,7 +118,7 @@ class NearCache:
         if not self._is_supported or copies.is_reading(key):
             return None
         sent_s = clock_s()
-        future = self._channel.stream.submit("near_get", {"key": key})
+        future = self._stream.submit("near_get", {"key": key})
         future.add_done_callback(partial(self._on_read, key, copies.start_read(key), sent_s))
         return future
 
@@ -132,7 +137,7 @@ class NearCache:
         if self._renewing or clock_s() < self._not_before_s:
             return
         renewal = self.copies.renewal()
-        future = self._channel.submit_to_stream("near_renew", renewal.args)
+        future = self._submit("near_renew", renewal.args)
         if future is not None:
             self._renewing = True
             future.add_done_callback(partial(self._renewed, renewal))
@@ -181,7 +186,7 @@ class NearCache:
         """
         if isinstance(body, dict) and body.get("event") == "near_drop":
             self.copies.drop(body["key"])
-            self._channel.stream.notify("near_gone", {"number": body["number"]})
+            self._stream.notify("near_gone", {"number": body["number"]})
 
     def broken(self) -> None:
         """Empty the near cache when the WebSocket breaks, because invalidations cannot arrive."""
@@ -202,7 +207,7 @@ class NearCache:
         self.copies.clear()
         if kept:
             with suppress(DssError, TimeoutError):
-                future = self._channel.submit_to_stream("near_renew", {"fresh": True})
+                future = self._submit("near_renew", {"fresh": True})
                 if future is not None:
                     async with asyncio.timeout(CLOSE_S):
                         await future

@@ -60,7 +60,7 @@ class QueueRequests:
 
     def stream(self) -> Stream | None:
         """Return the stream that carries the queue's settlements, if one does."""
-        return self.channel.interceptor.stream_for("ack", {"queue": self.name})
+        return self.channel.policy.interceptor.stream_for("ack", {"queue": self.name})
 
     def is_flushed(self) -> bool:
         """Return True if the queue's stream is connected and has written all requests."""
@@ -168,7 +168,8 @@ class QueueRequests:
         self, op: str, messages: Sequence[Message | str], check: bool, **more: Any
     ) -> list[Result]:
         receipts = [
-            one.receipt if isinstance(one, Message) else id_or_receipt(one) for one in messages
+            message.receipt if isinstance(message, Message) else id_or_receipt(message)
+            for message in messages
         ]
         hints = {name: value for name in _HINTS.get(op, ()) if (value := more.pop(name, None))}
         if hints:
@@ -221,13 +222,13 @@ def given(**args: Any) -> dict[str, Any]:
     return {name: value for name, value in args.items() if value is not None}
 
 
-def id_or_receipt(one: object) -> str:
+def id_or_receipt(value: object) -> str:
     """Return an id or receipt that was given as a string, or raise TypeError."""
-    if not isinstance(one, str):
+    if not isinstance(value, str):
         raise TypeError(
-            f"{one!r:.60} is neither a message nor its id or receipt; name several as `*messages`"
+            f"{value!r:.60} is neither a message nor its id or receipt; name several as `*messages`"
         )
-    return one
+    return value
 
 
 def _sendable(reason: object) -> str:

@@ -207,9 +207,8 @@ class _IoThread:
             # Under gevent, the loop's selector belongs to the thread that creates it.
             with closing(asyncio.new_event_loop()) as self._loop:
                 self._loop.set_default_executor(DaemonExecutor())
-                self.client = self._loop.run_until_complete(connection.__aenter__())
                 with closing(ConnectionPools(self._loop, self.post)) as pools:
-                    self.client._use_direct_transport(pools)
+                    self.client = self._loop.run_until_complete(connection._open(pools))
                     _io_threads.add(self)
                     self._loop.call_soon(self._connected.set)
                     self._loop.run_forever()
@@ -293,9 +292,9 @@ class _IoThread:
 
 
 def _close_all_at_exit() -> None:
-    for each in _io_threads.copy():
-        if each.pid == os.getpid():
-            each.close_at_exit()
+    for io_thread in _io_threads.copy():
+        if io_thread.pid == os.getpid():
+            io_thread.close_at_exit()
 
 
 class LoopThread:
@@ -419,7 +418,9 @@ class LoopThread:
         if (running := self._running) is not None:
             running.refuse_own_thread()
         with self._mutex:
-            running, self._running, self._closed = self._running, None, True
+            running = self._running
+            self._running = None
+            self._closed = True
         if running is not None:
             running.close()
 

@@ -1,4 +1,7 @@
-"""Selects the transport for each request to the lock, queue or cache nodes, and retries it.
+"""The retry loop that every request passes through.
+
+It has the rules that all services share. A `RoutingPolicy` (routing.py) supplies those of one
+service, such as the transport for a first attempt and the one after a failure.
 
 Requests go over a WebSocket (the stream). If a server responds but refuses the WebSocket upgrade,
 as some proxies do, the channel falls back to HTTP for a while. Callers get the same responses
@@ -18,7 +21,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
-from dss.base.errors import DssError, Indeterminate, NoQuorum, Unavailable
+from dss.base.errors import DssError, Indeterminate, Unavailable
 from dss.base.overload import MEMORY_REASON, is_shed
 from dss.base.redaction import scrub
 from dss.base.tasks import TaskSet
@@ -27,34 +30,19 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, error_of
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler, Response, Transport
-from dss.client.transport.detours import REFUSALS, Detour, Detours
 from dss.client.transport.http import HttpTransport
-from dss.client.transport.node_streams import NodeStreams
 from dss.client.transport.operations import OPERATIONS
 from dss.client.transport.retries import RETRY_S, Retries, ShouldRetry
+from dss.client.transport.routing import RoutingPolicy
 from dss.client.transport.stream import Stream
 from dss.client.transport.throttle import EXEMPT_OPS, Throttle
 
 HTTP_FALLBACK_S: Final = 5.0
 """How long the channel falls back to HTTP before it tries to open a WebSocket again."""
-UPLOAD_BYTES_MIN: Final = 131_072
-"""On a slow link, a lease could expire while its extension waits behind more bytes than this."""
-ROTATE_AFTER_S: Final = 1.0
-"""A queue request that has failed for longer than an election takes is retried at other nodes."""
 
 
 class CallTimeoutError(TimeoutError):
     """A request's `timeout_s` has passed. The request may have been executed."""
-
-
-class Interceptor(Transport, Protocol):
-    """The transport for each request's first attempt: a `Stream`, or a wrapper around streams."""
-
-    def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
-        """Return the stream to whose node a direct call may send the request. Thread-safe.
-
-        Return None if the request must go through `request`.
-        """
 
 
 class DirectTransport(Protocol):
@@ -100,29 +88,30 @@ def _is_throttled(op: str, transport: Transport, retries: Retries | None) -> boo
 
 
 class Channel:
-    """Sends requests to the nodes of one role (lock, queue or cache), and retries them.
+    """Sends requests to the nodes of one service, and retries them.
 
-    Attributes:
-        interceptor: the transport for each request's first attempt: the WebSocket `stream`, or a
-            wrapper around it such as `SendBatcher`. Retries and the HTTP fallback bypass it.
+    Args:
+        policy: the service's rules for choosing a transport.
+        http: the transport for the HTTP fallback.
         direct: the blocking client's transport for direct calls, or None.
-        detours: the routes around a cut link between cache nodes, or None for the other roles.
-        spares: the streams for retries at other queue nodes, or None for the other roles.
     """
 
-    def __init__(self, role: str, stream: Stream, http: Transport, affinity: Affinity) -> None:
-        self.stream = stream
-        self.interceptor: Interceptor = stream
-        self.direct: DirectTransport | None = None
-        self.detours: Detours | None = None
-        self.spares: NodeStreams | None = None
+    def __init__(
+        self,
+        policy: RoutingPolicy,
+        http: Transport,
+        affinity: Affinity,
+        direct: DirectTransport | None = None,
+    ) -> None:
+        self.policy = policy
+        self.stream = policy.stream
+        self.direct = direct
         self.throttle = Throttle()
-        stream.count_throttled = self.throttle.backlog
+        self.stream.count_throttled = self.throttle.backlog
         self._bulk_throttle = Throttle(MEMORY_REASON)
         """It limits only the calls that were refused for their size, so small ones continue."""
         if isinstance(http, HttpTransport):
             http.on_congested = self.throttle.suspect_overload
-        self._role = role
         self._http = http
         self._affinity = affinity
         self._http_until_s = 0.0
@@ -178,7 +167,7 @@ class Channel:
             if isinstance(outcome, Indeterminate):
                 if clock_s() >= deadline_s:
                     raise CallTimeoutError
-                if not OPERATIONS[self._role][op].is_idempotent(args):
+                if not OPERATIONS[self.policy.role][op].is_idempotent(args):
                     raise outcome  # the caller must learn this even if the client is closing
             first = None if outcome is None else FirstAttempt(outcome, started_s)
         await to_io_thread()
@@ -203,12 +192,13 @@ class Channel:
         should_stop: Callable[[], bool] | None = None,
     ) -> Response | Indeterminate | None:
         """Make one attempt in the calling thread, if possible. See `DirectTransport.request`."""
-        stream = self.interceptor.stream_for(op, args)
+        policy = self.policy
+        stream = policy.interceptor.stream_for(op, args)
         if stream is None or self.direct is None:
             return None
         if self.throttle.is_active and op not in EXEMPT_OPS:
             return None
-        if self.detours and self.detours.routes and self.detours.remembered(op, args):
+        if policy.routes and policy.has_route(op, args):
             return None
         try:
             return self.direct.request(stream, op, args, deadline_s, should_stop)
@@ -232,22 +222,29 @@ class Channel:
             first: the request's first attempt, if it has already been made.
             deadline_s: when the caller's timeout cancels this call.
         """
+        policy = self.policy
         transport: Transport
         if first is None:
             started_s = clock_s()
-            transport = self._http if self._http_until_s and self._uses_http() else self.interceptor
-            if op == "extend" and self._is_behind_upload(args):
+            transport = policy.interceptor
+            # Both conditions begin with a test that spares most requests a method call.
+            if self._http_until_s and self._uses_http():
+                transport = self._http
+            if op in policy.overtaking_ops and policy.must_overtake(op, args):
                 transport = self._http
         else:
-            started_s, transport = first.started_s, first
-        retries, detours, attempt_s, throttle = None, self.detours, started_s, self.throttle
+            started_s = first.started_s
+            transport = first
+        attempt_s = started_s
+        throttle = self.throttle
+        retries = None
         try:
             while True:
-                if detours and detours.routes:
-                    transport = self._rerouted(transport, op, args, attempt_s)
+                # `first` only repeats the outcome of an attempt that has already been made.
+                if policy.routes and transport is not first and policy.has_route(op, args):
+                    transport = policy.reroute(transport, self._default(), attempt_s)
                 is_throttled = throttle.is_active and _is_throttled(op, transport, retries)
-                # A lock session waits before it numbers a command, which would hold up later ones.
-                if is_throttled and "seq" not in args:
+                if is_throttled and policy.may_wait(args):
                     await throttle.wait(started_s, deadline_s)
                 try:
                     if is_throttled:
@@ -261,8 +258,8 @@ class Channel:
                             self._bulk_throttle.note_unthrottled(started_s, response)
                     if retries is not None:
                         response = retries.adjusted(response)
-                        if self.spares and response[0] < 400:
-                            self.spares.note_success(transport, args)
+                        if response[0] < 400:
+                            policy.note_retry_success(transport, args)
                     if response[0] < 400 or response[0] in accept:
                         return response
                     if (
@@ -270,28 +267,34 @@ class Channel:
                         and op not in EXEMPT_OPS
                         and (limit := self._activated_by(response))
                     ):
+                        # The node has shed the request. Its wait for the congestion window
+                        # replaces the backoff, and the next attempt counts as the first again.
                         throttle = limit
-                        if "seq" not in args:
-                            transport = self._http if self._uses_http() else self.interceptor
+                        if policy.may_wait(args):
+                            transport = self._http if self._uses_http() else policy.interceptor
                             continue
                     raise error_of(*response)
                 except (Indeterminate, *RETRYABLE) as error:
-                    if other := self._alternative(transport, error, attempt_s):
+                    if other := self._continuation(transport, error, attempt_s):
                         transport = other
                         continue
-                    is_refused = self._note_refusal(error, args)
-                    operation = OPERATIONS[self._role][op]
-                    retries = retries or Retries(operation, args, started_s, should_retry)
+                    policy.note_failure(error, args)
+                    if retries is None:
+                        operation = OPERATIONS[policy.role][op]
+                        retries = Retries(operation, args, started_s, should_retry)
                     delay_s = retries.delay_after(error)
+                    error_code = error.code
                 except DssError as error:
                     if retries is not None:
                         retries.check_refusal()
-                    older_nodes.raise_if_unsupported(error, op, self._role)
+                    older_nodes.raise_if_unsupported(error, op, policy.role)
                     raise
                 await asyncio.sleep(delay_s)
-                rotates = is_refused and clock_s() - started_s >= ROTATE_AFTER_S
-                transport = await self._next_node(transport) if rotates else self._default()
-                args, attempt_s = retries.arguments(), clock_s()
+                transport = await policy.retry_transport(
+                    transport, error_code, self._default(), clock_s() - started_s
+                )
+                args = retries.arguments()
+                attempt_s = clock_s()
         except BaseException as error:
             scrub(error)
             raise
@@ -313,11 +316,6 @@ class Channel:
         self._affinity.check()
         return None if self._uses_http() else self.stream.submit(op, args)
 
-    def _is_behind_upload(self, args: dict[str, Any]) -> bool:
-        """Return True if an extension needs its own connection. Starts must stay in order."""
-        stream = None if args.get("started") else self.interceptor.stream_for("extend", args)
-        return stream is not None and stream.backlog_bytes > UPLOAD_BYTES_MIN
-
     def _uses_http(self) -> bool:
         """Return True while requests use HTTP because a WebSocket upgrade was recently refused."""
         if self._http_until_s and (clock_s() >= self._http_until_s or self.stream.closed):
@@ -327,37 +325,16 @@ class Channel:
     def _default(self) -> Transport:
         return self._http if self._uses_http() else self.stream
 
-    def _note_refusal(self, error: DssError, args: dict[str, Any]) -> bool:
-        """Return True if the node may be cut off from a leader that other nodes reach."""
-        # Lock requests must share one stream, which carries the pushes, so the stream itself moves.
-        if self._role == "lock" and isinstance(error, NoQuorum) and self.stream.link is not None:
-            self.stream.link.watchdog.on_no_quorum(args)
-        return error.code in (NoQuorum.code, Unavailable.code)
-
-    async def _next_node(self, failed: Transport) -> Transport:
-        if self.spares is None or self._uses_http() or self.stream.link is None:
-            return self._default()
-        return await self.spares.next_after(failed, self.stream)
-
-    def _rerouted(
-        self, transport: Transport, op: str, args: dict[str, Any], attempt_s: float
-    ) -> Transport:
-        """Replace the transport of a new attempt, if a similar request has needed a detour."""
-        is_new = not isinstance(transport, Detour | FirstAttempt)
-        if is_new and self.detours and self.detours.remembered(op, args):
-            return Detour(self.detours, self._default(), attempt_s)
-        return transport
-
-    def _alternative(
-        self, transport: Transport, error: DssError, attempt_s: float
+    def _continuation(
+        self, failed: Transport, error: DssError, attempt_s: float
     ) -> Transport | None:
-        """Return the transport that continues a failed attempt at once: a detour, HTTP or none."""
-        if isinstance(transport, Detour):
+        """Return the transport that continues a failed attempt at once: the policy's, or HTTP."""
+        if self.policy.ends_attempt(failed):
             return None
-        if self.detours and error.code in REFUSALS:
-            return Detour(self.detours, self._default(), attempt_s, error)
-        refused = self.stream.no_websockets and isinstance(error, Unavailable)
-        if transport is self._http or not refused:
+        if other := self.policy.continuation(error, self._default(), attempt_s):
+            return other
+        is_upgrade_refused = self.stream.no_websockets and isinstance(error, Unavailable)
+        if failed is self._http or not is_upgrade_refused:
             return None
         self._http_until_s = clock_s() + HTTP_FALLBACK_S
         return self._http
@@ -372,7 +349,4 @@ class Channel:
         self.throttle.close()
         self._bulk_throttle.close()
         await self.stream.close()
-        if self.spares:
-            await self.spares.close()
-        if self.detours:
-            await self.detours.streams.close()
+        await self.policy.close()

@@ -39,7 +39,8 @@ class Detours:
     """The connections and the remembered nodes that one client's detours share.
 
     Attributes:
-        routes: by hash slot or by the name of a scan, a node's id and when to forget it.
+        routes: by hash slot or by the name of a scan, a node's id and when to forget it. The
+            dict is never replaced, because `CacheRouting` shares it.
     """
 
     def __init__(self, default: Stream, nodes: Nodes, open_stream: Callable[[str], Stream]) -> None:
@@ -90,7 +91,8 @@ class Detour:
         refusal: DssError | None = None,
     ) -> None:
         self._detours = detours
-        self._default = self._transport = default
+        self._default = default
+        self._transport = default
         self._started_s = started_s
         self._refusal = refusal
         self._node_id = ""
@@ -144,7 +146,8 @@ class Detour:
         self._visited.add(node_id)
         transport = await self._transport_to(node_id, wait_s)
         if transport is not None:
-            self._node_id, self._transport = node_id, transport
+            self._node_id = node_id
+            self._transport = transport
         return transport is not None
 
     async def _transport_to(self, node_id: str, wait_s: float) -> Transport | None:

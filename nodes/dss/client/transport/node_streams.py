@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from dss.base.errors import DssError
 from dss.base.tasks import TaskSet
@@ -40,13 +40,9 @@ class NodeStreams:
 
     Args:
         open_stream: returns a new stream to a base URL.
-
-    Attributes:
-        on_served: called with a request's arguments and the id of the node that served its retry.
     """
 
     def __init__(self, role: str, nodes: Nodes, open_stream: Callable[[str], Stream]) -> None:
-        self.on_served: Callable[[dict[str, Any], str], None] = lambda args, node_id: None
         self._role = role
         self._nodes = nodes
         self._open_stream = open_stream
@@ -82,11 +78,12 @@ class NodeStreams:
                 return stream
         return default
 
-    def note_success(self, transport: object, args: dict[str, Any]) -> None:
-        """Call `on_served` if `transport` is one of these streams."""
+    def node_of(self, transport: object) -> str | None:
+        """Return the id of the node that `transport` leads to, if it is one of these streams."""
         for node_id, target in self._targets.items():
             if target.stream is transport:
-                self.on_served(args, node_id)
+                return node_id
+        return None
 
     async def close(self) -> None:
         """Disconnect from all nodes."""
@@ -103,11 +100,13 @@ class NodeStreams:
                 urls = await self._nodes.attempts_at(node_id, self._role)
                 target.stream = await race(urls, partial(self._connect, node_id), self._discard)
         finally:
-            target.check, target.check_at_s = None, clock_s() + CHECK_INTERVAL_S
+            target.check = None
+            target.check_at_s = clock_s() + CHECK_INTERVAL_S
             target.has_failed = target.stream is None
 
     async def _connect(self, node_id: str, url: str) -> Stream | None:
-        stream, is_right = self._open_stream(url), False
+        stream = self._open_stream(url)
+        is_right = False
         self._open.add(stream)
         try:
             is_right = await _leads_to(stream, node_id)

@@ -10,6 +10,7 @@ from dss.client.clock import clock_s
 from dss.client.locks import window
 from dss.client.locks.channel import LockChannel
 from dss.client.locks.sessions import Session
+from dss.client.transport.routing import LockRouting
 from dss.client.transport.stream import Stream
 from helpers.instant_timers import instant
 
@@ -22,8 +23,8 @@ class Node:
     def __init__(self, monkeypatch):
         monkeypatch.setattr(window, "COMMANDS_MAX", 30)
         affinity, self._free_s = Mock(is_direct_call=lambda: False), 0.0
-        self.channel = LockChannel("lock", Stream([]), Mock(), affinity)
-        self.channel.interceptor = self
+        self.channel = LockChannel(LockRouting(Stream([])), Mock(), affinity)
+        self.channel.policy.interceptor = self
         self.session = Session(self.channel, "s", 3_600_000, clock_s())
 
     async def request(self, op, args, on_late_response):

@@ -82,7 +82,7 @@ def test_pipelined_sends__keep_their_order_while_the_route_changes(urls):
 
             first.send = delayed
             sends = [asyncio.create_task(queue.send(0))]
-            await until(lambda: client._queues.interceptor._held)
+            await until(lambda: client._queues.policy.interceptor._held)
             sends.append(asyncio.create_task(queue.send(1)))
             await asyncio.sleep(0.05)
             released.set()

@@ -9,6 +9,7 @@ import pytest
 from dss.base.errors import Indeterminate, Unavailable
 from dss.client.transport import channel, detours
 from dss.client.transport.discovery import Nodes
+from dss.client.transport.routing import CacheRouting
 from helpers.waiting import run
 
 OK = 200, {}
@@ -26,10 +27,10 @@ class World:
         self.delay_s, self.responses = delay_s, responses
         for module in (channel, detours):
             monkeypatch.setattr(module, "clock_s", lambda: self.now_s)
-        self.channel = channel.Channel("cache", self.stream("a"), Mock(), Mock())
-        nodes = Mock(others=lambda *_: ["b", "c"])
-        self.channel.detours = detours.Detours(self.channel.stream, nodes, Mock())
-        self.channel.detours.streams = self
+        stream = self.stream("a")
+        routes = detours.Detours(stream, Mock(others=lambda *_: ["b", "c"]), Mock())
+        routes.streams = self
+        self.channel = channel.Channel(CacheRouting(stream, stream, routes), Mock(), Mock())
 
     def stream(self, node):
         async def request(*_):

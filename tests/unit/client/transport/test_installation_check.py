@@ -15,6 +15,7 @@ from dss.client.transport.channel import Channel
 from dss.client.transport.discovery import Nodes
 from dss.client.transport.http import HttpTransport
 from dss.client.transport.installation import Installation
+from dss.client.transport.routing import RoutingPolicy
 from dss.client.transport.stream import Stream
 from dss.server.api.common.permissions import ANY_TOKEN
 from dss.server.api.common.problem import result_response
@@ -96,7 +97,8 @@ async def client_of(transport, given, *others):
         http = await stack.enter_async_context(aiohttp.ClientSession())
         nodes = Nodes(http, [node.url for node in given])
         stream = Stream(partial(nodes.newest, "queue"), nodes=nodes, path=STREAM, role="queue")
-        channel = Channel("queue", stream, HttpTransport("queue", http, nodes), Affinity("", ""))
+        policy = RoutingPolicy("queue", stream)
+        channel = Channel(policy, HttpTransport("queue", http, nodes), Affinity("", ""))
         stack.push_async_callback(channel.close)
         if transport == "http":
             channel._http_until_s = float("inf")

@@ -15,6 +15,7 @@ from dss.client.transport import channel as channels
 from dss.client.transport.channel import HTTP_FALLBACK_S, CallTimeoutError, Channel
 from dss.client.transport.operations import Operation
 from dss.client.transport.retries import RETRY_S, Retries
+from dss.client.transport.routing import RoutingPolicy
 from helpers.instant_timers import instant
 
 READ, WRITE = Operation("GET", "/", idempotent=True), Operation("POST", "/")
@@ -25,7 +26,8 @@ DENIED = 403, {"code": "forbidden", "message": "denied"}
 def new_channel(*outcomes, affinity=None):
     stream = Mock(request=AsyncMock(side_effect=outcomes), no_websockets=False, closed=False)
     http = Mock(request=AsyncMock(return_value=(200, "http")))
-    return Channel("cache", stream, http, affinity or Mock(is_direct_call=lambda: False))
+    policy = RoutingPolicy("cache", stream)
+    return Channel(policy, http, affinity or Mock(is_direct_call=lambda: False))
 
 
 @pytest.mark.parametrize(("args", "limit_s"), [({}, RETRY_S), ({"wait_ms": 600_000}, 600)])

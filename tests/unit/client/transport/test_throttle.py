@@ -10,6 +10,7 @@ import pytest
 from dss.base.errors import Overloaded
 from dss.client.clock import clock_s
 from dss.client.transport.channel import Channel
+from dss.client.transport.routing import RoutingPolicy
 from helpers.instant_timers import instant
 
 SERVICE_S = 0.2
@@ -18,7 +19,8 @@ SERVICE_S = 0.2
 class Node:
     def __init__(self, places=10, service_s=SERVICE_S):
         self.places, self.service_s, self.refused = places, service_s, 0
-        self.channel = Channel("cache", self, Mock(), Mock(is_direct_call=lambda: False))
+        policy = RoutingPolicy("cache", self)
+        self.channel = Channel(policy, Mock(), Mock(is_direct_call=lambda: False))
 
     async def request(self, op, args, on_late_response):
         if not self.places:
