@@ -7,6 +7,60 @@
     app.conf.beat_scheduler = "dss"
 
 This module can be imported without Celery. Accessing one of its classes then raises ImportError.
+
+The rest of this text is a map of the package, for contributors. Start reading at `transport.py`,
+the kombu transport for `dss://` URLs, and `channel.py`, the AMQP operations that kombu calls.
+
+Configuration:
+
+* `settings.py`: turns Celery's settings into a connection to a cluster.
+* `ignored_options.py`: warns about settings that have no effect on DSS.
+
+Messages:
+
+* `outbox.py`: declares queues, and sends published messages.
+* `inbox.py`: receives and settles messages.
+* `envelope.py`: converts between kombu's messages and DSS messages.
+* `large_messages.py`: sends and receives messages that are too large for a queue.
+* `bindings.py`: exchanges, for which the publisher routes each message itself.
+* `binding_records.py`: keeps a copy of the durable bindings on the queue nodes.
+* `keys.py`: passes a task's key on to the later steps of its workflow.
+* `full_queues.py`: fails a send at once if its queue is full and it must not be retried.
+* `queue_lengths.py`: supports the `llen` call of health checks that were written for Redis.
+
+Running and stopping tasks:
+
+* `starts.py`: checks a task's lease when the pool starts it.
+* `outcomes.py`: handles snoozes, and frees the slots of a task that has ended.
+* `activity.py`: describes the tasks in heartbeats, and interrupts a cancelled one.
+* `revocations.py`: stores the ids of revoked tasks, so that they outlive the workers.
+* `subprocesses.py`: stops a task's subprocesses in the prefork pool.
+* `greenlets.py`: completes the stop of a task in the gevent pool.
+
+Results:
+
+* `backend.py`: the result backend, on the cache.
+* `chords.py`: sends a chord's body once its header has finished.
+* `cancellations.py`: stores the results of cancelled tasks.
+* `final_results.py`: gives a result to the tasks that no worker receives.
+
+Outages:
+
+* `outages.py`: decides how a request behaves during an outage, depending on its caller.
+* `worker.py`: attaches that handling to each Celery worker.
+* `backlog.py`: runs the backend's work for a worker's main process, which must not wait.
+* `time_limits.py`: extends a task's time limits by its waits for the cluster.
+
+Celery's internals:
+
+* `compat.py`: lists and checks the internals that DSS replaces or uses.
+* `backports.py`: applies fixes of Celery 5.7 to older versions.
+* `at_exit.py`: cleans up at exit, because Celery never closes a producer's pooled connections.
+
+Scheduling and migration:
+
+* `beat.py`: a scheduler that can run as several instances, of which one is the leader.
+* `transfer`: moves waiting tasks between Redis and DSS, for `dss move-tasks`.
 """
 
 from __future__ import annotations

@@ -1,1 +1,42 @@
-"""The task worker: it receives messages from a queue and calls the registered functions."""
+"""The task worker: it receives messages from a queue and calls the registered functions.
+
+Start reading at `worker.py`, which has the asyncio `Worker` and `Task`. Then read `runner.py`, the
+main loop, which receives messages, runs their tasks, settles them and shuts down.
+
+Defining a worker and its tasks:
+
+* `base.py`: what the asyncio and the blocking worker share.
+* `options.py`: the worker's options, and their validation.
+* `tasks.py`: a task's function, message format and retry policy.
+* `task_arguments.py`: converts JSON arguments and results to their annotated types.
+* `hooks.py`: the user's hooks around tasks and processes.
+* `errors.py`: the exceptions that control a task's retries or report its failure.
+
+Sending tasks:
+
+* `sending.py`: sends a call, and waits for its result.
+* `thread_sends.py`: lets `def` tasks use the asyncio `Task.send` and `Task.result`.
+* `schedules.py`: enqueues each run of a periodic task once, however many workers there are.
+* `cron.py`: computes the run times of a cron expression.
+
+Running tasks:
+
+* `attempts.py`: one attempt, and the threads and subprocesses that can outlive it.
+* `capacity.py`: counts the free task slots, and decides when to recycle the process.
+* `threads.py`: the thread pool for blocking tasks.
+* `django_connections.py`: closes Django's database connections around tasks.
+
+Reporting:
+
+* `results.py`: stores the outcomes of tasks in the cache.
+* `activity.py`: describes the attempts in heartbeats, and interrupts a cancelled one.
+* `reports.py`: describes where an attempt has failed.
+* `tracebacks.py`: formats a traceback within a size limit.
+
+Processes:
+
+* `processes.py`: the supervising parent and its forked children.
+* `reaper.py`: the process between the parent and each child, which leaves no work running.
+* `shared_leases.py`: lets the parent extend and settle its children's leases.
+* `stop_signals.py`: routes SIGTERM and SIGINT to the workers of this process.
+"""
