@@ -18,13 +18,13 @@ import msgspec
 
 from dss.base.errors import Conflict, DssError, Forbidden, Indeterminate, Overloaded
 from dss.base.limits import WAIT_MS_MAX as WAIT_MS_MAX  # fast_path.py uses the same limit
-from dss.base.overload import ABANDONED_REASON, is_shed
+from dss.base.overload import ABANDONED_REASON
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, LockTimeout
 from dss.client.locks.channel import LockChannel
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait_slots import size_of
-from dss.client.transport.base import Response
+from dss.client.transport.base import Response, is_shed
 from dss.client.transport.channel import FirstAttempt
 
 RENEW_AFTER_S: Final = 20.0

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
+from dss.base.errors import Overloaded
+from dss.base.overload import SHED_REASON
+
 Response = tuple[int, Any]
 """A response's HTTP status and decoded body. From 400 on, the body describes the error."""
 
@@ -28,3 +31,9 @@ class Transport(Protocol):
             DssError: the request cannot be sent. A transport may also raise a node's error response
                 instead of returning it.
         """
+
+
+def is_shed(response: Response, reason: str = SHED_REASON) -> bool:
+    """Return True if a node has refused a request, without any effect, for this reason."""
+    status, body = response
+    return status == Overloaded.status and type(body) is dict and body.get("reason") == reason

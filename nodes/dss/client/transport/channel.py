@@ -22,14 +22,14 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from dss.base.errors import DssError, Indeterminate, Unavailable
-from dss.base.overload import MEMORY_REASON, is_shed
+from dss.base.overload import MEMORY_REASON
 from dss.base.redaction import scrub
 from dss.base.tasks import TaskSet
 from dss.client.affinity import Affinity, in_direct_call, to_io_thread
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, error_of
 from dss.client.transport import older_nodes
-from dss.client.transport.base import LateResponseHandler, Response, Transport
+from dss.client.transport.base import LateResponseHandler, Response, Transport, is_shed
 from dss.client.transport.http import HttpTransport
 from dss.client.transport.operations import OPERATIONS
 from dss.client.transport.retries import RETRY_S, Retries, ShouldRetry

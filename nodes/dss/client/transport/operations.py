@@ -14,8 +14,21 @@ from urllib.parse import quote
 
 from dss.base.limits import SWEEP_WAIT_MS
 from dss.base.names import has_dot_segment
+from dss.base.overload import BACKLOG_OP
 from dss.client.transport import http_codecs
 from dss.client.transport.http_codecs import Codec
+
+URGENT_OPS: Final = frozenset(
+    (
+        *("session.keepalive", "session.end", "release", "downgrade", "confirm"),
+        *("ack", "nack", "reject", "extend"),
+        *("claim_back", "near_renew", "near_gone"),
+        *("session.get", "queue.stats", "homes", BACKLOG_OP),
+    )
+)
+"""The operations that never wait behind others. They keep or end a lease, or they are the probes by
+which a client tells a busy node from a faulty one. A test compares them with the server's records.
+"""
 
 
 class Operation(NamedTuple):

@@ -18,9 +18,8 @@ import msgspec
 from dss.base.compact_encoding import sent_ids
 from dss.base.errors import DssError, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, COMPACT_BATCH_ITEMS_MIN
-from dss.base.overload import is_shed
 from dss.client.clock import clock_s
-from dss.client.transport.base import LateResponseHandler, Response
+from dss.client.transport.base import LateResponseHandler, Response, is_shed
 from dss.client.transport.stream import Stream
 
 BYTES_MAX: Final = BODY_BYTES_MAX // 2

@@ -24,7 +24,6 @@ from dss.base.limits import (
     STREAM_IN_FLIGHT_MAX,
     STREAM_MESSAGE_BYTES_MAX,
 )
-from dss.base.overload import URGENT_OPS
 from dss.base.redaction import scrubbed
 from dss.base.trust import client_context
 from dss.base.websocket import GOING_AWAY, WebSocketConnection
@@ -38,6 +37,7 @@ from dss.client.transport.health import InFlight
 from dss.client.transport.http import http_session
 from dss.client.transport.installation import Installation
 from dss.client.transport.link import HEADER_BYTES, ONE_ITEM, Link, decode_responses, encode_request
+from dss.client.transport.operations import URGENT_OPS
 from dss.client.transport.websocket_handshake import Opened
 
 MOVES_MAX: Final = 20

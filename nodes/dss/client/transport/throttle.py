@@ -18,9 +18,10 @@ from typing import Final
 
 from dss.base.backoff import Backoff
 from dss.base.errors import Overloaded
-from dss.base.overload import CANCEL_OP, SHED_REASON, URGENT_OPS, is_shed
+from dss.base.overload import CANCEL_OP, SHED_REASON
 from dss.client.clock import clock_s
-from dss.client.transport.base import Response
+from dss.client.transport.base import Response, is_shed
+from dss.client.transport.operations import URGENT_OPS
 from dss.client.transport.retries import RETRY_S
 
 EXEMPT_OPS: Final = URGENT_OPS | {CANCEL_OP, "receive", "wait", "session.create"}

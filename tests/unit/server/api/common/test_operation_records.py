@@ -7,8 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from dss.base.overload import BACKLOG_OP, CANCEL_OP, URGENT_OPS
+from dss.base.overload import BACKLOG_OP, CANCEL_OP
 from dss.client.transport.operations import OPERATIONS as SDK_OPERATIONS
+from dss.client.transport.operations import URGENT_OPS
 from dss.server.api.cache import stream as cache
 from dss.server.api.common.permissions import ADMIN_ONLY, ANY_TOKEN
 from dss.server.api.common.routes import Operation, Route, stream_table
