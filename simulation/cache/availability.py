@@ -13,7 +13,7 @@ from itertools import count, product
 from typing import Any, Final
 from unittest.mock import patch
 
-from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.mesi.messages import PUT
 from simulation.cache import releases
 from simulation.cache.cluster import LOCK, Cluster, Process
@@ -111,7 +111,9 @@ class Run:
         if kind in (Kind.ADD, Kind.REMOVE):
             for process in cluster.processes.values():
                 reload = partial(process.execute, partial(self._reload_peers, process))
-                cluster.after(self._rng.random() * 1_000 * limits.SETTING_FILE_POLL_S, reload)
+                cluster.after(
+                    self._rng.random() * 1_000 * internal_limits.SETTING_FILE_POLL_S, reload
+                )
         elif kind is Kind.FLUSH:
             for table in ("slots", "floors", "lines"):
                 cluster.database.execute(f"DELETE FROM {table}")  # noqa: S608
@@ -212,7 +214,10 @@ class Run:
     def _check(self, event: Event) -> float:
         """Check the rule, and return the recovery time. Both are scaled for a longer lease."""
         cluster = self._cluster
-        began_ms, scale = cluster.now_ms, max(self._leases_ms) / limits.CACHE_LEASE_MS_DEFAULT
+        began_ms, scale = (
+            cluster.now_ms,
+            max(self._leases_ms) / internal_limits.CACHE_LEASE_MS_DEFAULT,
+        )
         limit_ms = round(RECOVERY_MS_MAX * scale)
         excused_ms = self._await_writes(event, began_ms + limit_ms)
         recovery_ms = cluster.now_ms - began_ms - excused_ms
@@ -271,7 +276,9 @@ class Run:
             if self._waits_for_a_peer() or (excused_ms > 4_000 and not self._awaits_long_waits):
                 failures.clear()
                 raise LongWait
-            assert excused_ms < 3 * limits.CACHE_LEASE_MS_MAX, "the wait for a lease does not end"
+            assert excused_ms < 3 * internal_limits.CACHE_LEASE_MS_MAX, (
+                "the wait for a lease does not end"
+            )
         return excused_ms
 
     def _waits_for_a_peer(self) -> bool:

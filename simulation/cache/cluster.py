@@ -13,14 +13,15 @@ from functools import partial
 from itertools import combinations, count
 from typing import Any, Final
 
-from dss.base import limits
 from dss.base.levels import FEATURE_LEVEL, PAIR_LEVEL
 from dss.server.backing_store import batching
 from dss.server.backing_store.sqlite import tables
+from dss.server.common import internal_limits
 from dss.server.core.metadata.commands import RecordCacheLease
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.services.cache.failover_feed import FailoverFeed
 from dss.server.services.metadata.calls import CACHE_LEASES, Response
+from dss.server.transport.heartbeats import NODE_HEARTBEAT_MS
 from dss.server.transport.multiplexer import Multiplexer
 from dss.server.transport.ports import CacheList, Peer
 from dss.server.transport.wire import CALLS, LENGTH, Cast
@@ -70,7 +71,7 @@ class Cluster:
 
     def _maintain_links(self) -> None:
         """Open and reset connections, retransmit, and exchange the nodes' health."""
-        self.after(self.rng.randint(50, limits.NODE_HEARTBEAT_MS), self._maintain_links)
+        self.after(self.rng.randint(50, NODE_HEARTBEAT_MS), self._maintain_links)
         for process in self.processes.values():
             if process.is_running and not process.is_old:
                 process.execute(process.close_silent_links)
@@ -161,7 +162,7 @@ class Process:
 
     async def _start(self, lease_ms: int) -> None:
         cluster, release, transport = self.cluster, self._release, self._as_transport()
-        await asyncio.sleep(limits.CACHE_NEAR_MS / 1_000)
+        await asyncio.sleep(internal_limits.CACHE_NEAR_MS / 1_000)
         names = cluster.state.nodes("cache")
         specs = tuple(release.nodes.NodeSpec(name, "host", 1, 2) for name in names)
         config = release.nodes.NodeConfig(
@@ -225,7 +226,7 @@ class Process:
             results = [self._release.tables.apply(cluster.database, each) for each in batch]
             cluster.after_latency(partial(self._step, partial(self._complete, batch, results)))
         else:
-            timeout_ms = limits.MEMORY_TIMEOUT_MS if cluster.is_silent else 200
+            timeout_ms = internal_limits.MEMORY_TIMEOUT_MS if cluster.is_silent else 200
             cluster.after(timeout_ms, partial(self._step, partial(self._complete, batch, [])))
 
     def _complete(self, batch: list[Any], results: list[Any]) -> None:
@@ -269,7 +270,7 @@ class Process:
     def close_silent_links(self) -> None:
         """Follow transport/heartbeats.py, which spares the links within one peer list."""
         for name, outbox in list(self.outboxes.items()):
-            is_silent = self.cluster.now_ms - outbox.heard_ms > limits.PEER_SILENCE_MS
+            is_silent = self.cluster.now_ms - outbox.heard_ms > internal_limits.PEER_SILENCE_MS
             if is_silent and outbox.peer.cache_list.nodes != self._list.nodes:
                 self.disconnect(name)
 

@@ -26,14 +26,7 @@ from dss.base.levels import (
     RETRY_REASONS_LEVEL,
     UNIQUE_IDS_LEVEL,
 )
-from dss.base.limits import (
-    DUE_ITEMS_MAX,
-    DUE_TIMES_MAX,
-    INTERRUPTIONS_MAX,
-    LOST_LEASES_MAX,
-    QUEUE_RESTORES_MAX,
-    SWEEP_ITEMS_MAX,
-)
+from dss.server.common.internal_limits import DUE_ITEMS_MAX, SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result, Wake
 from dss.server.core.queues.commands import (
     Ack,
@@ -76,6 +69,8 @@ from dss.server.core.queues.commands import (
 )
 from dss.server.core.queues.records import CAUSES, with_dead_headers
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.restores import QUEUE_RESTORES_MAX
+from dss.server.core.queues.settlements import DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
 from simulation.queueing.queue_model import (
     ModelDeadLetter,
     ModelMessage,

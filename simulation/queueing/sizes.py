@@ -68,9 +68,9 @@ class QueuePlan:
     def constants(self) -> Iterator[None]:
         """Replace the product's constants for the duration of a run."""
         values = {
-            "dss.base.limits.PAYLOAD_CACHE_BYTES": self.cache_bytes,
-            "dss.base.limits.PAYLOAD_SCRUB_EVERY_MS": 5_000,
-            "dss.base.limits.SNAPSHOT_KEEP_MS": 10_000,
+            "dss.server.engine.payload_reader.PAYLOAD_CACHE_BYTES": self.cache_bytes,
+            "dss.server.engine.payloads.PAYLOAD_SCRUB_EVERY_MS": 5_000,
+            "dss.server.common.internal_limits.SNAPSHOT_KEEP_MS": 10_000,
             "dss.server.core.queues.index.BLOCK_ROWS": self.block_rows,
             "dss.server.core.queues.settlements.DUE_ITEMS_MAX": self.due_items_max,
             "dss.server.core.queues.settlements.RETRY_FAILURES_MAX": self.sweep_items_max,

@@ -6,8 +6,9 @@ import asyncio
 from typing import TYPE_CHECKING, Final, cast
 
 from dss.base.levels import FULL_DISK_LEVEL
-from dss.base.limits import DISK_CHECK_MS, MIB, PEER_SILENCE_MS
+from dss.base.limits import MIB
 from dss.base.tasks import TaskSet
+from dss.server.common.internal_limits import DISK_CHECK_MS, PEER_SILENCE_MS
 from dss.server.consensus.bridge import BridgeMonitor
 from dss.server.consensus.disk_monitor import DiskMonitor
 from dss.server.consensus.forward_messages import PeerSink

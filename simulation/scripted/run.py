@@ -13,9 +13,8 @@ from typing import Final
 
 import msgspec
 
-from dss.base.limits import LAZY_MS
 from dss.server.core.raft.settings import RaftSettings
-from dss.server.node.raft_role import QUIESCE_AFTER
+from dss.server.node.raft_role import LAZY_MS, QUIESCE_AFTER
 from simulation.plan import DRIFT_TOLERATED, Plan
 from simulation.raftsim import QUIET_MS_MAX, Simulation
 from simulation.scripted.faults import Faults

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dss.base.limits import DISK_RESERVE_DIVISOR, SNAPSHOT_KEEP_MS
+from dss.server.common.internal_limits import DISK_RESERVE_DIVISOR, SNAPSHOT_KEEP_MS
 from dss.server.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
 from dss.server.engine.group import NULL_SINK
 from simulation.plan import Plan

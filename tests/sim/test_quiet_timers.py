@@ -2,10 +2,11 @@
 
 import pytest
 
-from dss.base.limits import CHECKPOINT_EVERY_MS, IDEMPOTENCY_KEEP_MS
+from dss.base.limits import IDEMPOTENCY_KEEP_MS
 from dss.server.core.locks.commands import SessionCreate, SessionEnd
 from dss.server.core.queues import commands as c
 from dss.server.core.raft.settings import RaftSettings
+from dss.server.engine.ticker import CHECKPOINT_EVERY_MS
 from helpers.in_process.raft_nodes import Sink
 from simulation.locks.load import keyed
 from simulation.plan import Plan

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote, unquote
 
-from dss.base.limits import CLIENT_NAME_CHARS_MAX
-
+CLIENT_NAME_CHARS_MAX: Final = 128
+"""A client's name in the list of consumers is cut to this length, which fits a pod's name."""
 ID_HEADER: Final = "DSS-Client-Id"
 """A random id that all connections of one client share, so that they count as one consumer."""
 HEARTBEATS_MARK: Final = "h"

@@ -9,8 +9,10 @@ import ssl
 from typing import Any, Final
 
 from dss.base.errors import ConfigProblem, Invalid
-from dss.base.limits import PEM_FILE_BYTES_MAX
+from dss.base.limits import MIB
 
+PEM_FILE_BYTES_MAX: Final = MIB
+"""The size of a certificate, key or CA file. A system's bundle of public CAs has about 250 KiB."""
 VERIFY_FLAGS: Final = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
 """How every link verifies a chain: it may end at any trusted CA, even at an intermediate one.
 

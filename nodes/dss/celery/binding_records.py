@@ -7,14 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Set
 from contextlib import suppress
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
 from dss.base.errors import NotFound
-from dss.base.limits import CELERY_BINDINGS_MAX, LIST_ITEMS_MAX
+from dss.base.limits import LIST_ITEMS_MAX
 from dss.client.queues.messages import peeked_of
 from dss.client.queues.queue import Queue, requests_of
+
+CELERY_BINDINGS_MAX: Final = 10_000
+"""The recorded bindings of one Celery namespace. A client reads them all to rebuild an exchange."""
 
 T = TypeVar("T")
 

@@ -16,12 +16,12 @@ from msgspec import Meta
 
 from dss.base.limits import (
     AUTH_TOKENS_MAX,
-    MEMORY_MIB_MAX,
     NAME_BYTES_MAX,
     NODES_PER_ROLE_MAX,
     PARTITIONS_MAX,
     SCOPE_PREFIXES_MAX,
 )
+from dss.server.common.internal_limits import MEMORY_MIB_MAX
 from dss.server.config.scopes import ACTION_PATTERNS
 from dss.server.config.variables import ALERTMANAGER_URL, REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
 

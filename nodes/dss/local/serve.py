@@ -16,7 +16,6 @@ from typing import Final
 
 import uvloop
 
-from dss.base import limits
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
 from dss.deploy.render_local import HOST
@@ -24,6 +23,7 @@ from dss.local import port_owners
 from dss.local.datadir import DataDir, NodeCounts
 from dss.local.options import ServeOptions
 from dss.local.single_process import Settings, SingleProcess
+from dss.server.common import internal_limits
 from dss.server.config.config import is_loopback
 from dss.server.node.process import prepare_process
 from dss.server.observe import resources
@@ -98,13 +98,15 @@ def _check_options(options: ServeOptions, environ: Mapping[str, str]) -> None:
 def _memory_limit_mib(options: ServeOptions) -> int:
     """Return the lower of the option and the container's limit, or else the default."""
     container_mib = (resources.container_memory_limit() or 0) // MIB
-    if 0 < container_mib < limits.SERVE_MEMORY_MIB_MIN:
+    if 0 < container_mib < internal_limits.SERVE_MEMORY_MIB_MIN:
         raise ConfigProblem(
             f"this container may use {container_mib} MiB of memory, but dss serve needs at least "
-            f"{limits.SERVE_MEMORY_MIB_MIN} MiB. Raise the container's limit"
+            f"{internal_limits.SERVE_MEMORY_MIB_MIN} MiB. Raise the container's limit"
         )
     given = filter(None, (options.memory_limit_mib, container_mib))
-    return min(min(given, default=limits.SERVE_MEMORY_MIB), limits.QUEUE_MEMORY_MIB_MAX)
+    return min(
+        min(given, default=internal_limits.SERVE_MEMORY_MIB), internal_limits.QUEUE_MEMORY_MIB_MAX
+    )
 
 
 def _check_counts(data: DataDir) -> None:
@@ -168,10 +170,10 @@ async def _run(settings: Settings, data: DataDir) -> int:
 
 async def _watch(server: SingleProcess, data: DataDir, is_ready: asyncio.Event) -> None:
     """Report the progress of a slow startup, and stop the server when `dss down` requests it."""
-    notice_at_s = time.monotonic() + limits.READY_NOTICE_MS / 1_000
+    notice_at_s = time.monotonic() + internal_limits.READY_NOTICE_MS / 1_000
     while not await asyncio.to_thread(data.stop_requested):
         if not is_ready.is_set() and time.monotonic() >= notice_at_s:
-            notice_at_s += limits.READY_NOTICE_MS / 1_000
+            notice_at_s += internal_limits.READY_NOTICE_MS / 1_000
             log.warning("not ready yet: %s", server.readiness())
         await asyncio.sleep(_STOP_POLL_INTERVAL_S)
     server.stop()

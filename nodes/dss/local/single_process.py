@@ -16,7 +16,6 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base import limits
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
 from dss.base.redaction import repr_without
@@ -25,6 +24,7 @@ from dss.deploy.render_local import HOST, render_local
 from dss.local import port_owners
 from dss.server.api.common.plaintext import PlaintextClients
 from dss.server.api.http_server.shared_port import SharedPort
+from dss.server.common import internal_limits
 from dss.server.config.config import load_node_config
 from dss.server.config.nodes import NodeConfig
 from dss.server.config.variables import PEER_LISTS
@@ -32,6 +32,14 @@ from dss.server.node.node import Node
 from dss.server.node.role import SharedProcess
 from dss.server.transport.tls import Tls
 
+SERVE_SHARE_DIVISOR: Final = 8
+"""In `dss serve`, the locks and the cached values each get 1/8 of the memory budget, so that a full
+queue cannot starve them. The queues get the rest.
+"""
+SERVE_REQUESTS_DIVISOR: Final = 32
+"""In `dss serve`, this fraction of the memory budget limits the pending cache requests."""
+SERVE_BASE_BYTES: Final = 16 * MIB
+"""The memory that an idle lock node and an idle cache node add to the process of a queue node."""
 _READY_POLL_S: Final = 0.01
 _RAFT_TIMING: Final = {"HEARTBEAT_MS": "500", "ELECTION_MIN_MS": "1200", "ELECTION_MAX_MS": "1800"}
 """A Raft group with one member elects it at once, so short timers would only use idle CPU."""
@@ -48,7 +56,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     host: str = HOST
     port: int = 0
     """The port for clients. 0 selects a free one."""
-    memory_limit_mib: int = limits.SERVE_MEMORY_MIB
+    memory_limit_mib: int = internal_limits.SERVE_MEMORY_MIB
     store_mib: int = 0
 
     def __repr__(self) -> str:
@@ -71,11 +79,11 @@ class SingleProcess:
         """The lock node's settings, with the TLS settings of the port for clients."""
         self._tls = None if self.config.tls == "off" else Tls(self.config, for_clients_only=True)
         plaintext = PlaintextClients(self._tls) if self._tls else None
-        lock_bytes = settings.memory_limit_mib * MIB // limits.SERVE_SHARE_DIVISOR
+        lock_bytes = settings.memory_limit_mib * MIB // SERVE_SHARE_DIVISOR
         shared = SharedProcess(
             plaintext=plaintext,
             lock_bytes=lock_bytes,
-            cache_request_bytes=settings.memory_limit_mib * MIB // limits.SERVE_REQUESTS_DIVISOR,
+            cache_request_bytes=settings.memory_limit_mib * MIB // SERVE_REQUESTS_DIVISOR,
             reserved_bytes=_reserved_bytes(settings, self.config, lock_bytes),
             drain=lambda: self._port.drain(),
         )
@@ -150,7 +158,7 @@ def _node_configs(settings: Settings, ports: Iterator[int]) -> list[NodeConfig]:
     """Return the settings of the lock, queue and cache node, in that order."""
     limit_mib, user = settings.memory_limit_mib, dict(settings.environ)
     shared = _RAFT_TIMING | {"QUEUE_MEMORY_MIB": str(limit_mib)}
-    shared["CACHE_CAPACITY_MIB"] = str(min(65_536, limit_mib // limits.SERVE_SHARE_DIVISOR))
+    shared["CACHE_CAPACITY_MIB"] = str(min(65_536, limit_mib // SERVE_SHARE_DIVISOR))
     for name, role in PEER_LISTS.items():
         peer = {"id": f"{role}-1", "host": HOST, "port": next(ports), "peer_port": next(ports)}
         shared[name] = json.dumps([peer])
@@ -181,8 +189,8 @@ def _is_set(environ: Mapping[str, str], name: str) -> bool:
 def _reserved_bytes(settings: Settings, config: NodeConfig, lock_bytes: int) -> int:
     """Return the memory that the queue node must leave to the other two."""
     cache_bytes = config.cache_capacity_mib * MIB * 3 // 2  # includes fragmentation
-    reserved = limits.SERVE_BASE_BYTES + lock_bytes + cache_bytes
-    if settings.memory_limit_mib * MIB - reserved < limits.QUEUE_MEMORY_MIB_MIN * MIB:
+    reserved = SERVE_BASE_BYTES + lock_bytes + cache_bytes
+    if settings.memory_limit_mib * MIB - reserved < internal_limits.QUEUE_MEMORY_MIB_MIN * MIB:
         raise ConfigProblem(
             f"CACHE_CAPACITY_MIB={config.cache_capacity_mib} leaves too little of the "
             f"{settings.memory_limit_mib} MiB of memory for the queues. Lower it, or raise "

@@ -25,13 +25,21 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO
+from typing import IO, Final
 
 import msgspec
 
-from dss.base import limits
 from dss.base.errors import EXIT_CONFIG
+from dss.base.limits import MIB
 from dss.base.redaction import repr_without
+from dss.server.common import internal_limits
+
+RESTART_DELAY_MS_MIN: Final = 500
+"""The delay before `dss up` restarts a crashed node. It doubles with each consecutive crash."""
+RESTART_STEADY_MS: Final = 30_000
+"""A node that has run for this long counts as healthy, and its restart backoff is reset."""
+LOCAL_LOG_BYTES_MAX: Final = 16 * MIB
+"""The size above which `dss up` rotates a log file to `NAME.1`, replacing the previous one."""
 
 _PR_SET_PDEATHSIG = 1
 _TAIL_BYTES = 4096
@@ -65,8 +73,8 @@ class NodeState(msgspec.Struct):
 
 def backoff_s(failures: int) -> float:
     """Return the restart delay in seconds after `failures` consecutive crashes."""
-    ms = limits.RESTART_DELAY_MS_MIN << min(max(failures, 1) - 1, 16)
-    return min(ms, limits.RESTART_DELAY_MS_MAX) / 1000
+    ms = RESTART_DELAY_MS_MIN << min(max(failures, 1) - 1, 16)
+    return min(ms, internal_limits.RESTART_DELAY_MS_MAX) / 1000
 
 
 class Supervisor:
@@ -96,7 +104,7 @@ class Supervisor:
         """Return the nodes that exited with an invalid configuration and will not be restarted."""
         return [node for node in self.nodes.values() if node.fatal_error]
 
-    async def stop(self, grace_s: float = limits.STOP_GRACE_MS / 1000) -> None:
+    async def stop(self, grace_s: float = internal_limits.STOP_GRACE_MS / 1000) -> None:
         """Send SIGTERM to all nodes, then SIGKILL to any left after `grace_s`. Idempotent."""
         self._stopping.set()
         self._signal_all(signal.SIGTERM)
@@ -132,7 +140,7 @@ class Supervisor:
                     f"{node.command.name} refuses its configuration or data: {node.fatal_error}"
                 )
                 return
-            steady = time.monotonic() - began >= limits.RESTART_STEADY_MS / 1000
+            steady = time.monotonic() - began >= RESTART_STEADY_MS / 1000
             failures = 1 if steady else failures + 1
             delay_s = backoff_s(failures)
             self._report(
@@ -182,7 +190,7 @@ def open_log(path: Path) -> IO[bytes]:
     """Open a node's log for appending. If the log is too large, first rotate it to `NAME.1`."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(FileNotFoundError):
-        if path.stat().st_size > limits.LOCAL_LOG_BYTES_MAX:
+        if path.stat().st_size > LOCAL_LOG_BYTES_MAX:
             path.replace(path.with_name(path.name + ".1"))
     return open(path, "ab", buffering=0)
 
@@ -195,7 +203,7 @@ def _rotate_open_log(path: Path) -> None:
     through a pipe would lose none, but would block the node whenever the supervisor is suspended.
     """
     with contextlib.suppress(OSError):  # the log was deleted, or the disk is full
-        if path.stat().st_size > limits.LOCAL_LOG_BYTES_MAX:
+        if path.stat().st_size > LOCAL_LOG_BYTES_MAX:
             shutil.copyfile(path, path.with_name(path.name + ".1"))
             os.truncate(path, 0)
 

@@ -21,7 +21,6 @@ from typing import TextIO
 import aiohttp
 import msgspec
 
-from dss.base import limits
 from dss.base.bearer import authorization
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem
 from dss.base.trust import client_context
@@ -34,6 +33,7 @@ from dss.local.readiness import NodeView, leader_line, partitions_led, probe_all
 from dss.local.screen import Screen
 from dss.local.supervisor import NodeCommand, Supervisor
 from dss.local.terminal import own_foreground
+from dss.server.common import internal_limits
 from dss.server.config.variables import QUEUE_MIB
 from dss.server.storage.identity import access_errors
 
@@ -209,7 +209,7 @@ class _Cluster:
     async def _wait_ready(self) -> bool:
         """Return True once every node is ready, or False on a stop, a fatal error or a timeout."""
         deadline = self._began + self._options.wait if self._background else math.inf
-        notice_at = self._began + limits.READY_NOTICE_MS / 1000
+        notice_at = self._began + internal_limits.READY_NOTICE_MS / 1000
         connector = aiohttp.TCPConnector(ssl=client_context(self._ca_file or "") or True)
         async with aiohttp.ClientSession(headers=self._headers, connector=connector) as session:
             for role in _ROLES:
@@ -221,7 +221,7 @@ class _Cluster:
                         self._report_unready_nodes()
                         return False
                     if time.monotonic() >= notice_at:
-                        notice_at += limits.READY_NOTICE_MS / 1000
+                        notice_at += internal_limits.READY_NOTICE_MS / 1000
                         self._report_unready_nodes()
                     if not self._role_ready(role):
                         self._show_progress(role)

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from dss.base.limits import PLAINTEXT_CLIENT_MS
 from dss.deploy.kube.names import tls_mode_of
 from dss.deploy.model import ROLES
+from dss.server.common.internal_limits import PLAINTEXT_CLIENT_MS
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.rollout import is_rolling
 from dss_operator.clients.node_client import NodeError

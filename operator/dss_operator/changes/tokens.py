@@ -18,10 +18,11 @@ import msgspec
 from dss.base.bearer import require_single_line
 from dss.base.errors import Invalid
 from dss.base.levels import MANY_TOKENS_LEVEL, VIEWER_LEVEL
-from dss.base.limits import AUTH_TOKENS_MAX, KIB, SETTING_FILE_BYTES_MAX
+from dss.base.limits import AUTH_TOKENS_MAX, KIB
 from dss.deploy.kube.secrets import TOKENS, sha256_of
 from dss.deploy.model import ROLES
 from dss.deploy.spec import TokenSecret
+from dss.server.common.internal_limits import SETTING_FILE_BYTES_MAX
 from dss.server.config.nodes import TokenSpec
 from dss.server.config.scopes import Rule, Scope, rules_problem
 from dss.server.config.tokens import VIEWER, parse_time, parse_tokens

@@ -12,7 +12,7 @@ import time
 import aiohttp
 import pytest
 
-from dss.base.limits import DISK_EXIT_MS
+from dss.server.api.http_server.disk_watchdog import DISK_EXIT_MS
 from dss.server.api.queues.stream import PATH
 from dss.server.common.node_problems import MESSAGES
 from dss.server.services.queues.replicas.leadership import INTERVAL_S

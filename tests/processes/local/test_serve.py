@@ -22,8 +22,9 @@ import psutil
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dss.base.limits import KIB, MIB, QUEUES_MAX, SERVE_SHARE_DIVISOR
+from dss.base.limits import KIB, MIB, QUEUES_MAX
 from dss.client import Overloaded, connect, sync
+from dss.local.single_process import SERVE_SHARE_DIVISOR
 from helpers.manual.examples import ROOT
 from helpers.processes.dss_serve import Serve
 from helpers.processes.dss_up import Cluster, dss

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from dss.base.limits import STOP_GRACE_MS
 from dss.client import sync
+from dss.server.common.internal_limits import STOP_GRACE_MS
 from helpers.manual.examples import ROOT, examples
 from helpers.processes.dss_up import ROLE_OFFSET, environment, request
 from helpers.processes.nodes import NodeProcesses

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from local_nodes import SLEEPS, node
 
-from dss.base import limits
 from dss.local import supervisor
 from dss.local.supervisor import NodeCommand, Supervisor, backoff_s, describe_exit, last_line
 from helpers.marks import linux_only
@@ -97,8 +96,8 @@ def test_bad_configuration__is_not_restarted(tmp_path: Path) -> None:
 def test_stop__interrupts_the_restart_backoff(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "RESTART_DELAY_MS_MIN", 600_000)
-    monkeypatch.setattr(limits, "RESTART_DELAY_MS_MAX", 600_000)
+    monkeypatch.setattr("dss.local.supervisor.RESTART_DELAY_MS_MIN", 600_000)
+    monkeypatch.setattr("dss.server.common.internal_limits.RESTART_DELAY_MS_MAX", 600_000)
     reports: list[str] = []
 
     async def scenario() -> None:
@@ -184,7 +183,7 @@ def test_large_log__is_rotated_at_the_next_start(tmp_path: Path) -> None:
 
 
 def test_large_log__is_rotated_while_the_node_runs(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "LOCAL_LOG_BYTES_MAX", 100)
+    monkeypatch.setattr("dss.local.supervisor.LOCAL_LOG_BYTES_MAX", 100)
     monkeypatch.setattr(supervisor, "_LOG_CHECK_INTERVAL_S", 0.01)
     program = (
         "import os, signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]); "

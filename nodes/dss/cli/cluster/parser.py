@@ -7,13 +7,6 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from dss.base.limits import (
-    MEMORY_MIB_MAX,
-    MEMORY_MIB_MIN,
-    QUEUE_MEMORY_MIB_MAX,
-    SERVE_MEMORY_MIB,
-    SERVE_MEMORY_MIB_MIN,
-)
 from dss.cli.common.options import (
     add_aliases,
     add_command,
@@ -26,6 +19,13 @@ from dss.cli.common.options import (
     bounded_int,
     interval,
     seconds,
+)
+from dss.server.common.internal_limits import (
+    MEMORY_MIB_MAX,
+    MEMORY_MIB_MIN,
+    QUEUE_MEMORY_MIB_MAX,
+    SERVE_MEMORY_MIB,
+    SERVE_MEMORY_MIB_MIN,
 )
 
 if TYPE_CHECKING:

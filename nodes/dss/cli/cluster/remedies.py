@@ -24,17 +24,17 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from dss.base import limits
 from dss.base.redaction import repr_without
 from dss.cli.common.http import CliError, HttpClient, Problem
 from dss.local.port_owners import holder_of
 from dss.remediation import Action
+from dss.server.common import internal_limits
 
 _DOCKER_TIMEOUT_S: Final = 60.0
 _POLL_INTERVAL_S: Final = 0.2
-_STOP_TIMEOUT_S: Final = limits.STOP_GRACE_MS / 1000 + 5
+_STOP_TIMEOUT_S: Final = internal_limits.STOP_GRACE_MS / 1000 + 5
 """How long to wait for a node to exit: its shutdown grace period, plus slack for a busy host."""
-_RESTART_TIMEOUT_S: Final = limits.RESTART_DELAY_MS_MAX / 1000 + 30
+_RESTART_TIMEOUT_S: Final = internal_limits.RESTART_DELAY_MS_MAX / 1000 + 30
 """How long to wait for a restarted node to respond: the longest restart backoff, plus startup."""
 _OTHER_SUPERVISOR_S: Final = 5.0
 """How long to wait for an external supervisor, such as systemd, to restart a stopped node. After

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from dss.base.limits import CERTIFICATE_WARNING_DAYS
+from dss.server.common.internal_limits import CERTIFICATE_WARNING_DAYS
 
 _SHOWN_MAX: Final = 5
 _DAY_MS: Final = 86_400_000

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from dss.base.errors import ConfigProblem, Invalid
-from dss.base.limits import SETTING_FILE_BYTES_MAX
 from dss.cli.common.output import Output
+from dss.server.common.internal_limits import SETTING_FILE_BYTES_MAX
 from dss.server.config.config import parse_watched
 from dss.server.config.tokens import is_empty_list, parse_time, parse_tokens
 

@@ -7,12 +7,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Invalid
-from dss.base.limits import BATCH_ITEMS_MAX, WORKER_PROCESSES_MAX, WORKER_QUEUES_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, WORKER_PROCESSES_MAX
 from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.queues.deferrals import check_unknown_retries
 from dss.client.queues.leases import lease_seconds
 from dss.client.queues.settings import check_queue_settings
 
+WORKER_QUEUES_MAX: Final = 64
+"""The number of queues of one `Worker`. Each process keeps a receive open for each of them."""
 CONCURRENCY: Final = 16
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from dss.base.limits import POD_TEMPLATE_BYTES_MAX, POD_TEMPLATE_DEPTH_MAX
+from dss.base.limits import KIB
 from dss.deploy.kube.names import Object
 from dss.deploy.kube.overrides import MAIN
 from dss.deploy.kube.tls import REDIS_TLS_PORT
@@ -32,6 +32,10 @@ from dss.deploy.model import (
 )
 from dss.server.config.variables import VARIABLES
 
+POD_TEMPLATE_BYTES_MAX: Final = 32 * KIB
+"""The size of one `podTemplate` as JSON. The operator reads each pod in every reconcile."""
+POD_TEMPLATE_DEPTH_MAX: Final = 20
+"""The nesting of a `podTemplate`, which is merged recursively. A real one has about 12 levels."""
 _PORTS: Final = {
     **dict.fromkeys(ROLES, (HTTP_PORT, PEER_PORT)),
     "redis": (REDIS_PORT, REDIS_TLS_PORT),

@@ -14,9 +14,9 @@ from typing import Final
 
 import msgspec
 
-from dss.base.limits import CERTIFICATE_WARNING_DAYS
 from dss.deploy.model import DSSCluster
 from dss.deploy.monitoring import alert_queries as queries
+from dss.server.common.internal_limits import CERTIFICATE_WARNING_DAYS
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from dss.base import limits
 from dss.server.backing_store.ledger import Ledger, Stamp
 from dss.server.backing_store.listing import KeyQuery
 from dss.server.backing_store.ports import (
@@ -27,6 +26,7 @@ from dss.server.backing_store.ports import (
     Usage,
 )
 from dss.server.backing_store.tenancy import Tenancy
+from dss.server.common import internal_limits
 
 log = logging.getLogger("dss.cache")
 
@@ -55,7 +55,7 @@ limited too.
 BACKLOG_S: Final = 0.2
 BACKLOG_OPS_MIN: Final = 64
 """Under overload, the queue is full with BACKLOG_S of work, but not with fewer operations."""
-STALLED_S: Final = limits.MEMORY_TIMEOUT_MS / 1_000
+STALLED_S: Final = internal_limits.MEMORY_TIMEOUT_MS / 1_000
 """A store whose batch takes longer counts as hung, and must not hold up cache hits."""
 EXPIRED_RETENTION_MS: Final = 1_000
 DRIFT_PARTS: Final = 1_000
@@ -220,8 +220,8 @@ class OperationQueue:
             if all(operation.kind != ACQUIRE for operation in self._waiting):
                 self._waiting = deque(sorted(self._waiting, key=lambda op: op.slot not in urgent))
             urgent.clear()
-        waiting, space = self._waiting, limits.MEMORY_BATCH_BYTES_MAX
-        for _ in range(min(len(waiting), limits.MEMORY_BATCH_OPS_MAX)):
+        waiting, space = self._waiting, internal_limits.MEMORY_BATCH_BYTES_MAX
+        for _ in range(min(len(waiting), internal_limits.MEMORY_BATCH_OPS_MAX)):
             stored = waiting[0].stored
             if stored is not None and (space := space - len(stored.value)) < 0 and batch:
                 break
@@ -356,7 +356,7 @@ class OperationQueue:
         if time.monotonic() - starts_s[-1] > STALLED_S:
             return False
         is_long = waiting * (starts_s[-1] - starts_s[0]) > BACKLOG_S * sum(sizes[:-1])
-        return waiting >= limits.MEMORY_BATCH_OPS_MAX or (is_overloaded and is_long)
+        return waiting >= internal_limits.MEMORY_BATCH_OPS_MAX or (is_overloaded and is_long)
 
     def is_transferring(self) -> bool:
         return False

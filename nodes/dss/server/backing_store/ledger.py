@@ -69,8 +69,12 @@ from typing import Final
 
 import msgspec
 
-from dss.base import limits
+from dss.base.limits import KIB
 
+MEMORY_JOURNAL_SLOT_BYTES: Final = 16 * KIB
+"""The memory in which a cache node remembers the latest written keys of one hash slot: about 100
+keys, and 16 MiB for all slots. If the store loses more writes, the whole slot is discarded.
+"""
 NO_RENEWAL: Final = -1
 _ENTRY_BYTES: Final = 80
 """The memory of a journal entry, without its key."""
@@ -91,7 +95,7 @@ class Journal(msgspec.Struct, gc=False):
         versions[key] = max(previous, version)
         if not previous:
             self.size += _ENTRY_BYTES + sys.getsizeof(key)
-        while self.size > limits.MEMORY_JOURNAL_SLOT_BYTES:
+        while self.size > MEMORY_JOURNAL_SLOT_BYTES:
             oldest = next(iter(versions))
             self.horizon = max(self.horizon, versions.pop(oldest))
             self.size -= _ENTRY_BYTES + sys.getsizeof(oldest)

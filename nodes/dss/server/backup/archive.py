@@ -21,8 +21,9 @@ import dss
 from dss.base.errors import ConfigProblem, CorruptData, DssError, NotFound, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
-from dss.base.limits import BACKUP_CACHE_FILE_BYTES, BATCH_ITEMS_MAX
+from dss.base.limits import BATCH_ITEMS_MAX
 from dss.server.backup.locations import Location
+from dss.server.common.internal_limits import BACKUP_CACHE_FILE_BYTES
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.payloads import LivePayloads, Payloads

@@ -1,6 +1,11 @@
 """The rule by which a slow link prolongs the timeout of a request to a peer."""
 
-from dss.base.limits import PEER_TRANSFER_MS_MAX
+from typing import Final
+
+PEER_TRANSFER_MS_MAX: Final = 120_000
+"""How long a slow link may prolong the timeout of a request to a peer. The bytes that keep moving
+may belong to other requests.
+"""
 
 
 def extension_ms(overdue_ms: float, stalled_ms: float, stall_limit_ms: float) -> float:

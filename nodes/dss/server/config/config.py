@@ -15,8 +15,8 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
-from dss.base.limits import SETTING_FILE_BYTES_MAX
 from dss.base.redaction import scrubbed
+from dss.server.common.internal_limits import SETTING_FILE_BYTES_MAX
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.config.peers import parse_peers
 from dss.server.config.tokens import parse_tokens

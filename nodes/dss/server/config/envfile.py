@@ -21,9 +21,11 @@ from typing import Final
 
 import msgspec
 
-from dss.base.limits import ENV_FILE_BYTES_MAX
+from dss.base.limits import MIB
 from dss.server.config.references import BadReference, substitute
 
+ENV_FILE_BYTES_MAX: Final = 1 * MIB
+"""The size of a Docker Compose `.env` file."""
 _BLANKS_AND_COMMENTS: Final = re.compile(r"(?:\s+|#[^\n]*)*+")
 _NAME: Final = re.compile(r"(?:export\s+)?([^=:\n]*)([=:]?)[\t\v\f\r \x85\xa0]*")
 _VALID_NAME: Final = re.compile(r"[\w.\-\[\]]+")

@@ -17,8 +17,8 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import msgspec
 
-from dss.base.limits import MEMORY_MIB_MAX, MEMORY_MIB_MIN
 from dss.base.redaction import repr_without, scrubbed
+from dss.server.common.internal_limits import MEMORY_MIB_MAX, MEMORY_MIB_MIN
 
 REDIS_PORT: Final = 6_379
 SENTINEL_PORT: Final = 26_379

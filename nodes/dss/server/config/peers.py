@@ -5,10 +5,14 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from dss.base.limits import NODES_PER_ROLE_MAX, PEER_LIST_CHARS_MAX
+from dss.base.limits import KIB, NODES_PER_ROLE_MAX
 from dss.server.config.jsonlist import Fault, Fields, ListReader, show
 from dss.server.config.nodes import NodeSpec
 
+PEER_LIST_CHARS_MAX: Final = 64 * KIB
+"""The length of a peer list. Nine entries need about 1 KiB, so a longer list is a mistake, and it
+approaches the kernel's limit for an environment variable.
+"""
 ID_PATTERN: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 """A node id must be a DNS label, because it also names the node's container and pod."""
 ID_EXPECTED: Final = "1 to 63 characters of a-z, 0-9 and '-', like lock-1"

@@ -12,7 +12,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from dss.base.limits import AUTH_TOKENS_MAX, SETTING_FILE_BYTES_MAX
+from dss.base.limits import AUTH_TOKENS_MAX
+from dss.server.common.internal_limits import SETTING_FILE_BYTES_MAX
 from dss.server.config.jsonlist import Fault, Fields, ListReader
 from dss.server.config.nodes import TokenSpec
 from dss.server.config.scopes import Rule, rules_problem

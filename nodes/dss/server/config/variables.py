@@ -12,11 +12,11 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
-from dss.base.limits import (
+from dss.base.limits import PARTITIONS_MAX
+from dss.server.common.internal_limits import (
     CACHE_LEASE_MS_DEFAULT,
     CACHE_LEASE_MS_MAX,
     MEMORY_MIB_MAX,
-    PARTITIONS_MAX,
     QUEUE_MEMORY_MIB_MAX,
     QUEUE_MEMORY_MIB_MIN,
 )

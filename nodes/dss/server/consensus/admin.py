@@ -14,7 +14,7 @@ from typing import Any, Final
 from dss import __version__
 from dss.base.errors import Conflict, Invalid, NotFound, Unavailable
 from dss.base.levels import FEATURE_LEVEL
-from dss.base.limits import BACKOFF_MS_MAX
+from dss.server.common.internal_limits import BACKOFF_MS_MAX
 from dss.server.common.node_problems import describe
 from dss.server.consensus.host import Host
 from dss.server.transport.ports import Transport

@@ -14,10 +14,9 @@ from collections.abc import Callable
 from statistics import median_high
 from typing import TYPE_CHECKING, Final
 
-from dss.base import limits
 from dss.base.errors import Unavailable
 from dss.base.levels import FULL_DISK_LEVEL
-from dss.server.common import node_problems
+from dss.server.common import internal_limits, node_problems
 from dss.server.consensus.disk_policy import (
     STALLED_CHECKS,
     Hysteresis,
@@ -97,7 +96,10 @@ class DiskMonitor(Monitor):
     def problems(self) -> list[str]:
         """Return the causes of the disk's problems, including those that the node must endure."""
         is_stuck = self._stalled.is_set or self.meter.running_ms() >= SYNC_MS_MAX
-        is_full = self._host.engine.space.is_full or self.meter.space[1] < limits.WAL_SEGMENT_BYTES
+        is_full = (
+            self._host.engine.space.is_full
+            or self.meter.space[1] < internal_limits.WAL_SEGMENT_BYTES
+        )
         found = {node_problems.DISK_STALLED: is_stuck, node_problems.DISK_FULL: is_full}
         return [cause for cause, applies in found.items() if applies]
 
@@ -131,7 +133,7 @@ class DiskMonitor(Monitor):
                 self._check()
             except Exception as error:  # The check runs engine code, which uses the disk.
                 self._host.on_fatal_error(error)
-            await asyncio.sleep(limits.DISK_CHECK_MS / 1_000)
+            await asyncio.sleep(internal_limits.DISK_CHECK_MS / 1_000)
 
     def _check(self) -> None:
         host, before = self._host, self.verdict
@@ -148,7 +150,7 @@ class DiskMonitor(Monitor):
         self._stalled.update(is_stalled(max(usual_ms, running_ms), self.groups, disks))
         self._follow_peers(disks)
         self._check_space()
-        if self._stalled.is_set and running_ms >= limits.DISK_STALL_MS:
+        if self._stalled.is_set and running_ms >= internal_limits.DISK_STALL_MS:
             host.engine.applier.fail_writes("has a stalled disk")
         elif self._is_suspended:
             for gid, group in host.engine.groups.items():
@@ -198,7 +200,7 @@ class DiskMonitor(Monitor):
         tolerated_ms = min(2 * median_high(times_ms or [0]), SYNC_MS_MAX)
         self._host.engine.overlap_ms = self._host.settings.election_min_ms + tolerated_ms
         times_ms.append(self.sample().sync_ms)
-        if max(times_ms) >= max(limits.DISK_SLOW_MS, 2 * min(times_ms)):
+        if max(times_ms) >= max(internal_limits.DISK_SLOW_MS, 2 * min(times_ms)):
             self.meter.keep_fresh()
             self._heartbeats.send(disks)
 

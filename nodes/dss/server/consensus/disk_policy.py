@@ -9,14 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from dss.base.limits import (
-    DISK_CHECK_MS,
-    DISK_RECOVERY_MS,
-    DISK_STALL_MS,
-    HANDOVER_RATIO,
-)
+from dss.server.common.internal_limits import DISK_CHECK_MS, DISK_STALL_MS, HANDOVER_RATIO
 from dss.server.transport.heartbeats import DiskSample
 
+DISK_RECOVERY_MS: Final = 3_000
+"""A slow or stalled disk must be normal for this long, so that the verdict does not flap."""
 SAMPLE_AGE_MS_MAX: Final = 700
 """The oldest sample that shows a peer's disk to work. It is well below DISK_STALL_MS, so that the
 peer's sync is more recent than the start of a stall, which a shared disk would cause everywhere.

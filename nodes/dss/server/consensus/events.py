@@ -14,11 +14,17 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, takewhile
 from operator import itemgetter
+from typing import Final
 
 import msgspec
 
 from dss.base.ids import FIRST_PARTITION_GROUP
-from dss.base.limits import PARTITION_EVENTS_MAX, RAFT_EVENTS_MAX
+
+RAFT_EVENTS_MAX: Final = 256
+PARTITION_EVENTS_MAX: Final = 32
+"""For each Raft group, a node keeps this many changes of leader, and as many candidacies and votes.
+A queue partition keeps fewer, because a node can host hundreds of partitions.
+"""
 
 
 class RaftEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

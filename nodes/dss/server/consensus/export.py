@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from dss.base.errors import Unavailable
-from dss.base.limits import PAYLOAD_FILE_BYTES
+from dss.server.common.internal_limits import PAYLOAD_FILE_BYTES
 from dss.server.consensus.host import Host
 from dss.server.core.payloads import BUFFER_ENTRY_BYTES, Payloads
 from dss.server.engine.snapshotter import Export

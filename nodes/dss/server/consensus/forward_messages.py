@@ -6,14 +6,14 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.engine.waits import CommandId, Relay
 from dss.server.transport.links import Links
 from dss.server.transport.ports import Peer
 
 FORWARD: Final = "raft.forward"
 FORWARD_RESPONSE: Final = "raft.answers"
-RESPONSE_BYTES_MAX: Final = limits.FRAME_BYTES_MAX // 2
+RESPONSE_BYTES_MAX: Final = internal_limits.FRAME_BYTES_MAX // 2
 
 encode = msgspec.msgpack.Encoder().encode
 

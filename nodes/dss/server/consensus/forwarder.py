@@ -45,6 +45,10 @@ from dss.server.transport.wire import CALLS
 if TYPE_CHECKING:
     from dss.server.consensus.host import Host
 
+FORWARD_HOPS_MAX: Final = 2
+"""How often a request may be forwarded. This ends the loop when two nodes each believe that the
+other is the leader.
+"""
 OUTGOING_MS_MAX: Final = limits.WAIT_MS_MAX + 5_000
 """The time limit for all responses to a batch that was forwarded to the leader.
 
@@ -129,7 +133,7 @@ class Forwarder:
                 batch.group, batch.rids, batch.items, batch.commands, batch.sink
             )
         elif leader is not None and self._links.peer(leader) is not None:
-            if batch.hops >= limits.FORWARD_HOPS_MAX:
+            if batch.hops >= FORWARD_HOPS_MAX:
                 # The nodes disagree about the leader, as they briefly do during a leader change.
                 self._backlog.hold(batch)
                 self._host.loop.call_later(HOP_BACKOFF_S, self._release, batch.group)
@@ -249,7 +253,7 @@ class Forwarder:
 
     def _release(self, group: int) -> None:
         for batch in self._backlog.take(group):
-            batch.hops = min(batch.hops, limits.FORWARD_HOPS_MAX - 1)
+            batch.hops = min(batch.hops, FORWARD_HOPS_MAX - 1)
             self._route(batch)
 
     def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:

@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from dss.base import limits
 from dss.base.errors import Indeterminate, Unavailable
-from dss.server.common import node_problems
+from dss.server.common import internal_limits, node_problems
 from dss.server.consensus.delay_meter import DelayMeter
 from dss.server.consensus.disk_monitor import DiskMonitor
 from dss.server.consensus.disk_policy import Peers
@@ -92,7 +91,7 @@ class HandoverMonitor(Monitor):
         while not host.stopped:
             self._check()
             # A fixed interval could fall into step with the period of a CPU limit.
-            sleep_ms = int(limits.DISK_CHECK_MS * random.uniform(0.75, 1.25))  # noqa: S311
+            sleep_ms = int(internal_limits.DISK_CHECK_MS * random.uniform(0.75, 1.25))  # noqa: S311
             due_ms, cpu_s = host.now_ms() + sleep_ms, time.process_time()
             await asyncio.sleep(sleep_ms / 1_000)
             cpu_ms = int(1_000 * (time.process_time() - cpu_s))
@@ -117,7 +116,7 @@ class HandoverMonitor(Monitor):
             log.info("this node is no longer slower than its peers")
 
     def _successors(self, gid: int, peers: Peers, situation: Situation) -> list[str]:
-        if self._disk.meter.running_ms() >= limits.DISK_STALL_MS:
+        if self._disk.meter.running_ms() >= internal_limits.DISK_STALL_MS:
             return []  # The transfer would start only after the sync.
         if gid in self._host.engine.space.dispensable:
             return [peer for peer in peers if peer in self._disk.peers_with_space]
@@ -138,7 +137,7 @@ class HandoverMonitor(Monitor):
         if now_ms >= self._ping_at_ms:
             self._ping_at_ms = now_ms + PING_EVERY_MS
             for peer in self._connected():
-                echo = self._host.links.call(peer, ECHO, b"", limits.PEER_SILENCE_MS)
+                echo = self._host.links.call(peer, ECHO, b"", internal_limits.PEER_SILENCE_MS)
                 echo.add_done_callback(partial(self._on_echo, peer, now_ms))
 
     def _on_echo(self, peer: str, sent_ms: int, echo: asyncio.Future[bytes]) -> None:

@@ -18,16 +18,28 @@ from typing import Final
 
 import msgspec
 
-from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.common.node_problems import DISK_SLOW, NETWORK_SLOW, PROCESS_SLOW
 from dss.server.consensus.disk_policy import Hysteresis, Peers, faster_peers, has_quorum
 from dss.server.transport.heartbeats import DiskSample, Vitals
 
+PROCESS_SLOW_MS: Final = 100
+"""A process whose recurring stalls are shorter than this keeps its leaderships. The scheduling
+delays of a busy machine stay below it.
+"""
+NETWORK_SLOW_MS: Final = 20
+"""A node whose round trip to a quorum is shorter than this keeps its leaderships. The zones of one
+region stay below it.
+"""
+PROBATION_MS_MIN: Final = 15_000
+"""How long a node that has recovered from stalls or slow round trips gets no leadership back."""
+PROBATION_MS_MAX: Final = 3_600_000
+"""The limit to which relapses extend that time. A repaired node thus leads again within an hour."""
 SLOW_CHECKS: Final = 5
 THRESHOLDS_MS: Final = {
-    DISK_SLOW: limits.DISK_SLOW_MS,
-    PROCESS_SLOW: limits.PROCESS_SLOW_MS,
-    NETWORK_SLOW: limits.NETWORK_SLOW_MS,
+    DISK_SLOW: internal_limits.DISK_SLOW_MS,
+    PROCESS_SLOW: PROCESS_SLOW_MS,
+    NETWORK_SLOW: NETWORK_SLOW_MS,
 }
 """The causes, in order of precedence: each can also produce the symptoms of the later ones."""
 PROBATION_FACTOR: Final = 4
@@ -60,7 +72,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
             return peer in faster_peers(own_ms, self.disks)
         others = tuple(self.node_id if other == peer else other for other in peers)
         peer_ms = _delay_ms(cause, self.vitals[peer], others) if peer in self.vitals else None
-        return peer_ms is not None and peer_ms * limits.HANDOVER_RATIO <= own_ms
+        return peer_ms is not None and peer_ms * internal_limits.HANDOVER_RATIO <= own_ms
 
     def cut_off(self, peers: Peers) -> set[str]:
         """Return the peers that lack a link to another responsive peer."""
@@ -106,9 +118,9 @@ class HandoverPolicy:
 
     def _extend_probation(self, now_ms: int, delay_ms: int) -> None:
         if not self.probation:
-            is_relapse = now_ms < self._probation_until_ms + 2 * limits.PROBATION_MS_MAX
-            longer_ms = min(PROBATION_FACTOR * self._probation_ms, limits.PROBATION_MS_MAX)
-            self._probation_ms = max(limits.PROBATION_MS_MIN, longer_ms if is_relapse else 0)
+            is_relapse = now_ms < self._probation_until_ms + 2 * PROBATION_MS_MAX
+            longer_ms = min(PROBATION_FACTOR * self._probation_ms, PROBATION_MS_MAX)
+            self._probation_ms = max(PROBATION_MS_MIN, longer_ms if is_relapse else 0)
         self._probation_until_ms = now_ms + self._probation_ms
         worst_ms = max(delay_ms, self.probation.get(self.cause, 0))
         self.probation = self.probation | {self.cause: worst_ms}
@@ -130,6 +142,6 @@ class HandoverPolicy:
             vitals = situation.vitals.get(peer, Vitals())
             past_ms = vitals.probation.get(self.cause, 0)
             is_unfit = vitals.gives_way or vitals.is_full or peer in cut_off
-            return not is_unfit and past_ms * limits.HANDOVER_RATIO <= own_ms
+            return not is_unfit and past_ms * internal_limits.HANDOVER_RATIO <= own_ms
 
         return list(filter(is_eligible, situation.better_quorum(self.cause, peers)))

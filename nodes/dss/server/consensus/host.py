@@ -18,9 +18,9 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base import limits
 from dss.base.errors import ConfigProblem, StorageFailed, Unavailable
 from dss.base.levels import FEATURE_LEVEL
+from dss.server.common import internal_limits
 from dss.server.consensus.call_sink import CallSink
 from dss.server.consensus.cycle_scheduler import CycleScheduler
 from dss.server.consensus.events import RaftEvents
@@ -49,7 +49,7 @@ from dss.server.transport.wire import PAYLOADS
 log = logging.getLogger("dss.raft")
 
 RECLAIM_EVERY_S: Final = 5.0
-SPARE_EVERY_BYTES: Final = limits.WAL_SEGMENT_BYTES // 2
+SPARE_EVERY_BYTES: Final = internal_limits.WAL_SEGMENT_BYTES // 2
 """Reclaim space and prepare a spare WAL segment each time this many bytes have been written.
 
 A timer also does this work, but under load a segment can fill up long before the timer fires.
@@ -118,7 +118,7 @@ class Host(GroupViews):
         settings: RaftSettings,
         links: Links,
         stop_node: Callable[[str], None],
-        snapshot_every_entries: int = limits.SNAPSHOT_EVERY_ENTRIES,
+        snapshot_every_entries: int = internal_limits.SNAPSHOT_EVERY_ENTRIES,
         split_vote: SplitVote | None = None,
         feature_level: int = FEATURE_LEVEL,
         linger_on_call: bool = False,

@@ -19,7 +19,7 @@ from statistics import median_low
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dss.base.levels import TIMERS_LEVEL
-from dss.base.limits import CLOCK_SKEW_MS_MAX
+from dss.server.common.internal_limits import CLOCK_SKEW_MS_MAX
 from dss.server.consensus.monitor import Monitor
 from dss.server.transport.ports import Peer
 

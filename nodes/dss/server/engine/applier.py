@@ -5,9 +5,10 @@ from __future__ import annotations
 import itertools
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from dss.base import limits
+from dss.base.limits import KIB
 from dss.server.core.machine import PENDING, effort_of
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import membership as members
@@ -20,6 +21,24 @@ if TYPE_CHECKING:
     from dss.server.engine.engine import Engine
 
 log = logging.getLogger("dss.raft")
+
+APPLY_STEP_EFFORT: Final = 10_000
+"""How many queue messages a state machine may lease or acknowledge before it yields to the event
+loop.
+"""
+APPLY_STEP_BYTES: Final = 128 * KIB
+"""How much payload a group applies before it yields to the event loop (at least one whole entry).
+
+This is about 1,000 small messages. Yielding lets a node respond to its peers while it replays a
+long log.
+"""
+WAITS_LEADERLESS_MS: Final = 5_000
+"""How long a waiting request, such as a lock acquire, stays open while its Raft group has no
+leader.
+
+The wait is replicated, so the next leader can complete it. This is longer than an election and
+shorter than a client's timeout.
+"""
 
 
 class Applier:
@@ -61,8 +80,8 @@ class Applier:
         machine = group.machine
         applied = False
         pause_at = self.commands_applied + limits.BATCH_ITEMS_MAX
-        pause_at_bytes = group.applied_bytes + limits.APPLY_STEP_BYTES
-        pause_at_effort = effort_of(machine) + limits.APPLY_STEP_EFFORT if len(entries) > 1 else 0
+        pause_at_bytes = group.applied_bytes + APPLY_STEP_BYTES
+        pause_at_effort = effort_of(machine) + APPLY_STEP_EFFORT if len(entries) > 1 else 0
         for entry in entries:
             if applied and (
                 self.commands_applied >= pause_at
@@ -256,7 +275,7 @@ class Applier:
         if group.waits and not group.proposals and not group.changes:
             # Blocked requests are already committed, so any future leader has them and they can
             # wait longer.
-            after_ms = max(after_ms, limits.WAITS_LEADERLESS_MS)
+            after_ms = max(after_ms, WAITS_LEADERLESS_MS)
         return group.leaderless_since_ms + after_ms
 
     def on_leaderless_timeout(self, group: Group, now_ms: int) -> None:

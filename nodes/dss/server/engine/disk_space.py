@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from dss.base import limits
 from dss.base.ids import META_GROUP
+from dss.server.common import internal_limits
 from dss.server.core.machine import Result
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
@@ -66,7 +67,9 @@ class DiskSpace:
     def update(self, total_bytes: int, free_bytes: int) -> None:
         """Adopt a measurement of the disk, and retry the failed writes that are due."""
         engine, wal, now_ms = self._engine, self._engine.wal, self._engine.hooks.now_ms()
-        reserve = min(limits.DISK_RESERVE_BYTES, total_bytes // limits.DISK_RESERVE_DIVISOR)
+        reserve = min(
+            limits.DISK_RESERVE_BYTES, total_bytes // internal_limits.DISK_RESERVE_DIVISOR
+        )
         self._is_measured, self._free_bytes, self._reserve_bytes = True, free_bytes, reserve
         is_failing = now_ms < self._failing_until_ms
         usable = free_bytes + (wal.spares - 1) * wal.segment_bytes

@@ -23,6 +23,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL, UNIQUE_IDS_LEVEL
+from dss.server.common import internal_limits
 from dss.server.core.machine import Machine, join_items
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.log import SnapshotMeta
@@ -107,8 +108,8 @@ class Engine:
         settings: RaftSettings,
         rng: Callable[[int], RandomSource],
         hooks: EngineHooks,
-        snapshot_every_entries: int = limits.SNAPSHOT_EVERY_ENTRIES,
-        snapshot_every_bytes: int = limits.SNAPSHOT_EVERY_BYTES,
+        snapshot_every_entries: int = internal_limits.SNAPSHOT_EVERY_ENTRIES,
+        snapshot_every_bytes: int = internal_limits.SNAPSHOT_EVERY_BYTES,
         feature_level: int = FEATURE_LEVEL,
         log_budget_bytes: int | None = None,
     ) -> None:
@@ -131,7 +132,8 @@ class Engine:
         self.payloads = PayloadManager(
             self,
             PayloadStore(snapshots.files),
-            (log_budget_bytes or limits.LOG_BUDGET_BYTES_MAX) // limits.PAYLOAD_BUFFER_DIVISOR,
+            (log_budget_bytes or limits.LOG_BUDGET_BYTES_MAX)
+            // internal_limits.PAYLOAD_BUFFER_DIVISOR,
         )
         self.admission: Admission | None = None
         self._rng = rng

@@ -25,12 +25,8 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from dss.base.limits import (
-    LOG_BUDGET_BYTES_MAX,
-    LOG_ENTRY_BYTES,
-    REPLAY_ENTRIES_MAX,
-    WAL_SEGMENT_BYTES,
-)
+from dss.base.limits import LOG_BUDGET_BYTES_MAX
+from dss.server.common.internal_limits import WAL_SEGMENT_BYTES
 from dss.server.core.machine import PiecewiseMachine
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.log import RaftLog
@@ -39,6 +35,12 @@ from dss.server.engine.group import Group
 if TYPE_CHECKING:
     from dss.server.engine.engine import Engine
 
+REPLAY_ENTRIES_MAX: Final = 20_000
+"""A queue node takes snapshots once its partitions together have this many entries since their last
+ones. After a restart, the node must replay those entries before it can serve.
+"""
+LOG_ENTRY_BYTES: Final = 200
+"""The memory of a log entry apart from its payload."""
 CHECKS_PER_BUDGET: Final = 64
 """The log memory budget is checked this many times per budget's worth of bytes written to the
 WAL.

@@ -6,11 +6,17 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import pairwise
 from operator import itemgetter
+from typing import Final
 
 import msgspec
 
 from dss.base import limits
 from dss.server.core.payloads import LivePayloads
+
+BACKUP_HOLDS_MAX: Final = 16
+"""The number of backups for which a node keeps the payload files of one partition. This bounds the
+memory for abandoned backups. Beyond it, the backup that has been idle longest loses its hold.
+"""
 
 
 class Hold(msgspec.Struct):
@@ -54,7 +60,7 @@ class Holds:
         hold.until_ms = now_ms + limits.BACKUP_IDLE_MS_MAX
         hold.copied = after if backup else 0
         self._holds[backup or through] = hold
-        if len(self._holds) > limits.BACKUP_HOLDS_MAX:
+        if len(self._holds) > BACKUP_HOLDS_MAX:
             del self._holds[next(iter(self._holds))]
         return hold
 

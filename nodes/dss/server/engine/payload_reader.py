@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dss.base import limits
 from dss.base.errors import CorruptData
+from dss.base.limits import MIB
+from dss.server.common import internal_limits
 from dss.server.common.slow_links import extension_ms
 from dss.server.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, Payloads, split_payloads
 from dss.server.core.raft.messages import PayloadMessage, PayloadRequest, PayloadResponse
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("dss.raft")
 
+PAYLOAD_CACHE_BYTES: Final = 4 * MIB
+"""The memory in which a queue node keeps the payloads that it has read ahead."""
 PEER_TIMEOUT_MS: Final = 1_500
 """A node asks the next replica once no bytes of payloads have moved for this long."""
 READ_AHEAD_PAGES: Final = 16
@@ -63,7 +66,7 @@ class PayloadReader:
         self._engine = engine
         self._store = store
         self._groups = groups
-        self.chunk_bytes = limits.SNAPSHOT_CHUNK_BYTES
+        self.chunk_bytes = internal_limits.SNAPSHOT_CHUNK_BYTES
         self.damaged = 0
         self.silent_peers: dict[int, list[str]] = {}
         self._cache: dict[_Page, Payloads] = {}
@@ -156,7 +159,7 @@ class PayloadReader:
         if page not in self._cache:
             self._cache[page] = payloads
             self._cache_bytes += _memory(page, payloads)
-        while self._cache_bytes > limits.PAYLOAD_CACHE_BYTES:
+        while self._cache_bytes > PAYLOAD_CACHE_BYTES:
             oldest = next(iter(self._cache))
             self._cache_bytes -= _memory(oldest, self._cache.pop(oldest))
 

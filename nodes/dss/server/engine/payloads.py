@@ -20,7 +20,8 @@ from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, cast
 
-from dss.base import limits
+from dss.base.limits import KIB
+from dss.server.common import internal_limits
 from dss.server.core.machine import SnapshotData
 from dss.server.core.payloads import (
     LivePayloads,
@@ -48,6 +49,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("dss.raft")
 
+PAYLOAD_SPILL_BYTES_MIN: Final = 256 * KIB
+"""A snapshot contains a partition's newest payloads if they take less than this. Otherwise they are
+first written to a payload file. A queue whose consumers keep up therefore creates no files.
+"""
+PAYLOAD_SCRUB_EVERY_MS: Final = 24 * 3_600_000
+"""A node verifies each payload file this often, so that it finds damage while other replicas still
+have a good copy.
+"""
 MAINTAIN_EVERY_MS: Final = 1_000
 RETRY_MS: Final = 5_000
 """How long a group waits after a repair or compaction has failed."""
@@ -78,8 +87,8 @@ class PayloadManager:
         self.groups: dict[int, GroupFiles] = {}
         self.reader = PayloadReader(engine, store, self.groups)
         self.budget_bytes = budget_bytes
-        self.spill_bytes_min = limits.PAYLOAD_SPILL_BYTES_MIN
-        self.file_bytes = limits.PAYLOAD_FILE_BYTES
+        self.spill_bytes_min = PAYLOAD_SPILL_BYTES_MIN
+        self.file_bytes = internal_limits.PAYLOAD_FILE_BYTES
         self.spilled_bytes = self.repaired = 0
         self._rebuilding = Mutex()
         self._fetching: list[CatchUp] = []
@@ -133,7 +142,7 @@ class PayloadManager:
     def keep(self, group: Group) -> None:
         """Keep the files of a group without state for a while, so that its catch-up can resume."""
         if group.gid in self.groups:
-            until_ms = self._engine.hooks.now_ms() + limits.SNAPSHOT_KEEP_MS
+            until_ms = self._engine.hooks.now_ms() + internal_limits.SNAPSHOT_KEEP_MS
             self.groups[group.gid].kept_until_ms = until_ms
 
     def hold(self, group: Group, backup: str) -> None:
@@ -329,7 +338,7 @@ class PayloadManager:
         if now_ms < self._scrub_at_ms:
             return
         self._scrub_at_ms = now_ms + SCRUB_PAUSE_MS
-        since_ms = now_ms - limits.PAYLOAD_SCRUB_EVERY_MS
+        since_ms = now_ms - PAYLOAD_SCRUB_EVERY_MS
         files = (file for state in self.groups.values() for file in state.files)
         # Take the least recently verified file, so that none is left out if there are too many.
         file = min(files, key=lambda one: one.checked_ms or 0, default=None)

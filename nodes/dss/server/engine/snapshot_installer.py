@@ -22,6 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.machine import PreparedMachine, SnapshotData
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.messages import SnapshotChunk
@@ -143,7 +144,7 @@ class SnapshotInstaller:
         if group.incoming is not None:
             return
         idle_ms = self._engine.hooks.now_ms() - self._last_chunk_ms.get(group.gid, 0)
-        is_abandoned = idle_ms > limits.SNAPSHOT_KEEP_MS
+        is_abandoned = idle_ms > internal_limits.SNAPSHOT_KEEP_MS
         if group.receiver is not None and is_abandoned:
             group.receiver.abandon()
             group.receiver = None

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.machine import Machine, PiecewiseMachine
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.membership import effective_configuration
@@ -25,6 +26,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("dss.raft")
 
+SNAPSHOT_RETRY_BYTES: Final = 256
+"""The size of a chunk that may be sent many times: a retry, or the end of a snapshot."""
+SNAPSHOT_INLINE_ROWS: Final = 2_000
+"""A state machine with at most this many rows is snapshotted directly on the event loop. For so few
+rows, that is faster than a snapshot in a thread, during which no entries can be applied.
+"""
 SNAPSHOTS_PER_RECLAIM: Final = 2
 """The maximum number of snapshots that are started at once in order to free WAL segments.
 
@@ -87,8 +94,8 @@ class Snapshotter:
         self._store = store
         self._every_entries = every_entries
         self._every_bytes = every_bytes
-        self.chunk_bytes = limits.SNAPSHOT_CHUNK_BYTES
-        self.inline_rows = limits.SNAPSHOT_INLINE_ROWS
+        self.chunk_bytes = internal_limits.SNAPSHOT_CHUNK_BYTES
+        self.inline_rows = SNAPSHOT_INLINE_ROWS
         self.taken = 0
         self.installed = 0
         self.refused = 0
@@ -371,7 +378,7 @@ class Snapshotter:
             return
         # A retry is short, because the chunk may still be crossing a slow link. So is the last
         # chunk, which must be resent whole for as long as the follower fetches payloads.
-        short = limits.SNAPSHOT_RETRY_BYTES
+        short = SNAPSHOT_RETRY_BYTES
         before_last = meta.size - effect.offset - short
         length = short if effect.is_retry else max(short, before_last)
         data, size = self._store.read(

@@ -11,10 +11,9 @@ them, each leader change would restart the timer (docs/internals/consensus.md#lo
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from dss.base.levels import TIMERS_LEVEL
-from dss.base.limits import CHECKPOINT_EVERY_MS
 from dss.server.core.machine import due_bound_of
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.messages import NODE_HEARTBEAT
@@ -22,6 +21,11 @@ from dss.server.engine.group import NULL_SINK, Group
 
 if TYPE_CHECKING:
     from dss.server.engine.engine import Engine
+
+CHECKPOINT_EVERY_MS: Final = 2_000
+"""How often the leader of a quiet Raft group logs the time while a timer is pending. A leader
+change loses at most one and a half of these intervals.
+"""
 
 
 class Ticker:

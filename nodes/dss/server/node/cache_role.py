@@ -6,13 +6,13 @@ import asyncio
 import time
 from functools import partial
 
-from dss.base import limits
 from dss.base.errors import DssError
 from dss.server.api.cache import routes as cache_api
 from dss.server.api.cluster import node_status
 from dss.server.api.cluster import store as store_api
 from dss.server.api.common.stream import ISOLATED_REASON
 from dss.server.backing_store import StoreChanged, open_store, update_credentials
+from dss.server.common import internal_limits
 from dss.server.config.config import parse_watched
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.node.role import Role, RoleContext
@@ -95,7 +95,9 @@ class CacheRole(Role):
         # When peers see a new process, they assume that all copies handed out by the previous one
         # are gone. That process has exited, because this one holds its data directory. But clients
         # may still read from their near caches, so wait until those leases have expired.
-        await asyncio.sleep(self._started_s + limits.CACHE_NEAR_MS / 1_000 - time.monotonic())
+        await asyncio.sleep(
+            self._started_s + internal_limits.CACHE_NEAR_MS / 1_000 - time.monotonic()
+        )
 
     def on_cache_peers(self, peers: tuple[NodeSpec, ...]) -> None:
         self._context.links.learn(peers)

@@ -33,7 +33,7 @@ from dss.server.api.common.token_monitor import TokenMonitor
 from dss.server.api.http_server import app as web_app
 from dss.server.api.http_server.connections import Site
 from dss.server.api.http_server.disk_watchdog import DiskWatchdog
-from dss.server.common import node_problems
+from dss.server.common import internal_limits, node_problems
 from dss.server.config.config import parse_watched
 from dss.server.config.nodes import NodeConfig
 from dss.server.consensus.admin import RaftAdmin
@@ -114,7 +114,9 @@ class Node:
         self.resources = monitor.resources
         if shared is None or config.role == "queue":  # One monitor serves the whole process.
             self._services.append(monitor)
-        request_bytes = min(limits.REQUESTS_BYTES_MAX, resources.request_budget(self._memory_limit))
+        request_bytes = min(
+            internal_limits.REQUESTS_BYTES_MAX, resources.request_budget(self._memory_limit)
+        )
         self._admission = AdmissionControl(
             shared.cache_request_bytes if shared else request_bytes, self.registry
         )
@@ -167,7 +169,7 @@ class Node:
         config = self.config
         self._links = self._make_links(data_dir)
         stack.push_async_callback(self._links.stop)
-        silence_ms = max(limits.PEER_SILENCE_MS, config.election_max_ms)
+        silence_ms = max(internal_limits.PEER_SILENCE_MS, config.election_max_ms)
         self._heartbeats = Heartbeats(self._links, silence_ms, self._problems, self._disk_sample)
         context = RoleContext(
             config=config,

@@ -6,10 +6,10 @@ import logging
 from functools import partial
 from typing import Final
 
-from dss.base import limits
 from dss.base.errors import DssError
 from dss.server.api.cluster import backup
 from dss.server.api.common.stream import ISOLATED_REASON
+from dss.server.common import internal_limits
 from dss.server.consensus import metrics
 from dss.server.consensus.bridge import BridgeMonitor
 from dss.server.consensus.disk_monitor import DiskMonitor
@@ -33,6 +33,13 @@ from dss.server.storage.wal import Wal
 
 log = logging.getLogger("dss.node")
 
+LAZY_MS: Final = 10
+"""How long the leader batches entries for a follower that the quorum does not need.
+
+If a follower that the quorum does need is silent for this long, the leader sends to all followers
+immediately. With many requests in flight, 5 ms gave half the benefit and 20 ms gave no more. With
+one request at a time, a batch may span several such periods (core/raft/thrift.py).
+"""
 QUIESCE_AFTER: Final = 20
 """A queue partition's Raft group suspends its heartbeats after this many idle heartbeats in a row.
 
@@ -107,9 +114,11 @@ def _open_host(context: RoleContext) -> tuple[Host, Wal, Seed | None]:
         # Queue nodes host one group per partition, and many of those are idle.
         quiesce_after=QUIESCE_AFTER if has_queues else 0,
         relax_after=QUIESCE_AFTER,
-        lazy_ms=limits.LAZY_MS,
+        lazy_ms=LAZY_MS,
         # The log that a leader keeps for a follower's catch-up must fit into a small node too.
-        transfer_log_bytes_max=min(limits.TRANSFER_LOG_BYTES_MAX, context.memory_limit // 4),
+        transfer_log_bytes_max=min(
+            internal_limits.TRANSFER_LOG_BYTES_MAX, context.memory_limit // 4
+        ),
     )
     split_vote = None
     if config.test_mode:

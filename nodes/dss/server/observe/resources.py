@@ -20,8 +20,9 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import Overloaded
-from dss.base.limits import LOG_BUDGET_BYTES_MAX, MIB, NODE_BASE_BYTES
+from dss.base.limits import LOG_BUDGET_BYTES_MAX, MIB
 from dss.base.tasks import BackgroundService
+from dss.server.common.internal_limits import NODE_BASE_BYTES
 
 SAMPLE_EVERY_S: Final = 0.2
 TRIM_EVERY_SAMPLES: Final = 5

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from dss.base.limits import TRAFFIC_SAMPLES_MAX, TRAFFIC_STEP_MS
+from dss.server.common.internal_limits import TRAFFIC_SAMPLES_MAX, TRAFFIC_STEP_MS
 from dss.server.observe.metrics import SECONDS_BUCKETS, Counter, Histogram, Registry
 
 LATENCY_BUCKETS: Final = (0.00005, 0.0001, 0.00025, *SECONDS_BUCKETS)

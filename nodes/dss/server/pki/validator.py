@@ -18,7 +18,6 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from dss.base.errors import ConfigProblem
-from dss.base.limits import CERTIFICATE_VERDICT_CHARS_MAX, CERTIFICATE_VERDICTS_MAX
 from dss.base.trust import UNKNOWN_ISSUER
 from dss.server.pki.contexts import mutual_context, server_context
 from dss.server.pki.names import Names, identity_problem
@@ -32,6 +31,12 @@ from dss.server.pki.pem import (
     is_signed_by,
 )
 
+CERTIFICATE_VERDICTS_MAX: Final = 2_048
+"""The validation results that a process caches. The operator needs four for each cluster with the
+user's own certificates, and twelve while that cluster changes its CA.
+"""
+CERTIFICATE_VERDICT_CHARS_MAX: Final = 1_000
+"""The length of such a result, which can quote the subject of every certificate in a chain."""
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the `ssl` module has no name."""
 _HOST_MISMATCH: Final = 62

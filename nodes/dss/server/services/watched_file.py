@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from dss.base.errors import ConfigProblem
-from dss.base.limits import SETTING_FILE_BYTES_MAX, SETTING_FILE_POLL_S
 from dss.base.tasks import BackgroundService
+from dss.server.common.internal_limits import SETTING_FILE_BYTES_MAX, SETTING_FILE_POLL_S
 
 EMPTY_POLLS: Final = 3
 

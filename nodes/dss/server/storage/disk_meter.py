@@ -10,7 +10,7 @@ from collections import deque
 from time import perf_counter_ns
 from typing import Final
 
-from dss.base.limits import DISK_CHECK_MS
+from dss.server.common.internal_limits import DISK_CHECK_MS
 from dss.server.storage.files import OsFile, OsFiles
 from dss.server.storage.wal import Wal
 

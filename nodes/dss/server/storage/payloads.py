@@ -24,10 +24,16 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import CorruptData, StorageFailed
+from dss.base.limits import KIB
+from dss.server.common import internal_limits
 from dss.server.core.payloads import Payloads, split_payloads
 from dss.server.storage.files import File, Files, remove_if_exists
 from dss.server.storage.records import extend_crc
 
+PAYLOAD_PAGE_BYTES: Final = 32 * KIB
+"""A payload file is read and verified in pages of this size."""
+PAYLOAD_PAGE_ITEMS_MAX: Final = 32
+"""A page is decoded as a whole, and a fair queue often needs only one of its payloads."""
 _MAGIC: Final = b"DSSPAY1\n"
 _CRC: Final = struct.Struct("<I")
 _TRAILER: Final = struct.Struct("<I8s")
@@ -110,11 +116,11 @@ def encode_file(
     after: int,
     through: int,
     payloads: Payloads,
-    page_bytes: int = limits.PAYLOAD_PAGE_BYTES,
+    page_bytes: int = PAYLOAD_PAGE_BYTES,
 ) -> Iterator[bytes]:
     """Yield the contents of the payload file for a range, one page at a time."""
     table, offset = _Table(after, through, [], []), 0
-    for page in split_payloads(payloads.items(), page_bytes, limits.PAYLOAD_PAGE_ITEMS_MAX):
+    for page in split_payloads(payloads.items(), page_bytes, PAYLOAD_PAGE_ITEMS_MAX):
         framed = _frame(group, _encode(page))
         offset += len(framed)
         table.lasts.append(next(reversed(page)))
@@ -154,7 +160,7 @@ class PayloadStore:
 
     def __init__(self, files: Files) -> None:
         self.files = files
-        self.page_bytes = limits.PAYLOAD_PAGE_BYTES
+        self.page_bytes = PAYLOAD_PAGE_BYTES
         self._unopened: dict[int, list[PayloadFile]] = {}
         self.register(files.list())
         for group, found in self._unopened.items():
@@ -240,7 +246,7 @@ class PayloadStore:
     def spare_bytes(self) -> int:
         """Return the free disk space beyond the reserve. The result may be negative."""
         total, free = self.files.space()
-        return free - min(limits.DISK_RESERVE_BYTES, total // limits.DISK_RESERVE_DIVISOR)
+        return free - min(limits.DISK_RESERVE_BYTES, total // internal_limits.DISK_RESERVE_DIVISOR)
 
     def write(self, file: PayloadFile, payloads: Payloads) -> None:
         """Write `file` durably, and fill in its page table."""

@@ -19,17 +19,22 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import ConfigProblem, CorruptData, Invalid
+from dss.base.limits import KIB
 from dss.server.core.raft.messages import Configuration
 from dss.server.storage.advice import IF_COPY, IF_LOST
 from dss.server.storage.files import File, Files, remove_if_exists
 from dss.server.storage.records import extend_crc
 
+SNAPSHOT_BLOCK_BYTES: Final = 64 * KIB
+"""Each snapshot block has its own checksum, so a chunk can be verified without reading the whole
+file.
+"""
 _MAGIC: Final = b"DSSSNAP\n"
 _FORMAT_VERSION: Final = 1
 _PREFIX: Final = struct.Struct("<8sII")
 _U32: Final = struct.Struct("<I")
 _NAME: Final = re.compile(r"([0-9]{10})-([0-9]{16})\.snap")
-_BLOCK: Final = limits.SNAPSHOT_BLOCK_BYTES
+_BLOCK: Final = SNAPSHOT_BLOCK_BYTES
 _HEADER_BYTES_MAX: Final = limits.MIB
 
 

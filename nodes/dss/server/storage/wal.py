@@ -17,8 +17,9 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
-from dss.base import limits
 from dss.base.errors import StorageFailed
+from dss.server.common import internal_limits
+from dss.server.common.internal_limits import SNAPSHOT_EVERY_BYTES, WAL_SEGMENT_BYTES
 from dss.server.core.raft.messages import Configuration, Entry
 from dss.server.storage import segments as fmt
 from dss.server.storage import synced_records
@@ -27,6 +28,9 @@ from dss.server.storage.files import File, Files
 from dss.server.storage.group_logs import GroupLog, GroupState
 from dss.server.storage.records import TERMINATOR, frame, framed_bytes, warn_if_slow
 from dss.server.storage.recovery import recover
+
+WAL_SPARES_MAX: Final = SNAPSHOT_EVERY_BYTES // WAL_SEGMENT_BYTES + 1
+"""How many reclaimed WAL segments are kept for reuse: as many as one snapshot frees, plus one."""
 
 __all__ = ["GroupState", "Wal"]
 
@@ -57,7 +61,7 @@ class Wal:
         self._files = files
         self.segment_bytes = segment_bytes
         self._mark = mark
-        self._spares = fmt.SparePool(files, segment_bytes, limits.WAL_SPARES_MAX)
+        self._spares = fmt.SparePool(files, segment_bytes, WAL_SPARES_MAX)
         self._logs: dict[int, GroupLog] = {}
         self._sizes: dict[int, int] = {}
         self._number = 0
@@ -91,7 +95,11 @@ class Wal:
 
     @classmethod
     def open(
-        cls, files: Files, *, segment_bytes: int = limits.WAL_SEGMENT_BYTES, after_segment: int = 0
+        cls,
+        files: Files,
+        *,
+        segment_bytes: int = internal_limits.WAL_SEGMENT_BYTES,
+        after_segment: int = 0,
     ) -> tuple[Wal, dict[int, GroupState]]:
         """Recover the WAL in `files`, or create one. Return it with the state of each group.
 

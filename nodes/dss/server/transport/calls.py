@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
-from dss.base import limits
 from dss.base.errors import Indeterminate, RemoteError, Unavailable
 from dss.server.common.slow_links import extension_ms
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.transport.wire import URGENT_METHODS, Return
+
+PEER_CALLS_MAX: Final = 65_536
+"""How many calls to other nodes may await a response at the same time."""
 
 
 class _PendingCall(msgspec.Struct):
@@ -53,7 +55,7 @@ class PendingCalls:
         If too many calls are pending, the id is 0, the future has already failed, and the caller
         must not send the request.
         """
-        if len(self._pending) >= limits.PEER_CALLS_MAX:
+        if len(self._pending) >= PEER_CALLS_MAX:
             return 0, self.refused("too many pending calls to other nodes", retry_after_ms=100)
         call_id = -self._next_id if method in URGENT_METHODS else self._next_id
         self._next_id += 1

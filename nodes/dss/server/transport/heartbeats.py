@@ -21,11 +21,13 @@ import msgspec
 from msgspec.structs import astuple
 
 from dss.base.levels import LINK_WINDOWS_LEVEL, TIMERS_LEVEL
-from dss.base.limits import CLOCK_SKEW_MS_MAX, NODE_HEARTBEAT_MS
+from dss.server.common.internal_limits import CLOCK_SKEW_MS_MAX
 from dss.server.transport.links import Links
 from dss.server.transport.ports import Peer
 from dss.server.transport.wire import Cast
 
+NODE_HEARTBEAT_MS: Final = 500
+"""How often a node sends its health to the peers of its role. Others get it half as often."""
 HEALTH: Final = "node.health"
 COMPACT_HEALTH: Final = "hb"
 OTHER_ROLES_S: Final = (0.75, 1.1)

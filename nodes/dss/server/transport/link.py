@@ -17,9 +17,9 @@ from typing import cast as typed
 
 import msgspec
 
-from dss.base import limits
 from dss.base.levels import BASE_LEVEL, LINK_WINDOWS_LEVEL
 from dss.base.trust import describe_tls_error
+from dss.server.common import internal_limits
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.transport.handshake import (
     HANDSHAKE_BYTES_MAX,
@@ -105,7 +105,7 @@ class Link(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = stream = typed(asyncio.Transport, transport)  # uvloop's is not a subclass
         _set_socket_options(transport.get_extra_info("socket"))
-        stream.set_write_buffer_limits(high=limits.PEER_OUTBOX_BYTES_MAX)
+        stream.set_write_buffer_limits(high=internal_limits.PEER_OUTBOX_BYTES_MAX)
         self.links.connections[self] = None
         self.deadline = self.links.loop.call_later(
             HANDSHAKE_TIMEOUT_S, self.close, "handshake timed out"
@@ -162,7 +162,7 @@ class Link(asyncio.Protocol):
             if self.predecessor is not None and self.peer is not None:
                 break  # earlier messages are still arriving on the predecessor
             (size,) = LENGTH.unpack_from(data, position)
-            bound = HANDSHAKE_BYTES_MAX if self.peer is None else limits.FRAME_BYTES_MAX
+            bound = HANDSHAKE_BYTES_MAX if self.peer is None else internal_limits.FRAME_BYTES_MAX
             if size > bound:
                 self.close(f"frame of {size} bytes exceeds the limit of {bound}")
                 return
@@ -190,15 +190,14 @@ class Link(asyncio.Protocol):
             return
         if (
             transport.get_write_buffer_size() + self.multiplexer.queued_bytes
-            > limits.PEER_OUTBOX_BYTES_MAX
+            > internal_limits.PEER_OUTBOX_BYTES_MAX
         ):
             self.links.dropped += len(messages)
             if any(isinstance(message, Call | Return | Cast) for message in messages):
                 # Raft retransmits its messages, but calls and casts are sent only once. Close the
                 # link so that their senders learn of the loss.
-                self.close(
-                    f"the peer is not reading: {limits.PEER_OUTBOX_BYTES_MAX} bytes are unsent"
-                )
+                unsent = internal_limits.PEER_OUTBOX_BYTES_MAX
+                self.close(f"the peer is not reading: {unsent} bytes are unsent")
             return
         self.multiplexer.send(messages)
 

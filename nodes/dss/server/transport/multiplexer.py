@@ -25,6 +25,8 @@ from collections.abc import Callable
 from typing import Final
 
 from dss.base import limits
+from dss.base.limits import KIB, MIB
+from dss.server.common import internal_limits
 from dss.server.core.raft import messages as raft
 from dss.server.transport.wire import (
     LENGTH,
@@ -38,6 +40,13 @@ from dss.server.transport.wire import (
     stream_of,
 )
 
+PEER_WINDOW_BYTES_MIN: Final = 16 * KIB
+"""The bytes that may always be in flight to a peer. They delay a heartbeat by 0.13 s at 1 Mbit/s.
+"""
+PEER_WINDOW_BYTES_MAX: Final = 32 * MIB
+"""The most bytes in flight to a peer, which is more than one Raft group sends."""
+PEER_STREAMS_MAX: Final = 4_096
+"""A link has one stream per Raft group, and two more. Far more indicate a broken peer."""
 PERIOD_S_MIN: Final = 0.06
 PERIOD_S_MAX: Final = 0.2
 PERIODS_PER_ELECTION: Final = 5
@@ -75,7 +84,7 @@ class Multiplexer:
         self._period_s = min(max(PERIOD_S_MIN, period_s), PERIOD_S_MAX)
         self.has_windows = True
         self._sent_bytes = self._incomplete_bytes = 0
-        self._credit = self._granted = Credit(0, limits.PEER_WINDOW_BYTES_MIN)
+        self._credit = self._granted = Credit(0, PEER_WINDOW_BYTES_MIN)
         self._measured_s = 0.0
         self._reads: deque[tuple[float, int]] = deque()
         """The time of each recent read, and `received_bytes` before it."""
@@ -135,7 +144,7 @@ class Multiplexer:
         breaks the link. Part of the buffer is kept for the groups that have nothing queued.
         """
         group, size = append.group, sum(len(entry.payload) for entry in append.entries)
-        quarter = limits.PEER_OUTBOX_BYTES_MAX // 4
+        quarter = internal_limits.PEER_OUTBOX_BYTES_MAX // 4
         if group not in self._outgoing:
             return size <= FRAGMENT_BYTES_MIN or self.queued_bytes < 3 * quarter
         if size and self.queued_bytes > 2 * quarter:
@@ -183,8 +192,7 @@ class Multiplexer:
             self._reads.append((now_s, before))
             granted = self._granted
             if CREDITS_PER_WINDOW * (self.received_bytes - granted.received) >= granted.window or (
-                now_s - self._measured_s > WINDOW_TTL_S
-                and granted.window > limits.PEER_WINDOW_BYTES_MIN
+                now_s - self._measured_s > WINDOW_TTL_S and granted.window > PEER_WINDOW_BYTES_MIN
             ):
                 self._grant(now_s)
 
@@ -192,7 +200,7 @@ class Multiplexer:
         while self._reads[0][0] <= now_s - self._period_s:
             self._reads.popleft()
         window = 2 * (self.received_bytes - self._reads[0][1])
-        window = max(limits.PEER_WINDOW_BYTES_MIN, min(window, limits.PEER_WINDOW_BYTES_MAX))
+        window = max(PEER_WINDOW_BYTES_MIN, min(window, PEER_WINDOW_BYTES_MAX))
         if window >= self._granted.window or now_s - self._measured_s > WINDOW_TTL_S:
             self._measured_s = now_s
         else:
@@ -215,8 +223,8 @@ class Multiplexer:
 
     def _reassemble(self, fragment: Fragment) -> list[Message]:
         self._incomplete_bytes += len(fragment.data)
-        is_too_large = self._incomplete_bytes > 2 * limits.PEER_OUTBOX_BYTES_MAX
-        if is_too_large or len(self._incoming) > limits.PEER_STREAMS_MAX:
+        is_too_large = self._incomplete_bytes > 2 * internal_limits.PEER_OUTBOX_BYTES_MAX
+        if is_too_large or len(self._incoming) > PEER_STREAMS_MAX:
             raise ValueError("too many incomplete messages")
         data = self._incoming.setdefault(fragment.stream, bytearray())
         data += fragment.data

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dss.base.limits import SECRET_OVERLAP_S
 from dss.base.tasks import TaskSet
 from dss.server.transport.link import Link, describe_error
 
@@ -27,6 +26,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("dss.transport")
 
+SECRET_OVERLAP_S: Final = 600.0
+"""How long a node accepts the previous cluster secret at most, while it waits for all other nodes
+to load the new one. Kubernetes takes a minute or two to update a mounted Secret.
+"""
 RENEW: Final = "link.renew"
 CHECK_INTERVAL_S: Final = 1.0
 WITHDRAWN_CHECKS_MAX: Final = 10

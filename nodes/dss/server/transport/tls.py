@@ -7,8 +7,8 @@ import logging
 from functools import partial
 
 from dss.base.errors import ConfigProblem
-from dss.base.limits import SETTING_FILE_POLL_S
 from dss.base.tasks import BackgroundService
+from dss.server.common.internal_limits import SETTING_FILE_POLL_S
 from dss.server.config.nodes import NodeConfig
 from dss.server.observe.logs import log_unexpected
 

@@ -16,7 +16,7 @@ from typing import Final, final
 
 import msgspec
 
-from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.raft import messages as raft
 
 log = logging.getLogger("dss.transport")
@@ -107,7 +107,7 @@ def encode_frames(messages: list[Message]) -> bytes:
     A single message above the limit is a bug in its sender. It is logged and dropped.
     """
     body = _encode(messages)
-    if len(body) <= limits.FRAME_BYTES_MAX:
+    if len(body) <= internal_limits.FRAME_BYTES_MAX:
         return LENGTH.pack(len(body)) + body
     if len(messages) == 1:
         log.error("a %s of %d bytes exceeds the frame limit", type(messages[0]), len(body))

@@ -9,7 +9,6 @@ from datetime import timedelta
 
 import pytest
 
-from dss.base import limits
 from dss.base.errors import Invalid
 from dss.client import Closed, connect
 from dss.client.cache import waits
@@ -41,7 +40,8 @@ def misses(nodes):
 
 @pytest.mark.parametrize("home", ["cache-1", "cache-2"])
 def test_key_is_written__waiters_wake_without_polling(tmp_path, monkeypatch, home):
-    monkeypatch.setattr(limits, "CACHE_WATCH_MS", 600_000)  # only a write can end the watch
+    # Only a write can end the watch.
+    monkeypatch.setattr("dss.server.services.cache.service.CACHE_WATCH_MS", 600_000)
 
     async def main():
         async with connected(tmp_path) as (nodes, one, two):
@@ -81,7 +81,7 @@ def test_only_a_new_visible_value_of_the_type__ends_the_wait(tmp_path, over_http
 
 def test_many_keys__each_is_reported_and_the_rest_are_not_read_again(tmp_path, monkeypatch):
     monkeypatch.setattr(waits, "BATCH_ITEMS_MAX", 20)
-    monkeypatch.setattr(limits, "CACHE_WATCH_MS", 600_000)
+    monkeypatch.setattr("dss.server.services.cache.service.CACHE_WATCH_MS", 600_000)
 
     async def main():
         async with connected(tmp_path) as (nodes, one, two):
@@ -100,7 +100,7 @@ def test_many_keys__each_is_reported_and_the_rest_are_not_read_again(tmp_path, m
 
 
 def test_many_keys__the_node_reads_only_a_few_at_a_time(tmp_path, monkeypatch):
-    monkeypatch.setattr(limits, "CACHE_WAIT_READS_MAX", 3)
+    monkeypatch.setattr("dss.server.services.cache.waits.CACHE_WAIT_READS_MAX", 3)
 
     async def main():
         async with connected(tmp_path) as (nodes, one, _):
@@ -142,7 +142,7 @@ def test_more_callers_than_requests__all_are_served(tmp_path, monkeypatch):
 
 
 def test_node_at_its_limit__the_client_polls(tmp_path, monkeypatch):
-    monkeypatch.setattr(limits, "CACHE_WATCHES_MAX", 5)
+    monkeypatch.setattr("dss.server.services.cache.waits.CACHE_WATCHES_MAX", 5)
 
     async def main():
         async with connected(tmp_path) as (nodes, one, two):

@@ -8,7 +8,6 @@ import uuid
 
 import pytest
 
-from dss.base import limits
 from dss.client import Cache, Conflict, Indeterminate, Invalid
 from dss.client.cache import request_ids
 from dss.server.core.mesi.messages import INCR
@@ -21,7 +20,7 @@ from helpers.waiting import run
 @pytest.fixture(autouse=True)
 def no_margin(monkeypatch):
     """Let new nodes accept ids at once. All clocks in this process agree."""
-    monkeypatch.setattr(limits, "CACHE_ID_MARGIN_MS", -60_000)
+    monkeypatch.setattr("dss.server.core.mesi.request_ids.CACHE_ID_MARGIN_MS", -60_000)
 
 
 def lose_next_response(client, meanwhile=None):
@@ -77,7 +76,7 @@ def test_concurrent_increments__get_distinct_sums(tmp_path):
 
 
 def test_outcome_is_not_known__raises_indeterminate_and_counts_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(limits, "CACHE_OUTCOMES_MAX", 1)
+    monkeypatch.setattr("dss.server.core.mesi.request_ids.CACHE_OUTCOMES_MAX", 1)
 
     async def scenario(one, two):
         await two.cache.set("tagged", 0, tags=["t"])
@@ -138,7 +137,7 @@ def test_write_log__is_not_visible_to_clients(tmp_path):
 def test_failover__the_successor_refuses_an_id_that_it_cannot_check(
     tmp_path, monkeypatch, is_graceful
 ):
-    monkeypatch.setattr(limits, "CACHE_ID_MARGIN_MS", 0)
+    monkeypatch.setattr("dss.server.core.mesi.request_ids.CACHE_ID_MARGIN_MS", 0)
 
     async def main():
         async with cluster(tmp_path) as nodes:

@@ -9,6 +9,7 @@ import redis
 from dss.base import limits
 from dss.server.backing_store.ports import Stored, StoreFull, Usage
 from dss.server.backing_store.redis import store as redis_memory
+from dss.server.backing_store.redis.scripts import MEMORY_CONTROL_RESERVE_BYTES
 from helpers.processes.backing_stores import redis_server, run_with_memory
 from helpers.waiting import until
 
@@ -79,7 +80,7 @@ def test_redis_is_full__control_state_fits_until_the_reserve_is_used_up(tmp_path
         await write(REVOKED)
         assert memory.writes_refused == 1
         with pytest.raises(StoreFull):
-            await write(REVOKED, limits.MEMORY_CONTROL_RESERVE_BYTES)
+            await write(REVOKED, MEMORY_CONTROL_RESERVE_BYTES)
         assert (await memory.read(0, REVOKED)).value == b"\0"
 
     with redis_server(tmp_path) as port, redis.Redis(port=port) as client:

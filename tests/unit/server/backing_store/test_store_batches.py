@@ -9,10 +9,10 @@ import random
 import pytest
 import redis
 
-from dss.base import limits
 from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.server.backing_store.batching import OperationQueue
 from dss.server.backing_store.ports import Stored, StoreUnknown
+from dss.server.common import internal_limits
 from helpers.processes.backing_stores import redis_server, run_with_memory, tampered
 from helpers.waiting import run
 
@@ -88,7 +88,7 @@ def test_heartbeat__overtakes_neither_its_own_slot_nor_an_acquisition():
     async def main():
         queue = OperationQueue(lambda: None)
         queue._ledger.on_acquired("me", 1, {1: 0, 2: 0})
-        for n in range(limits.MEMORY_BATCH_OPS_MAX):
+        for n in range(internal_limits.MEMORY_BATCH_OPS_MAX):
             queue.delete(2, "other", n)
         queue.delete(1, "own", 1)
         queue.fence(1, "", 2)

@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from dss.base import limits
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.server.backing_store.ports import StoreFull
 from dss.server.core.metadata.commands import Origin
@@ -34,8 +33,8 @@ async def importer_for(service):
 def test_import_and_export__keep_tags_and_newer_values_and_stop_at_a_full_file(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(limits, "BACKUP_CACHE_READS_MAX", 2)
-    monkeypatch.setattr(limits, "BACKUP_CACHE_FILE_BYTES", 3)
+    monkeypatch.setattr("dss.server.services.cache.backups.BACKUP_CACHE_READS_MAX", 2)
+    monkeypatch.setattr("dss.server.common.internal_limits.BACKUP_CACHE_FILE_BYTES", 3)
 
     async def main():
         async with cluster(tmp_path, 1) as nodes:

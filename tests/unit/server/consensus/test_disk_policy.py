@@ -4,8 +4,13 @@ from unittest import mock
 
 import pytest
 
-from dss.base.limits import DISK_CHECK_MS, DISK_RECOVERY_MS
-from dss.server.consensus.disk_policy import STALLED_CHECKS, Hysteresis, is_stalled
+from dss.server.common.internal_limits import DISK_CHECK_MS
+from dss.server.consensus.disk_policy import (
+    DISK_RECOVERY_MS,
+    STALLED_CHECKS,
+    Hysteresis,
+    is_stalled,
+)
 from dss.server.consensus.handover import HandoverMonitor
 from dss.server.consensus.handover_policy import SLOW_CHECKS, HandoverPolicy, Situation
 from dss.server.transport.heartbeats import DiskSample, Vitals

@@ -10,7 +10,7 @@ from dss.base.errors import NoQuorum, RemoteError
 from dss.server.consensus import forward_messages
 from dss.server.consensus import forwarder as forwarder_module
 from dss.server.consensus.forward_messages import Forward, ForwardResponse
-from dss.server.consensus.forwarder import Forwarder
+from dss.server.consensus.forwarder import FORWARD_HOPS_MAX, Forwarder
 from dss.server.core.machine import Wake, join_items
 from dss.server.engine.group import NULL_SINK, Proposal
 from dss.server.engine.waits import UNMATCHED_WAKES_MAX, Waits
@@ -349,13 +349,13 @@ def test_forwarding_loop__the_batch_is_held_briefly_at_the_hop_limit(monkeypatch
     async def scenario(world):
         world.links.up("sender")
         world.leads("sender")
-        world.forwarded_here(1, 2, hops=limits.FORWARD_HOPS_MAX)
+        world.forwarded_here(1, 2, hops=FORWARD_HOPS_MAX)
         assert not world.links.casts
         await asyncio.sleep(0.005)
         assert not world.links.casts
         await asyncio.sleep(0.03)
         [(node, forward)] = world.links.forwards()
-        assert (node, forward.hops) == ("sender", limits.FORWARD_HOPS_MAX)
+        assert (node, forward.hops) == ("sender", FORWARD_HOPS_MAX)
         assert not world.links.responses()
         assert not world.forwarder._backlog.groups()
 
@@ -366,7 +366,7 @@ def test_nodes_disagree_and_one_of_them_leads_soon__the_batch_is_served():
     async def scenario(world):
         world.links.up("sender")
         world.leads("sender")
-        world.forwarded_here(1, hops=limits.FORWARD_HOPS_MAX)
+        world.forwarded_here(1, hops=FORWARD_HOPS_MAX)
         world.leads("me")
         await asyncio.sleep(0.005)
         assert [rids for rids, *_ in world.host.proposed] == [[1]]

@@ -2,8 +2,7 @@
 
 from itertools import count
 
-from dss.base.limits import PARTITION_EVENTS_MAX, RAFT_EVENTS_MAX
-from dss.server.consensus.events import RaftEvents
+from dss.server.consensus.events import PARTITION_EVENTS_MAX, RAFT_EVENTS_MAX, RaftEvents
 from helpers.in_process.raft_nodes import GROUP, run_with_hosts
 from helpers.waiting import until
 

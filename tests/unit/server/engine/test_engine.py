@@ -4,7 +4,6 @@ import msgspec
 import pytest
 from engine_world import CONFIGURATION, GROUP, WaitingTally, World
 
-from dss.base import limits
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.messages import (
     NODE_HEARTBEAT,
@@ -84,7 +83,7 @@ def test_few_large_commands_are_committed_at_once__a_cycle_applies_a_bounded_par
     monkeypatch,
 ):
     """One command can carry a thousand messages, so a long log of them must not block the loop."""
-    monkeypatch.setattr(limits, "APPLY_STEP_BYTES", 3)
+    monkeypatch.setattr("dss.server.engine.applier.APPLY_STEP_BYTES", 3)
     world = World()
     leader = world.elect()
     slow = next(node for node in world.nodes.values() if node is not leader)
@@ -296,7 +295,7 @@ def test_other_incarnation_or_non_member__its_responses_are_dropped(caplog):
 
 
 def test_leader_is_cut_off__proposals_and_reads_fail_first_and_waits_later(monkeypatch):
-    monkeypatch.setattr(limits, "WAITS_LEADERLESS_MS", 2_000)
+    monkeypatch.setattr("dss.server.engine.applier.WAITS_LEADERLESS_MS", 2_000)
     world = World()
     old, sink, reads = world.elect(), Sink(), []
     old.propose(sink, 1, padding=b"waits")

@@ -2,9 +2,9 @@
 
 from engine_world import World
 
-from dss.base.limits import SNAPSHOT_RETRY_BYTES
 from dss.server.core.raft.messages import SnapshotChunk
 from dss.server.engine.group import NULL_SINK
+from dss.server.engine.snapshotter import SNAPSHOT_RETRY_BYTES
 
 
 def test_chunks_are_lost__retries_and_the_last_chunk_are_short_and_the_transfer_ends():

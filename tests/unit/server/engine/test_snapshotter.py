@@ -11,6 +11,7 @@ import pytest
 from snapshotter_loop import ALONE, GROUP, Loop
 
 from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.locks.commands import LOG_CODEC, Acquire, SessionCreate
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.machine import join_items
@@ -28,6 +29,7 @@ from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.leadership import Leadership
 from dss.server.core.raft.messages import Configuration, Member, SnapshotChunk
+from dss.server.engine.snapshotter import SNAPSHOT_INLINE_ROWS
 from dss.server.storage.wal import Wal
 
 TWO = Configuration((Member("a", "inc"), Member("b", "inc")))
@@ -48,7 +50,7 @@ def test_large_state__none_of_it_is_encoded_on_the_loop_and_heartbeats_go_on() -
     for piece in loop.machine.snapshot_pieces():
         pieces.append(piece)
         loop.do(SessionCreate(session=f"new{len(pieces)}", name="", ttl_ms=60_000))
-    assert len(pieces) > 9_000 // limits.SNAPSHOT_PIECE_ROWS
+    assert len(pieces) > 9_000 // internal_limits.SNAPSHOT_PIECE_ROWS
     assert loop.group.raft.commit_index > applied, "it appends and commits meanwhile"
     assert loop.group.applied_index == applied, "but what is being encoded does not change"
     assert loop.responses.statuses == []
@@ -62,7 +64,7 @@ def test_large_state__a_piece_is_a_bounded_amount_of_work() -> None:
     loop.fill(3_000)
     # Each lock's name appears twice: in the lock's row and in its holder's row.
     rows = [piece.count(b"lock/") // 2 for piece in loop.machine.snapshot_pieces()]
-    assert max(rows) == limits.SNAPSHOT_PIECE_ROWS
+    assert max(rows) == internal_limits.SNAPSHOT_PIECE_ROWS
     assert sum(rows) == 3_000
     data = loop.machine.snapshot()
     assert msgspec.msgpack.encode(msgspec.msgpack.decode(data)) == data, "msgpack as ever"
@@ -130,7 +132,7 @@ def test_leaders_snapshot_arrives_during_encoding__the_local_one_is_dropped() ->
     assert loop.group.raft.role == "follower"
     leader = LockMachine()
     leader.apply(1, 1, [SessionCreate(session=f"s{at}", name="", ttl_ms=1_000) for at in range(9)])
-    for at in range(limits.SNAPSHOT_INLINE_ROWS + 1):
+    for at in range(SNAPSHOT_INLINE_ROWS + 1):
         command = SessionCreate(session=f"old{at}", name="", ttl_ms=60_000)
         loop.machine.apply(at, 1, [command])
     entry = msg.Entry(1, 1, msg.NOOP, 0, b"")
@@ -207,7 +209,7 @@ def test_abandoned_transfer__its_file_is_deleted_and_a_later_one_starts_over() -
     first, second = chunks_of(b"y" * 1_000, 7, 0, 500)
     loop.engine.receive("b", "inc", [first])
     loop.run()
-    for elapsed_ms, kept in ((limits.SNAPSHOT_KEEP_MS - 100, True), (200, False)):
+    for elapsed_ms, kept in ((internal_limits.SNAPSHOT_KEEP_MS - 100, True), (200, False)):
         loop.now += elapsed_ms
         loop.engine.snapshotter.reclaim(early=False)
         assert (loop.group.receiver is not None, bool(loop.store.files.list())) == (kept, kept)

@@ -1,6 +1,6 @@
 """The ring buffer of request rates, errors and latencies."""
 
-from dss.base.limits import TRAFFIC_SAMPLES_MAX
+from dss.server.common.internal_limits import TRAFFIC_SAMPLES_MAX
 from dss.server.observe.metrics import SECONDS_BUCKETS, Histogram, Registry
 from dss.server.observe.traffic import Traffic, TrafficSample
 

@@ -12,10 +12,10 @@ from wal_model import ABC, configuration
 from dss.base import limits
 from dss.base.errors import CorruptData, Invalid
 from dss.server.storage.files import Files, OsFiles
-from dss.server.storage.snapshots import SnapshotMeta, SnapshotStore
+from dss.server.storage.snapshots import SNAPSHOT_BLOCK_BYTES, SnapshotMeta, SnapshotStore
 from simulation.disk import SimCrash, SimFiles
 
-BLOCK = limits.SNAPSHOT_BLOCK_BYTES
+BLOCK = SNAPSHOT_BLOCK_BYTES
 DATA = Random(7).randbytes(3 * BLOCK + 1234)
 
 

@@ -10,11 +10,11 @@ import google_crc32c
 import pytest
 from wal_model import ABC, SEGMENT_BYTES, configuration, entries, entry
 
-from dss.base import limits
 from dss.base.errors import ConfigProblem, StorageFailed
+from dss.server.common import internal_limits
 from dss.server.storage import records, segments
 from dss.server.storage.files import Files, OsFiles
-from dss.server.storage.wal import GroupState, Wal
+from dss.server.storage.wal import WAL_SPARES_MAX, GroupState, Wal
 from simulation.disk import SimFiles
 
 
@@ -75,7 +75,7 @@ def test_default_segment_size__works_too(tmp_path: Path) -> None:
     wal.create_group(1, ABC)
     commit(wal)
     wal.close()
-    assert (tmp_path / segments.segment_name(1)).stat().st_size == limits.WAL_SEGMENT_BYTES
+    assert (tmp_path / segments.segment_name(1)).stat().st_size == internal_limits.WAL_SEGMENT_BYTES
     assert list(Wal.open(files)[1]) == [1]
 
 
@@ -166,7 +166,7 @@ def test_obsolete_segments__are_reclaimed_and_reused(files: Files) -> None:
         assert (groups[1].snapshot_index, groups[1].entries) == (last, [])
         assert wal.torn_bytes == 0, "stale bytes of a recycled segment are no torn tail"
     spares = [name for name in files.list() if name.startswith("spare")]
-    assert 1 <= len(spares) <= limits.WAL_SPARES_MAX
+    assert 1 <= len(spares) <= WAL_SPARES_MAX
 
 
 def test_idle_group__pins_segments_until_its_snapshot(files: Files) -> None:

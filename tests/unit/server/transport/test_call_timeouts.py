@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dss.base.errors import Indeterminate
-from dss.base.limits import PEER_TRANSFER_MS_MAX
+from dss.server.common.slow_links import PEER_TRANSFER_MS_MAX
 from dss.server.transport.calls import PendingCalls
 from dss.server.transport.rpc import stall_timeout
 from helpers.instant_timers import instant

@@ -5,8 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from dss.base.errors import Indeterminate, RemoteError, Unavailable
-from dss.base.limits import NODE_HEARTBEAT_MS
-from dss.server.transport.heartbeats import SKEWED_HEARTBEATS_MIN, Heartbeats
+from dss.server.transport.heartbeats import NODE_HEARTBEAT_MS, SKEWED_HEARTBEATS_MIN, Heartbeats
 from helpers.in_process.raft_nodes import make_links, specs
 from helpers.waiting import run, until
 

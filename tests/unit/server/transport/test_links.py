@@ -10,12 +10,13 @@ import msgspec
 import pytest
 import uvloop
 
-from dss.base import limits
 from dss.base.errors import Indeterminate, Invalid, RemoteError, Unavailable
+from dss.server.common import internal_limits
 from dss.server.config.nodes import NodeSpec
 from dss.server.transport import dialer
 from dss.server.transport import link as link_module
 from dss.server.transport import links as links_module
+from dss.server.transport.multiplexer import PEER_WINDOW_BYTES_MIN
 from dss.server.transport.wire import Cast, decode_messages, encode_frames
 from helpers.in_process.links import OpenLinks
 from helpers.in_process.raft_nodes import identity, make_links, specs
@@ -131,7 +132,7 @@ def test_oversized_frame__that_connection_ends():
     async def scenario():
         a, b = await connected()
         link = b.up["a"]
-        link.transport.write((limits.FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
+        link.transport.write((internal_limits.FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
         await until(lambda: b.up.get("a") is not link)
         await until(lambda: b.peer("a") is not None)
         await stop(a, b)
@@ -256,7 +257,7 @@ def test_late_reply_after_the_caller_restarted__is_not_sent_to_the_new_process()
 def test_peer_that_does_not_read__link_is_closed_and_calls_fail(monkeypatch):
     async def scenario():
         a, b = await connected()
-        monkeypatch.setattr(limits, "PEER_OUTBOX_BYTES_MAX", 1_000_000)
+        monkeypatch.setattr("dss.server.common.internal_limits.PEER_OUTBOX_BYTES_MAX", 1_000_000)
         a.up["b"].transport.pause_reading()
         future = b.call("a", "echo", b"", 5_000)
         for _ in range(40):
@@ -272,7 +273,9 @@ def test_peer_that_does_not_read__link_is_closed_and_calls_fail(monkeypatch):
 
 @pytest.mark.parametrize("event", ["renewal", "shutdown"])
 def test_connection_ends_with_a_message_half_sent__all_messages_arrive(event, monkeypatch):
-    monkeypatch.setattr(limits, "PEER_WINDOW_BYTES_MAX", limits.PEER_WINDOW_BYTES_MIN)
+    monkeypatch.setattr(
+        "dss.server.transport.multiplexer.PEER_WINDOW_BYTES_MAX", PEER_WINDOW_BYTES_MIN
+    )
     monkeypatch.setattr(links_module, "DRAIN_POLLS_MAX", 1_000)
 
     async def scenario():
@@ -317,7 +320,7 @@ def test_bad_host_name__dialer_keeps_retrying():
 
 
 def test_batch_above_the_frame_limit__is_split_into_frames(monkeypatch):
-    monkeypatch.setattr(limits, "FRAME_BYTES_MAX", 1_000)
+    monkeypatch.setattr("dss.server.common.internal_limits.FRAME_BYTES_MAX", 1_000)
     casts = [Cast("m", bytes(300)) for _ in range(10)]
     data = encode_frames(casts)
     seen = 0

@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from dss.base import limits
 from dss.server.core.raft.messages import AppendRequest, Entry, Heartbeat
 from dss.server.transport.multiplexer import Multiplexer
 from dss.server.transport.wire import Cast, Fragment, encode_frame, encode_frames, stream_of
@@ -112,7 +111,7 @@ def test_random_traffic__each_stream_arrives_whole_and_in_order(seed):
 
 
 def test_entries_exceed_the_send_buffer__are_dropped_before_the_link_breaks(monkeypatch):
-    monkeypatch.setattr(limits, "PEER_OUTBOX_BYTES_MAX", 640_000)
+    monkeypatch.setattr("dss.server.common.internal_limits.PEER_OUTBOX_BYTES_MAX", 640_000)
     path = Path(1_000_000, 0)
     path.send([append(group, 40_000, index) for group in range(30) for index in (1, 2, 3)])
     assert path.ends[0].queued_bytes < 560_000
@@ -123,7 +122,7 @@ def test_entries_exceed_the_send_buffer__are_dropped_before_the_link_breaks(monk
 
 
 def test_peer_never_completes_its_messages__is_refused(monkeypatch):
-    monkeypatch.setattr(limits, "PEER_OUTBOX_BYTES_MAX", 1_000)
+    monkeypatch.setattr("dss.server.common.internal_limits.PEER_OUTBOX_BYTES_MAX", 1_000)
     with pytest.raises(ValueError, match="incomplete"):
         Path(1, 0).ends[1].on_frame(encode_frame(Fragment(1, b"\xff" * 2_001))[4:])
 

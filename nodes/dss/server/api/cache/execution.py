@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from dss.base import limits
 from dss.base.errors import Conflict
 from dss.server.api.common.callers import Caller, caller_of
 from dss.server.api.common.permissions import Requirement
@@ -27,6 +26,9 @@ from dss.server.config.scopes import CACHE_WRITE
 from dss.server.core.mesi.agent import ID_EXPIRED, ID_UNSUPPORTED
 from dss.server.core.mesi.messages import RequestId
 from dss.server.services.cache.service import CacheService
+
+CACHE_ID_AHEAD_MS: Final = 1_000
+"""A cache node refuses a request id whose time is further ahead of the node's clock."""
 
 Response = tuple[int, Any]
 """A status code and a response body that has not been encoded yet."""
@@ -79,7 +81,7 @@ def parse_request_id(service: CacheService, uuid: str) -> RequestId:
         raise Conflict("feature_level", ID_UNSUPPORTED)
     number = int(uuid.replace("-", ""), 16)
     time_ms = number >> 80
-    if time_ms > time.time_ns() // 1_000_000 + limits.CACHE_ID_AHEAD_MS:
+    if time_ms > time.time_ns() // 1_000_000 + CACHE_ID_AHEAD_MS:
         raise Conflict(
             ID_EXPIRED,
             "the time in request_id is ahead of this node's clock, so nothing was done: correct "

@@ -11,10 +11,11 @@ from typing import Final
 from aiohttp import web
 
 from dss.base.errors import Invalid, NotFound, Overloaded
-from dss.base.limits import BACKUP_IDLE_MS_MAX, BACKUP_READERS_MAX, SNAPSHOT_CHUNK_BYTES
+from dss.base.limits import BACKUP_IDLE_MS_MAX, BACKUP_READERS_MAX
 from dss.server.api.common.permissions import ADMIN_ONLY
 from dss.server.api.common.requests import path_name
 from dss.server.api.common.routes import OCTETS, Route
+from dss.server.common.internal_limits import SNAPSHOT_CHUNK_BYTES
 from dss.server.consensus.export import export, export_payloads
 from dss.server.consensus.host import Host
 from dss.server.storage.payloads import encode_file

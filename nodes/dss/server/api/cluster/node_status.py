@@ -16,7 +16,6 @@ from aiohttp import web
 
 from dss import __version__
 from dss.base.ids import LOCK_GROUP
-from dss.base.limits import LEADERLESS_SHOWN_MAX, TRAFFIC_STEP_MS
 from dss.server.api.cluster.tls_status import NodeTls
 from dss.server.api.common.auth import Token
 from dss.server.api.common.callers import caller_of
@@ -25,6 +24,7 @@ from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import query_number
 from dss.server.api.common.routes import Route
 from dss.server.common import node_problems
+from dss.server.common.internal_limits import TRAFFIC_STEP_MS
 from dss.server.common.store_status import StoreStatus
 from dss.server.config.nodes import NodeConfig
 from dss.server.consensus.host import Host
@@ -41,6 +41,8 @@ if TYPE_CHECKING:  # A node imports only the service of its own role.
     from dss.server.services.locks.service import LockService
     from dss.server.services.queues.service import QueueService
 
+LEADERLESS_SHOWN_MAX: Final = 32
+"""The leaderless Raft groups that a node's status names: all partitions of a default cluster."""
 FULL_SHARE: Final = 0.93
 """A queue node reports itself as full from this share, just before it refuses its largest queue."""
 

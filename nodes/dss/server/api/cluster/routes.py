@@ -10,17 +10,13 @@ from aiohttp import web
 
 from dss.base.errors import WrongRole
 from dss.base.levels import BASE_LEVEL
-from dss.base.limits import (
-    BACKOFF_MS_MAX,
-    LABEL_CHARS_MAX,
-    NAME_BYTES_MAX,
-    RESTART_REASON_CHARS_MAX,
-)
+from dss.base.limits import LABEL_CHARS_MAX, NAME_BYTES_MAX, RESTART_REASON_CHARS_MAX
 from dss.server.api.common.callers import caller_of
 from dss.server.api.common.permissions import ADMIN_ONLY, ANY_TOKEN
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import path_name, query_number, read_json
 from dss.server.api.common.routes import Route
+from dss.server.common.internal_limits import BACKOFF_MS_MAX
 from dss.server.common.node_problems import describe
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.consensus.admin import RaftAdmin

@@ -13,10 +13,18 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from dss.base.errors import DssError, Invalid, NotFound
-from dss.base.limits import AUDIT_LINES_MAX, AUDIT_NAMES_MAX, AUDIT_TEXT_CHARS_MAX, AUDIT_WINDOW_S
 from dss.server.core.machine import Result
 from dss.server.observe.logs import AUDIT_LOGGER, event
 
+AUDIT_WINDOW_S: Final = 60.0
+AUDIT_LINES_MAX: Final = 100
+"""The audit lines per minute that one token can cause with denials, or with one frequent kind of
+deletion. A flood would otherwise fill the disk and slow down the node.
+"""
+AUDIT_NAMES_MAX: Final = 10
+"""The keys or ids that one audit line lists. A batch can have a thousand."""
+AUDIT_TEXT_CHARS_MAX: Final = 512
+"""The length of a text in an audit line. A denial's reason can quote the client's request."""
 ACCESS_DENIED: Final = "access_denied"
 CACHE_KEYS_DELETED: Final = "cache_keys_deleted"
 CACHE_TAGS_INVALIDATED: Final = "cache_tags_invalidated"

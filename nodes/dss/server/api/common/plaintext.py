@@ -9,15 +9,20 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable
 from itertools import islice
+from typing import Final
 
 import msgspec
 from aiohttp import hdrs, web
 
 from dss.base.client_identity import parse_identity
 from dss.base.errors import DssError
-from dss.base.limits import LABEL_CHARS_MAX, PLAINTEXT_CLIENT_MS, PLAINTEXT_CLIENTS_MAX
+from dss.base.limits import LABEL_CHARS_MAX
 from dss.server.api.common.problem import problem_response
+from dss.server.common.internal_limits import PLAINTEXT_CLIENT_MS
 from dss.server.transport.tls import Tls
+
+PLAINTEXT_CLIENTS_MAX: Final = 100
+"""How many plaintext clients a node remembers and lists."""
 
 _Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 

@@ -43,24 +43,22 @@ from dss.base.compact_encoding import (
 )
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.installation import INSTALLATION_HEADER, differ
-from dss.base.limits import (
-    SMALL_REQUEST_BYTES,
-    STREAM_CLOSE_S,
-    STREAM_HEARTBEAT_S,
-    STREAM_MESSAGE_BYTES_MAX,
-    STREAM_OUTBOX_BYTES_MAX,
-)
+from dss.base.limits import STREAM_HEARTBEAT_S, STREAM_MESSAGE_BYTES_MAX, STREAM_OUTBOX_BYTES_MAX
 from dss.base.overload import BACKLOG_OP
 from dss.base.websocket import GOING_AWAY, INVALID_DATA, Pongs, WebSocketConnection
 from dss.server.api.common.callers import Caller, caller_of
 from dss.server.api.common.routes import Handler, Operation
 from dss.server.api.common.stream_admission import Request, StreamFlow, urgent_names
 from dss.server.api.common.websocket_handshake import upgrade
+from dss.server.common.internal_limits import SMALL_REQUEST_BYTES
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.observe.logs import log_unexpected
 from dss.server.observe.metrics import Registry
 from dss.server.observe.traffic import ERROR_STATUS_MIN, StreamMetrics
 from dss.server.services.admission.control import AdmissionControl
+
+STREAM_CLOSE_S: Final = 2.0
+"""How long a closing stream waits for the client's half of the closing handshake."""
 
 
 class StreamSession(Protocol):

@@ -12,10 +12,11 @@ from typing import Annotated, Any, Final, NoReturn, Protocol
 import msgspec
 
 from dss.base.errors import Invalid, Overloaded
-from dss.base.limits import KIB, SMALL_REQUEST_BYTES, STREAM_IN_FLIGHT_MAX
+from dss.base.limits import KIB, STREAM_IN_FLIGHT_MAX
 from dss.base.overload import ABANDONED_REASON, BACKLOG_OP, CANCEL_OP
 from dss.base.websocket import WebSocketConnection
 from dss.server.api.common.routes import Operation
+from dss.server.common.internal_limits import SMALL_REQUEST_BYTES
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.services.admission.control import IN_FLIGHT, AdmissionControl
 from dss.server.services.admission.flows import Flow, Job

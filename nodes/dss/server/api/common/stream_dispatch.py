@@ -17,12 +17,12 @@ from typing import Any, ClassVar, TypeVar
 import msgspec
 
 from dss.base.errors import DssError, Forbidden, Invalid, Unauthenticated
-from dss.base.limits import SMALL_RESPONSE_BYTES
 from dss.server.api.common.problem import add_home_url
 from dss.server.api.common.requests import field_error
 from dss.server.api.common.routes import Operation
 from dss.server.api.common.stream import StreamConnection
 from dss.server.api.common.stream_admission import Request
+from dss.server.common.internal_limits import SMALL_RESPONSE_BYTES
 from dss.server.core.machine import DECODE_ERRORS
 from dss.server.observe.logs import log_unexpected
 

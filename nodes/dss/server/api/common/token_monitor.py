@@ -6,8 +6,8 @@ import asyncio
 import logging
 from typing import Final
 
-from dss.base.limits import SETTING_FILE_POLL_S
 from dss.server.api.common.auth import NO_TOKENS, Guard
+from dss.server.common.internal_limits import SETTING_FILE_POLL_S
 from dss.server.config.config import parse_watched
 from dss.server.config.tokens import is_empty_list
 from dss.server.observe.metrics import Registry

@@ -30,13 +30,11 @@ from aiohttp.http import HttpProcessingError
 
 from dss.base.errors import DssError
 from dss.base.limits import (
-    CONNECTION_BYTES,
     HEAD_MS_MAX,
     IDLE_CONNECTIONS_MAX,
     IDLE_TLS_BUFFER_BYTES_MAX,
     IDLE_TLS_CONNECTIONS_MAX,
     KIB,
-    TLS_CONNECTION_BYTES,
 )
 from dss.server.api.common.plaintext import PlaintextClients
 from dss.server.api.common.problem import problem_response
@@ -53,6 +51,9 @@ from dss.server.transport.accept import (
     listen,
 )
 
+CONNECTION_BYTES: Final = 24 * KIB
+TLS_CONNECTION_BYTES: Final = 64 * KIB
+"""The memory that a node accounts for an open connection of a client."""
 _LOG_INTERVAL_S: Final = 1.0
 """Malformed requests are logged at most once per this interval, with their count."""
 _READ_BUFFER_BYTES: Final = 32 * KIB

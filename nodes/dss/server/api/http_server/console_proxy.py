@@ -17,12 +17,18 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from dss.base.errors import Indeterminate, Invalid, NotFound, Overloaded, Unavailable
-from dss.base.limits import CONSOLE_READ_MS_MAX, CONSOLE_REQUESTS_MAX, KIB, SWEEP_WAIT_MS
+from dss.base.limits import KIB, SWEEP_WAIT_MS
 from dss.base.trust import describe_tls_error
 from dss.server.api.cluster.routes import ClusterLookup
 from dss.server.api.common.requests import read_body
 from dss.server.transport.tls import Tls
 
+CONSOLE_REQUESTS_MAX: Final = 100
+"""How many requests a node forwards for the web console at once. An open page has up to six."""
+CONSOLE_READ_MS_MAX: Final = 3_000
+"""How long a node waits for another node's response to a read of the web console. After that, the
+console shows the node as unreachable.
+"""
 PATH: Final = r"/ui/api/{kind:nodes|roles}/{target}/v1/{rest:[\s\S]*}"
 METHODS: Final = ("GET", "POST", "PUT", "PATCH", "DELETE")
 CONSOLE_HEADER: Final = "DSS-Console"

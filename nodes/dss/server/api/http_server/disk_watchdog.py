@@ -23,9 +23,10 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import EXIT_FAILED
-from dss.base.limits import DISK_CHECK_MS, DISK_EXIT_MS, DISK_STALL_MS, KIB
+from dss.base.limits import KIB
 from dss.server.api.common.problem import PROBLEM_TYPE, problem_response
 from dss.server.api.http_server.connections import Site
+from dss.server.common.internal_limits import DISK_CHECK_MS, DISK_STALL_MS
 from dss.server.common.node_problems import DISK_STALLED, MESSAGES
 from dss.server.config.nodes import NodeConfig, NodeSpec
 from dss.server.consensus.disk_monitor import DiskMonitor
@@ -37,6 +38,10 @@ from dss.server.transport.tls import Tls
 
 log = logging.getLogger("dss.node")
 
+DISK_EXIT_MS: Final = 30_000
+"""A node with a stalled disk exits when a sync has taken this long. Its clients have left by then,
+so waiting out a shorter stall costs less than a restart.
+"""
 DISK_HEADER: Final = "DSS-Disk"
 """In a request to `/healthz`, asks for the node's DiskSample. In the response, holds it as JSON."""
 TIMEOUT_S: Final = 0.5

@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from dss.base.limits import SMALL_REQUEST_BYTES
 from dss.base.overload import SHED_REASON
 from dss.server.api.common.problem import problem_response
+from dss.server.common.internal_limits import SMALL_REQUEST_BYTES
 from dss.server.services.admission.control import AdmissionControl
 
 _REQUEST_LINE: Final = re.compile(

@@ -7,7 +7,6 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from dss.base.limits import WAITERS_SHOWN_MAX
 from dss.server.api.common.requests import field_error, path_name, read_json
 from dss.server.api.locks.items import (
     BrokenHold,
@@ -17,6 +16,7 @@ from dss.server.api.locks.items import (
     ReservedPosition,
     SessionLock,
 )
+from dss.server.common.internal_limits import WAITERS_SHOWN_MAX
 from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,

@@ -12,11 +12,9 @@ from dss.base.errors import Invalid
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
-    DEAD_REASONS_MAX,
     LIST_ITEMS_DEFAULT,
     LIST_ITEMS_MAX,
     PARTITIONS_MAX,
-    SEARCH_CHARS_MAX,
 )
 from dss.server.api.common.permissions import Permission, Requirement
 from dss.server.api.common.routes import Route
@@ -32,6 +30,7 @@ from dss.server.api.queues.execution import (
 from dss.server.api.queues.schemas import ReceivedMessage
 from dss.server.api.queues.waiting import Waiting, explain
 from dss.server.api.queues.workers import RunningTask
+from dss.server.common.internal_limits import DEAD_REASONS_MAX
 from dss.server.config.scopes import QUEUE_MANAGE, QUEUE_PEEK
 from dss.server.core.machine import Result
 from dss.server.core.queues.commands import Key, Name, Reason
@@ -45,6 +44,9 @@ from dss.server.services.queues.admin.dead_letters import Group
 from dss.server.services.queues.admin.management import Selection
 from dss.server.services.queues.admin.tasks import TaskView
 from dss.server.services.queues.service import QueueService
+
+SEARCH_CHARS_MAX: Final = 256
+"""A search text is long enough for a task's name or id."""
 
 Id = Annotated[str, msgspec.Meta(max_length=64)]
 Ids = Annotated[list[Id], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]

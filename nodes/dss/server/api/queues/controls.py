@@ -7,7 +7,6 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from dss.base.limits import BUSIEST_KEYS_MAX
 from dss.server.api.common.audit import QUEUE_PAUSED
 from dss.server.api.common.routes import Route
 from dss.server.api.queues.browsing import Count
@@ -35,6 +34,9 @@ from dss.server.services.queues.admin.busiest_keys import BusyKeys
 from dss.server.services.queues.admin.controls import submit_control
 from dss.server.services.queues.admin.key_stats import KeyOverride, KeyStats
 from dss.server.services.queues.service import QueueService
+
+BUSIEST_KEYS_MAX: Final = 100
+"""How many keys of a fair queue are listed. Each needs a payload read, because keys are hashed."""
 
 
 class PauseRequest(msgspec.Struct, forbid_unknown_fields=True):

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dss.base.limits import BODY_BYTES_MAX, BODY_MS_MAX, RESTORE_BODY_BYTES_MAX
+from dss.base.limits import BODY_BYTES_MAX, BODY_MS_MAX, KIB
 from dss.server.api.common.permissions import ADMIN_ONLY
 from dss.server.api.common.problem import result_response
 from dss.server.api.common.requests import BodyTimeout, field_error, path_name, read_body
@@ -16,6 +16,9 @@ from dss.server.api.common.routes import Route
 from dss.server.api.queues.execution import QUEUE_PATH, WRITE_ERRORS
 from dss.server.services.queues.admin.restore import RestoreRequest, RestoreStatus
 from dss.server.services.queues.service import QueueService
+
+RESTORE_BODY_BYTES_MAX: Final = BODY_BYTES_MAX + 512 * KIB
+"""A request of `dss queue restore` must fit the largest message, with its headers and failure."""
 
 
 async def _restore(service: QueueService, route: Route, request: web.Request) -> web.Response:

@@ -32,7 +32,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import Invalid, TooLarge
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, SMALL_RESPONSE_BYTES
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX
 from dss.server.api.common.permissions import ANY_TOKEN, on_any_name
 from dss.server.api.common.requests import check_name, field_error
 from dss.server.api.common.routes import Operation, Route, stream_table
@@ -55,6 +55,7 @@ from dss.server.api.queues.stream_schemas import (
 )
 from dss.server.api.queues.stream_sends import SendBatches, SendRequest
 from dss.server.api.queues.stream_settlements import BatchKey, SettlementBatches
+from dss.server.common.internal_limits import SMALL_RESPONSE_BYTES
 from dss.server.config.scopes import QUEUE_RECEIVE
 from dss.server.core.machine import Result
 from dss.server.services.queues.receive.consumers import Client

@@ -36,9 +36,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.base import limits
+from dss.base.limits import MIB
 from dss.server.backing_store import batching
 
+MEMORY_MESSAGES_PERCENT: Final = 75
+"""A Redis that does not evict accepts large Celery messages only up to this share of its limit.
+Workers need the rest for results, or they could not finish the tasks that have filled the store.
+"""
+MEMORY_CONTROL_RESERVE_BYTES: Final = 8 * MIB
+"""How far control state may take Redis beyond its `maxmemory`. It fits thousands of revocations
+and bindings, and stays well within the headroom that Redis needs anyway.
+"""
 CONTROL: Final = "control "
 """The prefix of the names of the scripts that write and delete control state."""
 RESERVE: Final = "reserve"
@@ -135,12 +143,12 @@ local function needed()
 end
 """
 _CHECK_RESERVE: Final = f"""{_MEMORY}
-if type(info) ~= 'string' or needed() > field('maxmemory') + {limits.MEMORY_CONTROL_RESERVE_BYTES}
+if type(info) ~= 'string' or needed() > field('maxmemory') + {MEMORY_CONTROL_RESERVE_BYTES}
 then return redis.error_reply('OOM the reserve for control state is used up') end
 """
 _CHECK_HEADROOM: Final = f"""{_MEMORY}
 if type(info) == 'string' and field('maxmemory') > 0 and string.find(info, 'policy:noeviction')
-  and 100 * needed() > {limits.MEMORY_MESSAGES_PERCENT} * field('maxmemory')
+  and 100 * needed() > {MEMORY_MESSAGES_PERCENT} * field('maxmemory')
 then return redis.error_reply('OOM the remaining memory is kept for results') end
 """
 _SWEEP: Final = """

@@ -31,7 +31,6 @@ from redis.exceptions import (
     ResponseError,
 )
 
-from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Invalid
@@ -75,6 +74,7 @@ from dss.server.backing_store.redis.settings import (
     usage_of,
     warnings_of,
 )
+from dss.server.common import internal_limits
 from dss.server.config.memory_url import Credentials, RedisLocation
 
 RECONNECT_BACKOFF_MS: Final = 200
@@ -90,7 +90,7 @@ restarted, and a write sent on a dead connection has an unknown outcome.
 CLOCK_RESYNC_S: Final = 60.0
 """How often the offset to the server's clock is refreshed, in case either clock was adjusted."""
 SWEEP_EVERY_S: Final = 5.0
-SWEEP_KEYS_MAX: Final = 2 * limits.MEMORY_BATCH_OPS_MAX
+SWEEP_KEYS_MAX: Final = 2 * internal_limits.MEMORY_BATCH_OPS_MAX
 """The most expired control keys that one sweep deletes. It exceeds the writes of one batch."""
 
 _MOVED: Final = re.compile(r"(?:MOVED )?\d+ (\S*):(\d+)")
@@ -115,7 +115,7 @@ class RedisStore(OperationQueue):
         place: RedisLocation,
         credentials: Credentials,
         cluster_id: str,
-        timeout_ms: int = limits.MEMORY_TIMEOUT_MS,
+        timeout_ms: int = internal_limits.MEMORY_TIMEOUT_MS,
     ) -> None:
         super().__init__(self._signal)
         self._server = (
@@ -226,7 +226,7 @@ class RedisStore(OperationQueue):
         parts = group_operations(batch, self._prefix, now_ms, can_sweep=self._can_sweep)
         commands: list[Command] = []
         reads = [part for part in parts if isinstance(part, Group) and part.script == batching.READ]
-        share = limits.MEMORY_BATCH_BYTES_MAX // (len(reads) or 1)
+        share = internal_limits.MEMORY_BATCH_BYTES_MAX // (len(reads) or 1)
         counts = []
         for part in parts:
             if isinstance(part, Group):

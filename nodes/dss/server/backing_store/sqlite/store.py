@@ -30,7 +30,12 @@ from dss.server.backing_store.ports import MarkHolder, StoreFull, Usage
 from dss.server.backing_store.sqlite import last_write, tables, wal_file
 from dss.server.backing_store.sqlite import library as sqlite_library
 from dss.server.backing_store.sqlite.mark_holder import SqliteMarkHolder
+from dss.server.common import internal_limits
 
+SQLITE_RESERVE_FACTOR: Final = 2
+"""A SQLite backing store refuses values while the free disk space is less than this multiple of a
+queue node's reserve. Deletes then still work, and so do the queues on the same disk.
+"""
 SWEEP_EVERY_S: Final = 1.0
 STOP_TIMEOUT_S: Final = 5.0
 _BUSY_RETRY_S: Final = 0.005
@@ -65,7 +70,7 @@ class SqliteStore(OperationQueue):
         self,
         path: str,
         cluster_id: str,
-        timeout_ms: int = limits.MEMORY_TIMEOUT_MS,
+        timeout_ms: int = internal_limits.MEMORY_TIMEOUT_MS,
         *,
         max_mib: int = 0,
         data_dir: Path | None = None,
@@ -256,9 +261,9 @@ class SqliteStore(OperationQueue):
     def _spare_bytes(self) -> int:
         """Return how many bytes of values fit on the disk, which is negative inside the reserve."""
         total, _, free = shutil.disk_usage(Path(self.path).parent)
-        reserve = min(limits.DISK_RESERVE_BYTES, total // limits.DISK_RESERVE_DIVISOR)
+        reserve = min(limits.DISK_RESERVE_BYTES, total // internal_limits.DISK_RESERVE_DIVISOR)
         # A value is in the write-ahead log and in the database.
-        return (free - limits.SQLITE_RESERVE_FACTOR * reserve) // 2
+        return (free - SQLITE_RESERVE_FACTOR * reserve) // 2
 
     def _roll_back(self) -> bool:
         """Roll back by closing the connection, which is reopened later. Return True on success."""
@@ -335,7 +340,7 @@ def _apply(database: sqlite3.Connection, batch: list[Operation], space: int) -> 
         is_read, size = operation.kind == batching.READ, _growth(operation)
         if size and (space := space - size) < 0:
             yield _NO_SPACE
-        elif is_read and read_bytes > limits.MEMORY_BATCH_BYTES_MAX:
+        elif is_read and read_bytes > internal_limits.MEMORY_BATCH_BYTES_MAX:
             yield batching.DEFERRED, False, None
         elif operation.kind == batching.ACQUIRE:
             before = last_write.sequences(database)
@@ -362,7 +367,9 @@ def _growth(operation: Operation) -> int:
     if operation.kind != batching.WRITE or operation.stored is None:
         return 0
     size = len(operation.key) + len(operation.stored.value)
-    return 0 if size <= limits.SMALL_REQUEST_BYTES and is_control_key(operation.key) else size
+    return (
+        0 if size <= internal_limits.SMALL_REQUEST_BYTES and is_control_key(operation.key) else size
+    )
 
 
 def _enable_wal(database: sqlite3.Connection, timeout_s: float) -> None:

@@ -24,7 +24,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
-from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
 from dss.server.backing_store import batching, listing
@@ -33,9 +32,14 @@ from dss.server.backing_store.ledger import NO_RENEWAL, Stamp
 from dss.server.backing_store.listing import KeyQuery, ScannedLine
 from dss.server.backing_store.ports import KeyPage, Owner, Stored
 from dss.server.backing_store.tenancy import Marking, Tenancy, parse_marking, stored_form
+from dss.server.common import internal_limits
 
+MEMORY_EVICTED_MAX: Final = 16_384
+"""How many values SQLite evicts in one transaction. All other nodes wait for the database lock
+meanwhile.
+"""
 SCHEMA_VERSION: Final = 1
-SWEEP_ROWS_MAX: Final = 2 * limits.MEMORY_BATCH_OPS_MAX
+SWEEP_ROWS_MAX: Final = 2 * internal_limits.MEMORY_BATCH_OPS_MAX
 """The most expired rows that one sweep deletes. It exceeds the number of writes in a batch, so
 expired values never pile up.
 """
@@ -300,7 +304,7 @@ def evict_oldest(database: sqlite3.Connection, written: Iterable[str], bytes_max
             overwrite keeps its old rowid, so these rows first get new, highest rowids.
     """
     _move_to_end(database, written)
-    left = limits.MEMORY_EVICTED_MAX
+    left = MEMORY_EVICTED_MAX
     while left and (excess := excess_bytes(database, bytes_max)):
         oldest = database.execute(
             "SELECT key, length(value) + 2 * length(key) + length(content_type) FROM lines"

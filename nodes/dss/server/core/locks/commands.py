@@ -33,9 +33,9 @@ from dss.base.limits import (
     SESSION_TTL_MS_MIN,
     TOKEN_MAX,
     WAIT_MS_MAX,
-    WAITERS_SHOWN_MAX,
 )
 from dss.base.names import has_dot_segment, size_if_too_long
+from dss.server.common.internal_limits import WAITERS_SHOWN_MAX
 from dss.server.core.machine import CommandCodec
 
 SessionId = Annotated[str, Meta(min_length=1, max_length=LABEL_CHARS_MAX)]

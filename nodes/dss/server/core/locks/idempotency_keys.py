@@ -12,12 +12,8 @@ from typing import Any
 
 import msgspec
 
-from dss.base.limits import (
-    IDEMPOTENCY_KEEP_MS,
-    IDEMPOTENCY_KEYS_BYTES_MAX,
-    IDEMPOTENCY_KEYS_MAX,
-    RESULT_BYTES,
-)
+from dss.base.limits import IDEMPOTENCY_KEEP_MS, IDEMPOTENCY_KEYS_BYTES_MAX, IDEMPOTENCY_KEYS_MAX
+from dss.server.common.internal_limits import RESULT_BYTES
 
 KeyRow = tuple[str, bytes, int, int, Any]
 """An idempotency key in a snapshot: (key, request hash, expiry time, result status, result body).

@@ -31,13 +31,8 @@ from heapq import heappop
 from typing import Any, Final
 
 from dss.base.levels import HOLDERS_LEVEL, TIMERS_LEVEL
-from dss.base.limits import (
-    DEADLOCK_EDGES_ENTRY_MAX,
-    EXPIRY_BATCH_MAX,
-    EXPIRY_RETRY_MS,
-    SAVED_POSITION_TTL_MS,
-    SESSIONS_MAX,
-)
+from dss.base.limits import SAVED_POSITION_TTL_MS, SESSIONS_MAX
+from dss.server.common.internal_limits import EXPIRY_RETRY_MS
 from dss.server.core.locks import rejections, snapshots, views
 from dss.server.core.locks.commands import (
     LOG_CODEC,
@@ -65,6 +60,13 @@ from dss.server.core.locks.state import Expiring, Session
 from dss.server.core.locks.waiters import Reservation, Waiter
 from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake
 
+EXPIRY_BATCH_MAX: Final = 500
+"""How many sessions and waits one log entry may expire, so that it applies within milliseconds."""
+DEADLOCK_EDGES_ENTRY_MAX: Final = 50_000
+"""How many edges of the wait-for graph deadlock detection examines for all lock waits in one log
+entry, so that one client cannot stall the others. Waits beyond the limit are checked for deadlock
+when their clients retry.
+"""
 HOLDS_PER_EXPIRY: Final = 4
 """The weight of a session's locks in a batch of session expiries, which is limited to
 EXPIRY_BATCH_MAX items. A session counts as one extra item for each group of this many locks that it

@@ -22,10 +22,10 @@ from dss.base.limits import (
     SEQUENCE_WINDOW,
     SESSION_HOLDS_MAX,
     SESSION_RESULTS_BYTES_MAX,
-    WAITERS_SHOWN_MAX,
     WAITS_BYTES_MAX,
 )
 from dss.base.session_ids import short_id
+from dss.server.common.internal_limits import WAITERS_SHOWN_MAX
 from dss.server.core.locks.history import Hold
 from dss.server.core.locks.state import Lock, LockState
 from dss.server.core.locks.waiters import Waiter

@@ -7,8 +7,9 @@ client never confirmed receiving them. Session expiry is in machine.py.
 
 from __future__ import annotations
 
+from typing import Final
+
 from dss.base.levels import HOLDERS_LEVEL
-from dss.base.limits import SESSION_REVOKED_MAX
 from dss.server.core.locks import rejections
 from dss.server.core.locks.acquires import LockAcquires
 from dss.server.core.locks.commands import Break, Cancel, ExpireGrants, ExpireWaits, Withdraw
@@ -18,6 +19,11 @@ from dss.server.core.locks.rejections import OK, problem, session_expired
 from dss.server.core.locks.state import Lock
 from dss.server.core.locks.waiters import Reservation, Waiter
 from dss.server.core.machine import Result, Wake
+
+SESSION_REVOKED_MAX: Final = 16
+"""How many of a session's force-released locks its keepalives report. They are replicated state,
+and every keepalive's response repeats them.
+"""
 
 
 class LockRevocations(LockAcquires):

@@ -9,11 +9,17 @@ cheap to compute (nothing is encoded) and never far below the size in a snapshot
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
-from dss.base.limits import RESULT_BYTES, RESULT_ITEM_BYTES, WAITER_BYTES, WAITER_ITEM_BYTES
+from dss.base.limits import RESULT_ITEM_BYTES
+from dss.server.common.internal_limits import RESULT_BYTES
 from dss.server.core.locks.history import Hold
 from dss.server.core.machine import Result
+
+WAITER_BYTES: Final = 512
+"""The bytes accounted for one waiter or saved queue position, excluding its strings."""
+WAITER_ITEM_BYTES: Final = 128
+"""The bytes accounted for each lock that a waiter requests, excluding the lock's name."""
 
 
 def size_of(result: Result) -> int:

@@ -21,7 +21,7 @@ import msgspec
 
 from dss.base.errors import CorruptData
 from dss.base.levels import BASE_LEVEL, HOLDERS_LEVEL
-from dss.base.limits import SNAPSHOT_PIECE_ROWS
+from dss.server.common.internal_limits import SNAPSHOT_PIECE_ROWS
 from dss.server.core.locks.history import Hold
 from dss.server.core.locks.idempotency_keys import KeyEntry, KeyRow
 from dss.server.core.locks.sizes import hold_text_bytes, size_of, size_of_pending_result

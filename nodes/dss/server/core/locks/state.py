@@ -5,18 +5,22 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable
 from heapq import heapify, heappush
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from dss.base.levels import BASE_LEVEL, TIMERS_LEVEL
-from dss.base.limits import SESSION_GRACE_MS
 from dss.base.session_ids import short_id
 from dss.server.core.locks.history import History, Hold
 from dss.server.core.locks.idempotency_keys import IdempotencyKeys
 from dss.server.core.locks.journal import Journal
 from dss.server.core.locks.sizes import hold_text_bytes, size_of_waiter
 from dss.server.core.locks.waiters import Reservation, Waiter, queue_index, queue_key
+
+SESSION_GRACE_MS: Final = 4_000
+"""After a leader change, a client has at least this long, or its TTL if that is shorter, to renew
+its session with the new leader. The value is a replicated rule of feature level 5.
+"""
 
 
 class Lock(msgspec.Struct, eq=False, gc=False):

@@ -11,20 +11,24 @@ from collections.abc import Iterator
 from functools import cache
 from hashlib import blake2b
 from itertools import islice
-from typing import Any
+from typing import Any, Final
 
-from dss.base.limits import (
-    LIST_STEP_ITEMS,
-    LIST_STEP_NAMES,
-    WAIT_EDGES_MAX,
-    WAIT_EDGES_STEPS_MAX,
-    WAITERS_SHOWN_MAX,
-)
+from dss.server.common.internal_limits import WAITERS_SHOWN_MAX
 from dss.server.core.locks.commands import EVERY_NAME
 from dss.server.core.locks.rejections import format_duration, format_lock_names, ordinal
 from dss.server.core.locks.state import Lock, LockState, format_label
 from dss.server.core.locks.wait_graph import Agent, blockers
 from dss.server.core.locks.waiters import Waiter, queue_index
+
+LIST_STEP_NAMES: Final = 1_000
+"""How many names a list request scans before it yields to the event loop: about 0.3 ms of work."""
+LIST_STEP_ITEMS: Final = 100
+"""How many items a list request renders before it yields to the event loop."""
+WAIT_EDGES_MAX: Final = 1_000
+WAIT_EDGES_STEPS_MAX: Final = 10_000
+"""The wait-for graph that a node reports has at most 1,000 edges. Building it visits at most 10,000
+waits, because it runs without yielding to the event loop.
+"""
 
 
 def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from dss.base.limits import PRIORITY_STEP_MS
-
+PRIORITY_STEP_MS: Final = 1_000
+"""Each priority level queues a waiter as if it had arrived this much earlier."""
 UPGRADE_RANK: Final = -(1 << 60)
 """The sort key that puts a shared-to-exclusive upgrade first in the wait queue. The other waiters
 are blocked by the upgrading owner's shared lock anyway.

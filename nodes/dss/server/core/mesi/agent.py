@@ -95,6 +95,15 @@ from dss.server.core.mesi.states import (
     State,
 )
 
+CACHE_LINE_OVERHEAD_BYTES: Final = 850
+"""The bytes counted against a node's cache capacity for each cached value, besides its key and
+data.
+
+The measured overhead is 350 bytes on the caching node, plus 500 bytes on the key's home node, which
+tracks who has a copy. Every node is the home node for an equal share of the keys. Each node
+therefore counts the sum of both amounts for every value that it caches.
+"""
+
 Handler = Callable[["Agent", Line, Any, int], None]
 
 
@@ -998,7 +1007,7 @@ class Agent:
         payload_bytes = (
             len(line.value) + len(line.content_type) + 2 * len(line.key)
         )  # one is at its home
-        self._sieve.add(line, payload_bytes + limits.CACHE_LINE_OVERHEAD_BYTES)
+        self._sieve.add(line, payload_bytes + CACHE_LINE_OVERHEAD_BYTES)
 
     def _drop(self, line: Line, state: State) -> None:
         """Discard the cache line's value, and move the line to `state`."""

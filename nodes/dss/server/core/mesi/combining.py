@@ -12,12 +12,18 @@ unless the final total overflows.
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import replace
 
-from dss.base import limits
 from dss.server.core.mesi.conditions import INTEGER_MAX
 from dss.server.core.mesi.effects import CacheResult, Read, Write
 from dss.server.core.mesi.messages import ANY_VERSION, INCR, PUT, Grant, RequestId
+
+CACHE_COMBINED_MAX: Final = 1_024
+"""How many reads or writes of one key a node coalesces into one request. This bounds the work
+caused by one response.
+"""
 
 
 class RequestBatch:
@@ -40,7 +46,7 @@ class RequestBatch:
 
     def try_add(self, op: Read | Write, now_ms: int) -> bool:
         """Append `op` to the batch. Return False if the batch is full or `op` cannot be merged."""
-        if len(self.refs) >= limits.CACHE_COMBINED_MAX:
+        if len(self.refs) >= CACHE_COMBINED_MAX:
             return False
         if type(op) is Write:
             combined = _combine(self.op, op)

@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.mesi.agent import Agent
 from dss.server.core.mesi.effects import (
     FOREVER_MS,
@@ -45,6 +45,15 @@ from dss.server.core.mesi.effects import (
 from dss.server.core.mesi.leases import with_margin_ms
 from dss.server.core.mesi.lines import Lease, Line
 from dss.server.core.mesi.messages import HomeFailed, Invalidate, Leaving
+
+CACHE_NEAR_COOLDOWN_MS: Final = 2_000
+"""After a write invalidates a key in the clients' in-process (near) caches, no client may cache the
+key for this long, because it is likely to be written again.
+"""
+CACHE_NEAR_COOLDOWN_KEYS_MAX: Final = 10_000
+"""How many recently written keys a node tracks, in order to keep them out of the clients'
+in-process (near) caches for a while.
+"""
 
 Scope = tuple[str, str]
 """The near-cache copies that an invalidation covers: one key as ("key", key), all keys of one home
@@ -139,10 +148,10 @@ class NearTracker:
         """The total size of the cache lines that cannot be evicted because clients hold copies."""
         self.copy_count = 0
         """The total number of copies held by all clients."""
-        self.quiet_ms = limits.CACHE_NEAR_COOLDOWN_MS
+        self.quiet_ms = CACHE_NEAR_COOLDOWN_MS
         self._agent = agent
         self._home_of = home_of
-        self._lease_ms = min(limits.CACHE_NEAR_MS, agent.lease_ms // 3)
+        self._lease_ms = min(internal_limits.CACHE_NEAR_MS, agent.lease_ms // 3)
         self._bytes_max = capacity_bytes // 2
         self._tracking_bytes_max = capacity_bytes // 3
         self._ended: list[NearClient] = []
@@ -343,7 +352,7 @@ class NearTracker:
         quiet.pop(key, None)
         while quiet:
             first = next(iter(quiet))
-            if quiet[first] > now_ms and len(quiet) < limits.CACHE_NEAR_COOLDOWN_KEYS_MAX:
+            if quiet[first] > now_ms and len(quiet) < CACHE_NEAR_COOLDOWN_KEYS_MAX:
                 break
             del quiet[first]
         quiet[key] = now_ms + self.quiet_ms

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, get_args
 
 from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.mesi.agent import Agent
 from dss.server.core.mesi.audit import Audit
 from dss.server.core.mesi.directory import Directory
@@ -117,7 +118,7 @@ class CacheNode:
         self.me = me
         self.boot = boot
         self.epoch = epoch
-        self.trace: deque[str] = deque(maxlen=limits.TRACE_LINES_MAX)
+        self.trace: deque[str] = deque(maxlen=internal_limits.TRACE_LINES_MAX)
         self.agent = Agent(
             me,
             boot,

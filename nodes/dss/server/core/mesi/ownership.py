@@ -39,7 +39,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.mesi.agent import Agent
 from dss.server.core.mesi.directory import Directory
 from dss.server.core.mesi.effects import (
@@ -83,7 +83,9 @@ class OwnershipLease:
         self._lease_ms = lease_ms
         self._confirmed_ms = dict.fromkeys(peers, NEVER_MS)
         """The send time of the latest OwnershipCheck that each peer has confirmed."""
-        self.needs_record = bool(self._confirmed_ms) and lease_ms > limits.CACHE_LEASE_MS_DEFAULT
+        self.needs_record = (
+            bool(self._confirmed_ms) and lease_ms > internal_limits.CACHE_LEASE_MS_DEFAULT
+        )
         self._heartbeat_ms = NEVER_MS
         self._ended_ms = NEVER_MS
         """The time at which the ownership lease last expired."""
@@ -168,7 +170,7 @@ class OwnershipLease:
         if now_ms < self._due_ms:
             return
         # A peer with the default lease must not take this node for dead.
-        period_ms = min(self._lease_ms, limits.CACHE_LEASE_MS_DEFAULT)
+        period_ms = min(self._lease_ms, internal_limits.CACHE_LEASE_MS_DEFAULT)
         for peer in () if self._own.withdrawal_reason else self._links:
             self._send_check(peer, now_ms)
         missing = len(self._links) < len(self._confirmed_ms)
@@ -216,7 +218,7 @@ class OwnershipLease:
         if now_ms < self.until_ms:
             self._own.set_trusted(True)
             # A node without peers may get one while it is paused, so its copies expire too.
-            alone_ms = now_ms + limits.CACHE_DISPLACED_MS
+            alone_ms = now_ms + internal_limits.CACHE_DISPLACED_MS
             self._agent.on_ownership_lease(
                 self.until_ms if self._confirmed_ms else alone_ms, now_ms
             )

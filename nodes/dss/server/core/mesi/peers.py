@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.mesi.agent import Agent
 from dss.server.core.mesi.effects import FOREVER_MS, LinkUp, StoreOutage
 
@@ -59,7 +59,7 @@ class Peers:
 
     def lacks_store_alone(self, now_ms: int) -> bool:
         """Return True if a peer has had time to notice this node's outage, and reports none."""
-        if self.has_store or now_ms < self._reported_ms + limits.MEMORY_TIMEOUT_MS:
+        if self.has_store or now_ms < self._reported_ms + internal_limits.MEMORY_TIMEOUT_MS:
             return False
         others = (peer for name, peer in self.processes.items() if name not in self._without_store)
         return any(peer.is_responsive for peer in others)
@@ -98,7 +98,7 @@ class Peers:
         if not self.has_store:
             self._store_is_back_ms = FOREVER_MS
         elif not had_store:
-            self._store_is_back_ms = now_ms + limits.MEMORY_TIMEOUT_MS
+            self._store_is_back_ms = now_ms + internal_limits.MEMORY_TIMEOUT_MS
 
     def on_tick(self, now_ms: int) -> None:
         for name, peer in self.processes.items():

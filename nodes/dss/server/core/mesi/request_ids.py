@@ -40,9 +40,22 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from dss.base import limits
 from dss.server.core.mesi.messages import TAGS, WRITE_LOG, Record, RequestId
 
+CACHE_OUTCOMES_MAX: Final = 65_536
+"""How many outcomes of `incr` and `add` a cache node remembers, to deduplicate retries. Each takes
+about 400 bytes. A retry whose outcome was dropped gets an error, and is not executed again.
+"""
+CACHE_WRITE_LOG_MAX: Final = 32
+"""How many outcomes of `incr` and `add` are stored with a value, to deduplicate retries after a
+failover. Each adds about 45 bytes to every write of the value.
+"""
+CACHE_ID_RETENTION_MS: Final = 20_000
+"""How long the outcome of an `incr` or `add` is kept at most. The SDK retries for less time."""
+CACHE_ID_MARGIN_MS: Final = 2_000
+"""An id that a key's previous home has executed can be this much newer than the takeover. The
+margin allows for CACHE_ID_AHEAD_MS, and for one second between the clocks of cache nodes.
+"""
 FINAL_REFUSAL: Final = "precondition_recorded"
 """The internal code of a 412 that is recorded as a request's outcome. The service must not repeat
 such a write, and reports it as `precondition_failed`.
@@ -65,8 +78,8 @@ class WriteLog(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if not outcomes:
             return self
         every = (*self.outcomes, *outcomes)
-        oldest_ms = outcomes[-1][0][0] - limits.CACHE_ID_RETENTION_MS
-        first = max(0, len(every) - limits.CACHE_WRITE_LOG_MAX)
+        oldest_ms = outcomes[-1][0][0] - CACHE_ID_RETENTION_MS
+        first = max(0, len(every) - CACHE_WRITE_LOG_MAX)
         while every[first][0][0] < oldest_ms:
             first += 1
         dropped = (time_ms for (time_ms, _), _ in every[:first])
@@ -129,7 +142,7 @@ class OutcomeTable:
         acquisition was sent, and the earlier owner keeps writing until the store has applied it.
         """
         self._inherited_ms.clear()
-        acquired_ms = unix_ms + limits.CACHE_ID_MARGIN_MS
+        acquired_ms = unix_ms + CACHE_ID_MARGIN_MS
         for slot in slots:
             self._acquired_ms[slot] = acquired_ms
             self._newest_ms[slot] = max(acquired_ms, self._newest_ms.get(slot, 0))
@@ -137,7 +150,7 @@ class OutcomeTable:
     def inherit(self, key: str, slot: int, log: WriteLog) -> None:
         """Copy the outcomes in a key's log, if the log reaches back to an earlier owner."""
         if log.horizon_ms < self._acquired_ms[slot] and key not in self._inherited_ms:
-            if len(self._inherited_ms) >= limits.CACHE_OUTCOMES_MAX:
+            if len(self._inherited_ms) >= CACHE_OUTCOMES_MAX:
                 self._inherited_ms.clear()
             self._inherited_ms[key] = log.horizon_ms
             self.record(key, slot, log.outcomes)
@@ -174,8 +187,8 @@ class OutcomeTable:
         for request, outcome in outcomes:
             table[key, request] = outcome
             newest_ms = max(newest_ms, request[0])
-            oldest_ms = request[0] - limits.CACHE_ID_RETENTION_MS
-            while len(table) > limits.CACHE_OUTCOMES_MAX or next(iter(table))[1][0] < oldest_ms:
+            oldest_ms = request[0] - CACHE_ID_RETENTION_MS
+            while len(table) > CACHE_OUTCOMES_MAX or next(iter(table))[1][0] < oldest_ms:
                 (_, (time_ms, _)), _ = table.popitem(last=False)
                 self._dropped_ms = max(self._dropped_ms, time_ms)
         self._newest_ms[slot] = newest_ms

@@ -37,6 +37,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.mesi.agent import Agent
 from dss.server.core.mesi.effects import (
     FOREVER_MS,
@@ -307,7 +308,7 @@ class TakeoverMonitor:
         lease_ms = (peer.lease_ms if peer.boot == boot else 0) or owner.lease_ms
         if not lease_ms:
             self._record_needed_ms = max(self._record_needed_ms, home.alive_ms)
-            is_long = self._recorded_lease_ms(name) == limits.CACHE_LEASE_MS_MAX
+            is_long = self._recorded_lease_ms(name) == internal_limits.CACHE_LEASE_MS_MAX
             if (self.needs_leases or is_long) and overdue_ms < DEFERENCE_LEASES * self._lease_ms:
                 return
         serving_boot = self._agent.routes.serving_boot(name)
@@ -326,12 +327,12 @@ class TakeoverMonitor:
 
     def _recorded_lease_ms(self, name: str) -> int:
         """Return the lock nodes' bound of a home's lease. The default length needs no record."""
-        recorded_ms = dict(self._recorded.leases).get(name, limits.CACHE_LEASE_MS_MAX)
-        return max(recorded_ms, limits.CACHE_LEASE_MS_DEFAULT)
+        recorded_ms = dict(self._recorded.leases).get(name, internal_limits.CACHE_LEASE_MS_MAX)
+        return max(recorded_ms, internal_limits.CACHE_LEASE_MS_DEFAULT)
 
     def _safe_at_ms(self, name: str, takeover: Takeover) -> int:
         """Return the time at which the last copy that the home may have granted has expired."""
-        lease_ms = takeover.lease_ms or limits.CACHE_LEASE_MS_MAX
+        lease_ms = takeover.lease_ms or internal_limits.CACHE_LEASE_MS_MAX
         lease_ms = max(lease_ms, self._peers.processes[name].lease_ms)
         boot = takeover.owner.home_boot
         copy_ms = 0 if boot and boot == self._homes[name].failed_boot else self._lease_ms
@@ -360,7 +361,7 @@ class TakeoverMonitor:
             return 0
         timeout_ms = 2 * lease_ms // 3
         if self._homes[name].was_reversed:  # The home may be merely slow, and the keys keep moving.
-            timeout_ms += limits.MEMORY_TIMEOUT_MS
+            timeout_ms += internal_limits.MEMORY_TIMEOUT_MS
         peer = peers.processes.get(owner.node or name)
         if peer and owner.boot in (peer.boot, "") and now_ms - peer.checked_ms < lease_ms:
             node = owner.node or name

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.mesi.deadlines import Deadlines
 from dss.server.core.mesi.entries import Waiter
 
@@ -34,7 +34,7 @@ class WatchTable:
 
     def add(self, watch: Waiter) -> None:
         """Register a watch. If the table is full, the watch fires at once."""
-        if self.count >= limits.CACHE_WAITED_KEYS_MAX:
+        if self.count >= internal_limits.CACHE_WAITED_KEYS_MAX:
             self._notify(watch)
             return
         self._by_key.setdefault(watch.message.key, {})[watch] = None

@@ -7,12 +7,8 @@ from typing import Annotated, ClassVar, Literal
 import msgspec
 
 from dss.base.levels import BASE_LEVEL, CACHE_LEASES_LEVEL, INSTALLATION_LEVEL, KEY_CONTROL_LEVEL
-from dss.base.limits import (
-    CACHE_LEASE_MS_MAX,
-    NAME_BYTES_MAX,
-    NODES_PER_ROLE_MAX,
-    PARTITIONS_MAX,
-)
+from dss.base.limits import NAME_BYTES_MAX, NODES_PER_ROLE_MAX, PARTITIONS_MAX
+from dss.server.common.internal_limits import CACHE_LEASE_MS_MAX
 from dss.server.core.machine import CommandCodec
 from dss.server.core.queues.commands import QueueSettings
 

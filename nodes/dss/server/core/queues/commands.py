@@ -25,7 +25,6 @@ from dss.base.levels import (
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
-    DEAD_LETTER_HEADERS_ADDED,
     DEDUP_ID_CHARS_MAX,
     DEDUP_WINDOW_MS_DEFAULT,
     DEDUP_WINDOW_MS_MAX,
@@ -42,7 +41,6 @@ from dss.base.limits import (
     QUEUE_DELIVERIES_MAX,
     QUEUE_EXPIRES_MS_MIN,
     QUEUE_LENGTH_MAX,
-    RATE_BURST_MS_DEFAULT,
     RATE_PERIOD_MS_MAX,
     REASON_CHARS_MAX,
     RECEIVE_BYTES_MAX,
@@ -51,6 +49,11 @@ from dss.base.limits import (
 )
 from dss.server.core.machine import CommandCodec
 from dss.server.core.queues.reports import FailureReport
+
+DEAD_LETTER_HEADERS_ADDED: Final = 4
+"""How many headers are added to a message when it moves to a `dead_letter_queue`."""
+RATE_BURST_MS_DEFAULT: Final = 100
+"""A bucket holds the tokens of this long by default, so that none is lost during a log write."""
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 Body = Annotated[bytes, msgspec.Meta(max_length=BODY_BYTES_MAX)]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import replace
 
-from dss.base.limits import KEY_OVERRIDES_MAX, KEY_PAUSES_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues.commands import ChangeKey, Pause, Resume
 from dss.server.core.queues.fairness import FairKeys
@@ -13,6 +14,12 @@ from dss.server.core.queues.overrides import DEFAULTS, Override
 from dss.server.core.queues.partition import DONE, Partition, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.records import key_hash
+
+KEY_OVERRIDES_MAX: Final = 1_000
+"""How many keys of a queue can be paused or have their own limits, so that one response lists all.
+"""
+KEY_PAUSES_MAX: Final = 10_000
+"""How many further keys of a queue can have a timed pause. Each takes memory until it ends."""
 
 
 class Controls(Partition):

@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL, QUEUES_LEVEL, RETRY_REASONS_LEVEL
-from dss.base.limits import SWEEP_ITEMS_MAX
+from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues.blocks import DUE, FAILURE
 from dss.server.core.queues.commands import BulkResult, DropDead, Redrive

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import chain, compress, groupby, islice
 from typing import Final
 
-from dss.base.limits import DUE_ITEMS_MAX
+from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.queues import sizes
 from dss.server.core.queues.blocks import READY_CODE, TRIM_ROWS, Column
 from dss.server.core.queues.buckets import UNLIMITED, KeyBuckets

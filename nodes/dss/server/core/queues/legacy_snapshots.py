@@ -11,7 +11,8 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.levels import BASE_LEVEL, QUEUES_LEVEL
-from dss.base.limits import SNAPSHOT_PIECE_BYTES, SNAPSHOT_PIECE_ROWS
+from dss.base.limits import MIB
+from dss.server.common.internal_limits import SNAPSHOT_PIECE_ROWS
 from dss.server.core.machine import array_header
 from dss.server.core.payloads import PayloadBuffer, Payloads
 from dss.server.core.queues.commands import Message, QueueSettings, decode_payload, encode_payloads
@@ -30,6 +31,8 @@ from dss.server.core.queues.records import (
 )
 from dss.server.core.queues.sizes import metadata_size
 
+SNAPSHOT_PIECE_BYTES: Final = 1 * MIB
+"""A snapshot encoding step ends early once it contains this many bytes of message bodies."""
 _OLD_COUNTERS: Final = 7
 """The number of `Counters` fields in snapshot formats 1 and 2."""
 _OLD_FIELDS: Final = 6

@@ -28,7 +28,8 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.levels import INSTALLATION_LEVEL, KEY_CONTROL_LEVEL, PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
-from dss.base.limits import EXPIRY_RETRY_MS, KIB, MIB, QUEUES_MAX
+from dss.base.limits import KIB, MIB, QUEUES_MAX
+from dss.server.common.internal_limits import EXPIRY_RETRY_MS
 from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.server.core.payloads import LivePayloads, PayloadBuffer, Payloads
 from dss.server.core.queues import legacy_snapshots, sizes, snapshots, views

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from dss.base.levels import BASE_LEVEL
-from dss.base.limits import DUE_ITEMS_MAX, FAIR_INDEX_ROWS_MAX
+from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.payloads import PayloadBuffer
 from dss.server.core.queues.blocks import KEY, SEQUENCE
@@ -21,6 +21,8 @@ from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, READY, Recor
 from dss.server.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
 from dss.server.core.queues.timers import NEVER_MS, Timers
 
+FAIR_INDEX_ROWS_MAX: Final = 2_000
+"""How many messages one log entry adds to the keys of queues that have just become fair."""
 DONE: Final[Result] = (200, Settled())
 ROW_EFFORT: Final = 10
 """The `Partition.effort` of changing one message on its own, instead of as part of a span."""

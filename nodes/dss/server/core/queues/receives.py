@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from dss.base.levels import KEY_CONTROL_LEVEL, PAYLOAD_FILES_LEVEL, PROVISIONAL_LEVEL, QUEUES_LEVEL
-from dss.base.limits import DUE_ITEMS_MAX
+from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues import blocks
 from dss.server.core.queues.blocks import Lease

@@ -13,10 +13,13 @@ from typing import Final
 
 import msgspec
 
-from dss.base.limits import REFUNDABLE_LEASES_MAX
 from dss.server.core.queues.buckets import TOKEN
 from dss.server.core.queues.sizes import REFUND_BYTES, Totals, shrunk
 
+REFUNDABLE_LEASES_MAX: Final = 4_000
+"""How many of a queue's newest leases can refund their tokens. A receive is never refused, so the
+memory for this must be bounded.
+"""
 WHOLE_QUEUE: Final = 0
 """Identifies the bucket of the whole queue. No key has this hash."""
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from itertools import groupby
 from operator import attrgetter
+from typing import Final
 
-from dss.base.limits import QUEUE_RESTORES_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues import blocks
 from dss.server.core.queues.commands import Restore, Restored, RestoredMessage, encode_payloads
@@ -27,6 +27,11 @@ from dss.server.core.queues.records import (
 )
 from dss.server.core.queues.sends import Sends
 from dss.server.core.queues.sizes import metadata_size
+
+QUEUE_RESTORES_MAX: Final = 16
+"""How many restores from different backups a queue remembers, so that they can be resumed. The
+value is a replicated rule of feature level 6.
+"""
 
 
 class Restores(Sends):

@@ -7,13 +7,8 @@ from itertools import islice, repeat
 from typing import Final
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL
-from dss.base.limits import (
-    DEDUP_IDS_MAX,
-    DEDUP_SWEEP_MS_MAX,
-    PARTITION_BYTES_MAX,
-    PARTITION_MESSAGES_MAX,
-    SWEEP_ITEMS_MAX,
-)
+from dss.base.limits import DEDUP_IDS_MAX, PARTITION_BYTES_MAX, PARTITION_MESSAGES_MAX
+from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues import blocks, views
 from dss.server.core.queues.blocks import state_code
@@ -47,6 +42,8 @@ from dss.server.core.queues.sizes import metadata_size
 from dss.server.core.queues.timers import NEVER_MS
 from dss.server.core.queues.unique import unique_hash
 
+DEDUP_SWEEP_MS_MAX: Final = 60_000
+"""An expired `dedup_id` stays in memory for at most this long."""
 DEDUP_SWEEP_IDS: Final = 5_000
 """About how many expired deduplication ids one log entry removes."""
 

@@ -23,14 +23,8 @@ from dss.base.levels import (
     RETRY_REASONS_LEVEL,
     UNIQUE_IDS_LEVEL,
 )
-from dss.base.limits import (
-    DUE_ITEMS_MAX,
-    DUE_TIMES_MAX,
-    INTERRUPTIONS_MAX,
-    LOST_LEASES_MAX,
-    RETRY_FAILURES_MAX,
-    TOKEN_FLOOR_MAX,
-)
+from dss.base.limits import TOKEN_FLOOR_MAX
+from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues.blocks import RECEIPT, SEQUENCE
 from dss.server.core.queues.commands import (
@@ -70,6 +64,23 @@ from dss.server.core.queues.records import (
 )
 from dss.server.core.queues.reports import FailureReport
 
+LOST_LEASES_MAX: Final = 20
+"""How many provisional leases of a message may expire without using an attempt. Further ones count,
+so that a message that no consumer can start, such as a damaged one, becomes a dead letter.
+"""
+INTERRUPTIONS_MAX: Final = 5
+"""After this many interrupted attempts in a row, a release of an interrupted message uses an
+attempt. A task that shares its process with one that keeps timing out would otherwise never end.
+"""
+RETRY_FAILURES_MAX: Final = 5_000
+"""How many distinct failures the waiting messages of a queue keep in one partition. Further retries
+keep no reason, so that a failing backlog cannot use up the memory for sends. The value is a
+replicated rule of feature level 5.
+"""
+DUE_TIMES_MAX: Final = 100
+"""From feature level 4, how many different deadlines one log entry processes. Each needs a search
+of the index, and so costs more than a further message with the same deadline.
+"""
 INTERRUPTED_REASON: Final = "interrupted too many times"
 
 AnyAck = Ack | AckRanges | AckReceiptRanges

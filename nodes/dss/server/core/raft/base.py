@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from dss.base.limits import TRACE_LINES_MAX
+from dss.server.common.internal_limits import TRACE_LINES_MAX
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.log import RaftLog, SnapshotMeta

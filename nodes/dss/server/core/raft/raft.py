@@ -16,15 +16,20 @@ Source: Raft thesis (Ongaro 2014) §3, §4.2, §6.4, §9.6, §10.2; etcd-io/raft
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
-from dss.base import limits
+from dss.base.limits import KIB
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.base import CANDIDATE, FOLLOWER, LEADER, LEARNER, NEVER_MS, PRE_CANDIDATE
 from dss.server.core.raft.follower import Follower
 from dss.server.core.raft.log import SnapshotMeta
 from dss.server.core.raft.messages import Entry
+
+DEFERRED_APPLY_BYTES_MAX: Final = 4 * KIB
+"""A follower batches small committed entries up to this size before it applies them. A larger batch
+would delay its response to the next append request.
+"""
 
 __all__ = ["NEVER_MS", "Raft"]
 
@@ -252,7 +257,7 @@ class Raft(Follower):
             and self.membership.is_member
             and self.now_ms < self._apply_due_ms
             and self.log.bytes_between(self._applying_index, self.commit_index)
-            < limits.DEFERRED_APPLY_BYTES_MAX
+            < DEFERRED_APPLY_BYTES_MAX
         )
 
     def _emit_apply(self) -> None:

@@ -2,11 +2,43 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Final, Protocol
 
 import msgspec
 
 from dss.base import limits
+from dss.base.limits import KIB, MIB
+from dss.server.common import internal_limits
+
+APPEND_BYTES_MAX: Final = 4 * MIB
+"""The size of the entries in one append message. A larger message would delay heartbeats."""
+LAZY_BYTES_MAX: Final = 512 * KIB
+"""The leader batches entries for followers that the quorum does not need. It sends a batch once it
+reaches this size, even if LAZY_MS has not passed.
+"""
+INFLIGHT_APPENDS_MAX: Final = 64
+"""Unacknowledged append messages per follower: enough to cover a round trip at full throughput."""
+INFLIGHT_BYTES_MAX: Final = 16 * MIB
+"""Unacknowledged log entry bytes per follower. This is a quarter of the send buffer for one peer,
+which all Raft groups share.
+"""
+APPLY_ENTRIES_MAX: Final = 4_096
+"""Committed entries that may be queued for the state machine. The limit makes log replay after a
+restart yield to the event loop.
+"""
+READS_PENDING_MAX: Final = 65_536
+"""Reads that may wait for a ReadIndex round in one group. Further reads fail immediately."""
+LOG_TAIL_ENTRIES: Final = 1_000
+LOG_TAIL_BYTES: Final = INFLIGHT_BYTES_MAX
+"""How much log is retained after a snapshot, so that a slightly lagging follower can catch up
+without a snapshot transfer.
+"""
+SNAPSHOT_ALIGN_ENTRIES: Final = 1_024
+"""Snapshots are normally taken at log indexes that are multiples of this number.
+
+All replicas then produce identical snapshots, so a new leader can resume a transfer that the
+previous leader started. Each batch of applied entries stops at such an index.
+"""
 
 
 class RandomSource(Protocol):
@@ -16,7 +48,7 @@ class RandomSource(Protocol):
 
 
 class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Raft timeouts, in milliseconds of monotonic time, and limits from base/limits.py."""
+    """Raft timeouts, in milliseconds of monotonic time, and size limits."""
 
     heartbeat_ms: int = 50
     election_min_ms: int = 300
@@ -48,22 +80,22 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     (docs/internals/decisions.md#thrifty-replication). While small entries keep arriving, a follower
     also applies them only once per this time.
     """
-    lazy_bytes: int = limits.LAZY_BYTES_MAX
-    max_inflight: int = limits.INFLIGHT_APPENDS_MAX
-    max_inflight_bytes: int = limits.INFLIGHT_BYTES_MAX
-    max_append_bytes: int = limits.APPEND_BYTES_MAX
+    lazy_bytes: int = LAZY_BYTES_MAX
+    max_inflight: int = INFLIGHT_APPENDS_MAX
+    max_inflight_bytes: int = INFLIGHT_BYTES_MAX
+    max_append_bytes: int = APPEND_BYTES_MAX
     max_uncommitted_bytes: int = limits.UNCOMMITTED_BYTES_MAX
-    max_apply_entries: int = limits.APPLY_ENTRIES_MAX
-    max_pending_reads: int = limits.READS_PENDING_MAX
-    log_tail_entries: int = limits.LOG_TAIL_ENTRIES
-    log_tail_bytes: int = limits.LOG_TAIL_BYTES
-    apply_align_entries: int = limits.SNAPSHOT_ALIGN_ENTRIES
+    max_apply_entries: int = APPLY_ENTRIES_MAX
+    max_pending_reads: int = READS_PENDING_MAX
+    log_tail_entries: int = LOG_TAIL_ENTRIES
+    log_tail_bytes: int = LOG_TAIL_BYTES
+    apply_align_entries: int = SNAPSHOT_ALIGN_ENTRIES
     """A batch of applied entries never continues past a log index that is a multiple of this.
 
     All replicas can then take their snapshots at the same indexes.
     """
-    snapshot_keep_ms: int = limits.SNAPSHOT_KEEP_MS
-    transfer_log_bytes_max: int = limits.TRANSFER_LOG_BYTES_MAX
+    snapshot_keep_ms: int = internal_limits.SNAPSHOT_KEEP_MS
+    transfer_log_bytes_max: int = internal_limits.TRANSFER_LOG_BYTES_MAX
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms < self.election_min_ms < self.election_max_ms:

@@ -25,13 +25,9 @@ from functools import partial
 from typing import Final
 
 from dss.base.errors import Overloaded
-from dss.base.limits import (
-    ADMISSION_WAIT_MS_MAX,
-    REQUESTS_BYTES_MAX,
-    SHED_WAIT_MS,
-    SMALL_REQUEST_BYTES,
-)
+from dss.base.limits import ADMISSION_WAIT_MS_MAX, SHED_WAIT_MS
 from dss.base.overload import ABANDONED_REASON, MEMORY_REASON, SHED_REASON
+from dss.server.common.internal_limits import REQUESTS_BYTES_MAX, SMALL_REQUEST_BYTES
 from dss.server.observe.metrics import Registry
 from dss.server.services.admission.flows import Flow, Job
 from dss.server.services.admission.memory import TransferMemory

@@ -21,15 +21,16 @@ from dss.base.limits import (
     KIB,
     MIB,
     RECEIVE_BYTES_MAX,
-    SMALL_REQUEST_BYTES,
     STALLED_TRANSFER_MS,
     STREAM_IN_FLIGHT_BYTES_MAX,
-    UNREAD_BYTES_MAX,
 )
 from dss.base.overload import MEMORY_REASON
+from dss.server.common.internal_limits import SMALL_REQUEST_BYTES
 from dss.server.services.admission.flows import OVERHEAD_BYTES, Flow, Job
 from dss.server.services.admission.overload import INTERVAL_S
 
+UNREAD_BYTES_MAX: Final = 2 * MIB
+"""A stream's further requests wait while its client has more than this to read."""
 LIGHT_BYTES: Final = 64 * KIB
 """Any connection may have this much in an upload, in small requests, or in responses."""
 UPLOAD_BYTES: Final = 4 * MIB

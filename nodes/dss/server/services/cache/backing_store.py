@@ -26,6 +26,7 @@ from dss.server.backing_store.ports import (
     StoreUnavailable,
     StoreUnknown,
 )
+from dss.server.common import internal_limits
 from dss.server.core.mesi.effects import (
     AcquireSlots,
     DeleteStore,
@@ -85,7 +86,7 @@ class BackingStoreDriver:
         emit: Callable[[Event], None],
         clock_ms: Callable[[], int],
         is_connected: Callable[[str], object] = lambda node: True,
-        lease_ms: int = limits.CACHE_LEASE_MS_DEFAULT,
+        lease_ms: int = internal_limits.CACHE_LEASE_MS_DEFAULT,
         *,
         has_lease: bool = True,
     ) -> None:
@@ -173,7 +174,7 @@ class BackingStoreDriver:
                 continue
             self.problem = ""
             if must_wait:
-                await asyncio.sleep((limits.CACHE_DISPLACED_MS + self._lease_ms) / 1_000)
+                await asyncio.sleep((internal_limits.CACHE_DISPLACED_MS + self._lease_ms) / 1_000)
             self._emit(SlotsAcquired(sequences, unix_ms()))
             for warning in self._memory.warnings():
                 log.warning("%s", warning)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any
+from typing import Any, Final
 
-from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Overloaded
 from dss.base.tasks import TaskSet
 from dss.server.backing_store.ports import StoreFull
+from dss.server.common import internal_limits
 from dss.server.core.mesi.messages import ANY_VERSION, PUT
 from dss.server.services.cache import operations, tags
 from dss.server.services.cache.errors import require_success
@@ -22,6 +22,9 @@ from dss.server.transport.ports import Peer, Transport
 
 log = logging.getLogger("dss.cache")
 
+BACKUP_CACHE_READS_MAX: Final = 16
+"""How many values a cache node reads at once for a backup. Each can have VALUE_BYTES_MAX."""
+
 
 async def export(
     service: CacheService, keys: Sequence[str], states: tags.States
@@ -29,8 +32,8 @@ async def export(
     """Return the value or None for each key, but stop once the values fill a backup file."""
     found: list[SavedValue | None] = []
     size = 0
-    for start in range(0, len(keys), limits.BACKUP_CACHE_READS_MAX):
-        some = keys[start : start + limits.BACKUP_CACHE_READS_MAX]
+    for start in range(0, len(keys), BACKUP_CACHE_READS_MAX):
+        some = keys[start : start + BACKUP_CACHE_READS_MAX]
         reads = (_export_value(service, key, states) for key in some)
         for saved in await asyncio.gather(*reads, return_exceptions=True):
             if isinstance(saved, BaseException):
@@ -39,7 +42,7 @@ async def export(
                 raise saved
             found.append(saved)
             size += len(saved.value) if saved else 0
-            if size >= limits.BACKUP_CACHE_FILE_BYTES:
+            if size >= internal_limits.BACKUP_CACHE_FILE_BYTES:
                 return found
     return found
 

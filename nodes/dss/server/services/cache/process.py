@@ -23,9 +23,11 @@ import msgspec
 from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
+from dss.base.limits import MIB
 from dss.base.slots import slot_of
 from dss.base.tasks import TaskSet
 from dss.server.backing_store.ports import BackingStore
+from dss.server.common import internal_limits
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.mesi.effects import (
     FOREVER_MS,
@@ -56,8 +58,12 @@ from dss.server.transport.ports import CacheList, Peer, Transport
 
 log = logging.getLogger("dss.cache")
 
+CACHE_CAST_BYTES_MAX: Final = 4 * MIB
+"""The size of the coherence messages in one peer frame. Larger batches are split, so that they do
+not delay lease renewals.
+"""
 CAST: Final = "cache"
-NEAR_EXPIRY_S: Final = 1.1 * limits.CACHE_NEAR_MS / 1000
+NEAR_EXPIRY_S: Final = 1.1 * internal_limits.CACHE_NEAR_MS / 1000
 """The time after which every near-cache copy has expired unless its lease was renewed."""
 IN_TRANSIT_S: Final = 0.5
 """How long a reply can take after the last bytes of a message have entered a congested link."""
@@ -597,7 +603,7 @@ def result_at(line: Line, now_ms: int) -> CacheResult:
 def _encode_batches(messages: list[CacheMessage]) -> list[bytes]:
     """Encode messages as one msgpack array, or as several if one would exceed the size limit."""
     body = _encode(messages)
-    if len(body) <= limits.CACHE_CAST_BYTES_MAX or len(messages) == 1:
+    if len(body) <= CACHE_CAST_BYTES_MAX or len(messages) == 1:
         return [body]
     half = len(messages) // 2
     return _encode_batches(messages[:half]) + _encode_batches(messages[half:])

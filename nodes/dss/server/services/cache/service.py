@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from functools import cached_property
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
-from dss.base import limits
 from dss.server.core.mesi.effects import (
     CacheResult,
     Read,
@@ -27,6 +26,11 @@ from dss.server.core.mesi.messages import DELETE, RequestId
 from dss.server.services.cache.diagnostics import Diagnostics
 from dss.server.services.cache.process import CacheProcess, result_at
 from dss.server.services.cache.views import HomeNode, Homes
+
+CACHE_WATCH_MS: Final = 10_000
+"""A node renews its watch on a key this often. That bounds how long a watch outlives its clients,
+and the delay if a notification is lost.
+"""
 
 
 class UnreachedHome(msgspec.Struct, frozen=True):
@@ -162,7 +166,7 @@ class CacheService(CacheProcess):
         """
         ref, future = self._new_request()
         if ref:
-            self._enqueue(Watch(ref, key, version, limits.CACHE_WATCH_MS))
+            self._enqueue(Watch(ref, key, version, CACHE_WATCH_MS))
         return future
 
     def write(

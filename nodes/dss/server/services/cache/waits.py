@@ -16,13 +16,21 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Final
 
-from dss.base import limits
 from dss.base.errors import DssError, Overloaded, Unavailable
 from dss.base.tasks import TaskSet
+from dss.server.common import internal_limits
 from dss.server.observe.logs import log_unexpected
 
 log = logging.getLogger("dss.cache")
 
+CACHE_WATCHES_MAX: Final = 16_384
+"""The number of distinct keys that the clients of one cache node may wait for. Each needs a task on
+the node. Further requests get 429, and the SDK polls instead.
+"""
+CACHE_WAIT_READS_MAX: Final = 64
+"""The most reads of waited keys in flight. Thousands of watches can start or end together, and
+other requests would otherwise queue for seconds behind their reads.
+"""
 POLL_STEP_S: Final = 0.02
 POLL_MAX_S: Final = 0.5
 """A watch that ends early is repeated after a growing delay, up to this long. That happens while
@@ -92,7 +100,7 @@ class KeyWaits:
 
         An asyncio.Semaphore would need quadratic time to cancel thousands of waiters.
         """
-        if self._reads < limits.CACHE_WAIT_READS_MAX:
+        if self._reads < CACHE_WAIT_READS_MAX:
             self._reads += 1
         else:
             self._queued_reads.append(permit := asyncio.get_running_loop().create_future())
@@ -118,8 +126,8 @@ class KeyWaits:
             raise Unavailable("the node is stopping: wait at another node")
         new = sum(target not in self._requests for target in targets)
         if (
-            len(self._requests) + new > limits.CACHE_WATCHES_MAX
-            or self.waited_keys + len(targets) > limits.CACHE_WAITED_KEYS_MAX
+            len(self._requests) + new > CACHE_WATCHES_MAX
+            or self.waited_keys + len(targets) > internal_limits.CACHE_WAITED_KEYS_MAX
         ):
             raise Overloaded(
                 "this node's clients wait for too many keys: read the keys instead, or retry later",

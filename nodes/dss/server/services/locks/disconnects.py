@@ -15,11 +15,13 @@ from typing import Any, Final
 
 from dss.base.errors import DssError
 from dss.base.ids import LOCK_GROUP
-from dss.base.limits import RECONNECT_GRACE_MS
 from dss.base.tasks import TaskSet
 from dss.server.core.locks.commands import Acquire, AcquireMany, Cancel, Release, Upgrade
 from dss.server.core.machine import Result
 from dss.server.engine.ports import Consensus
+
+RECONNECT_GRACE_MS: Final = 2_000
+"""A client that disconnects while waiting for a lock keeps its queue position for this long."""
 
 Waiting = Acquire | AcquireMany | Upgrade
 """The commands that may wait for a lock."""

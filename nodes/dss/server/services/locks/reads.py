@@ -14,7 +14,6 @@ from typing import Any, Final
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, NoQuorum, Unavailable
 from dss.base.ids import LOCK_GROUP
 from dss.base.levels import CHECKED_CURSORS_LEVEL
-from dss.base.limits import FORWARDED_READ_RETRY_MS
 from dss.base.session_ids import short_id
 from dss.base.tasks import TaskSet
 from dss.server.core.locks.commands import (
@@ -40,6 +39,8 @@ from dss.server.services.locks.redaction import redact_lock
 from dss.server.transport.ports import Peer, Transport
 from dss.server.transport.rpc import Method
 
+FORWARDED_READ_RETRY_MS: Final = 25
+"""The delay before a read that found no leader is retried: a fraction of an election timeout."""
 READ: Final = Method[bytes, list[Result]]("locks.read")
 """The request holds the reads in the clients' encoding. The caller sets the timeout."""
 TIME_SLICE_S: Final = 0.002

@@ -12,16 +12,18 @@ from contextlib import aclosing
 from typing import Any, Final, Protocol
 
 from dss.base.errors import DssError, Invalid, Overloaded
-from dss.base.limits import (
-    EVENTS_COMMENT_S,
-    STREAM_EVENTS_MAX,
-    STREAM_EVENTS_UNREAD_BYTES,
-)
+from dss.base.limits import EVENTS_COMMENT_S, MIB, STREAM_EVENTS_MAX
 from dss.server.core.locks.commands import FollowEvents, Local
 from dss.server.engine.ports import Sink
 from dss.server.observe.logs import log_unexpected
 from dss.server.services.locks.events import LockEvents
 
+STREAM_EVENTS_UNREAD_BYTES: Final = 1 * MIB
+"""Event delivery to a stream pauses while the client has more than this many bytes unread.
+
+The events stay in the node's event buffer meanwhile. This is a sixteenth of
+STREAM_OUTBOX_BYTES_MAX, so a client that is catching up is not disconnected.
+"""
 BACKPRESSURE_POLL_INTERVAL_S: Final = 0.02
 """How often a subscription paused by backpressure checks whether the client has caught up."""
 

@@ -31,16 +31,14 @@ from typing import Final
 
 import msgspec
 
-from dss.base.limits import (
-    DISK_RESERVE_BYTES,
+from dss.base.limits import DISK_RESERVE_BYTES, KIB, MIB
+from dss.base.tasks import TaskSet
+from dss.server.common.internal_limits import (
     DISK_RESERVE_DIVISOR,
-    KIB,
-    MIB,
     NODE_BASE_BYTES,
     NODE_OVERDRAFT_DIVISOR,
     PAYLOAD_BUFFER_DIVISOR,
 )
-from dss.base.tasks import TaskSet
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.engine.ports import Consensus
 from dss.server.observe.resources import (

@@ -14,11 +14,14 @@ from typing import Final
 
 from dss.base import limits
 from dss.base.errors import Unavailable
+from dss.base.limits import MIB
 from dss.base.tasks import TaskSet
 from dss.server.core.payloads import BUFFER_ENTRY_BYTES, Payloads
 from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.machine import QueueMachine
 
+FAIR_READ_AHEAD_BYTES: Final = 4 * MIB
+"""The memory in which a queue node keeps the payloads that its fair queues will deliver next."""
 RECEIVES_AHEAD: Final = 32
 """A window covers at most this many receives, because other reads of the partition wait for it."""
 IDLE_S: Final = 10.0
@@ -89,7 +92,7 @@ class ReadAhead:
             for key, window in self._windows.items()
             if window.is_reading or now_s - window.moved_s < IDLE_S
         }
-        spare = limits.FAIR_READ_AHEAD_BYTES - sum(each.memory for each in self._windows.values())
+        spare = FAIR_READ_AHEAD_BYTES - sum(each.memory for each in self._windows.values())
         return spare // 2
 
     async def _fill(self, window: _Window, partition: int, sequences: list[int]) -> None:

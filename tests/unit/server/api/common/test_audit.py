@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dss.base.errors import Indeterminate
-from dss.base.limits import AUDIT_LINES_MAX
 from dss.server.api.common import audit
+from dss.server.api.common.audit import AUDIT_LINES_MAX
 from dss.server.api.common.auth import Token
 from dss.server.api.common.callers import Caller
 from dss.server.api.queues.browsing import Count

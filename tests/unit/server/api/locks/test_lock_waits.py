@@ -2,7 +2,7 @@
 
 import msgspec
 
-from dss.base.limits import WAITERS_SHOWN_MAX
+from dss.server.common.internal_limits import WAITERS_SHOWN_MAX
 from helpers.in_process.lock_machine import sid
 from helpers.in_process.lock_server import create, get, post, responses, scenario, session_of
 from helpers.waiting import until

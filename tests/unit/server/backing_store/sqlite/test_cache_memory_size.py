@@ -63,7 +63,7 @@ def test_full__evicts_the_oldest_writes_and_keeps_the_slot(
 def test_limit_is_lowered__the_file_shrinks_without_a_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dss.base.limits.MEMORY_EVICTED_MAX", 1)
+    monkeypatch.setattr("dss.server.backing_store.sqlite.tables.MEMORY_EVICTED_MAX", 1)
     monkeypatch.setattr("dss.server.backing_store.sqlite.store.SWEEP_EVERY_S", 0.01)
 
     async def fill(memory: BackingStore) -> None:

@@ -5,6 +5,7 @@ import pytest
 from keyed_commands import NAMES, keyed
 
 from dss.base import limits
+from dss.server.common import internal_limits
 from dss.server.core.locks.commands import (
     Acquire,
     AcquireMany,
@@ -176,10 +177,10 @@ def test_result_of_a_wait__its_space_is_reserved_and_freed_however_the_wait_ends
     world.reload()
     assert world.do(AcquireMany(sid(3), NAMES, 1_000, seq=2, ack=1)) == PENDING
     world.acquire(3, "z", seq=3, ack=2)  # acknowledges a result that does not exist
-    assert world.machine.results_bytes == aside + limits.RESULT_BYTES
+    assert world.machine.results_bytes == aside + internal_limits.RESULT_BYTES
     world.reload()
     world.later(2_000)
-    assert world.machine.results_bytes == aside + limits.RESULT_BYTES
+    assert world.machine.results_bytes == aside + internal_limits.RESULT_BYTES
 
 
 def test_size_estimate_of_a_result__is_never_below_its_size_in_a_snapshot():

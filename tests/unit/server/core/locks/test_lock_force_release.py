@@ -4,9 +4,10 @@ import msgspec
 import pytest
 
 from dss.base.levels import HOLDERS_LEVEL
-from dss.base.limits import RESULT_BYTES, SESSION_REVOKED_MAX
+from dss.server.common.internal_limits import RESULT_BYTES
 from dss.server.core.locks.commands import LOG_CODEC, Acquire, Break, SessionCreate
 from dss.server.core.locks.machine import LockMachine
+from dss.server.core.locks.revocations import SESSION_REVOKED_MAX
 from dss.server.core.locks.sizes import size_of
 from helpers.in_process.lock_machine import World, sid
 

@@ -3,6 +3,7 @@ import pytest
 
 from dss.base import limits
 from dss.base.errors import CorruptData
+from dss.server.common import internal_limits
 from dss.server.core.locks import acquires as acquires_module
 from dss.server.core.locks import machine as machine_module
 from dss.server.core.locks import wait_queues as lines_module
@@ -13,7 +14,7 @@ from dss.server.core.locks.commands import (
     Release,
     SessionCreate,
 )
-from dss.server.core.locks.machine import LockMachine
+from dss.server.core.locks.machine import EXPIRY_BATCH_MAX, LockMachine
 from dss.server.core.machine import PENDING
 from helpers.in_process.lock_machine import World, sid
 
@@ -128,7 +129,9 @@ def test_expiry_proposal_lost__is_proposed_again_after_a_delay():
     world = World(sessions=1, ttl_ms=1_000)
     assert len(world.machine.due(1_000)) == 1  # and never applied
     assert world.machine.due(1_001) == []
-    assert world.machine.due(1_000 + limits.EXPIRY_RETRY_MS) == [ExpireSessions([(sid(1), 0)])]
+    assert world.machine.due(1_000 + internal_limits.EXPIRY_RETRY_MS) == [
+        ExpireSessions([(sid(1), 0)])
+    ]
 
 
 def test_expiry_lost_with_a_leader_whose_time_ran_ahead__is_due_again_in_time():
@@ -141,11 +144,11 @@ def test_expiry_lost_with_a_leader_whose_time_ran_ahead__is_due_again_in_time():
 
 
 def test_many_sessions_due_at_once__end_in_bounded_batches():
-    count = limits.EXPIRY_BATCH_MAX + 1
+    count = EXPIRY_BATCH_MAX + 1
     machine = LockMachine()
     machine.apply(1, 0, [SessionCreate(1_000, "", sid(n)) for n in range(count)])
     [first] = machine.due(1_000)
-    assert len(first.sessions) == limits.EXPIRY_BATCH_MAX
+    assert len(first.sessions) == EXPIRY_BATCH_MAX
     machine.apply(2, 1_000, [first])
     assert machine.next_due_ms() == 1_000
     [second] = machine.due(1_000)

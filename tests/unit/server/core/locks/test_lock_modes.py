@@ -5,10 +5,10 @@ from zlib import decompress
 
 import pytest
 
-from dss.base import limits
 from dss.server.core.locks import wait_queues as lines_module
 from dss.server.core.locks.commands import Break, Cancel, Confirm, ExpireGrants, Release
 from dss.server.core.locks.machine import LockMachine
+from dss.server.core.locks.waiters import PRIORITY_STEP_MS
 from dss.server.core.machine import PENDING
 from helpers.in_process.lock_machine import World, sid
 
@@ -174,7 +174,7 @@ def test_low_priority__waits_at_most_a_step_per_level_longer():
     world = World(sessions=4, ttl_ms=100_000)
     token = world.token(1)
     low = world.wait(2, wait_ms=30_000)
-    world.now_ms += limits.PRIORITY_STEP_MS * 9
+    world.now_ms += PRIORITY_STEP_MS * 9
     high = world.wait(3, wait_ms=30_000, priority=9)
     world.release(1, token)
     wakes = world.wakes()

@@ -40,12 +40,12 @@ from cache_loaders import COUNTER, FAR_MS, ROW, Loaders
 from cache_near import COUNT, NEAR_MS, NearReader
 from msgspec.structs import astuple, replace
 
-from dss.base import limits
 from dss.server.backing_store import batching
 from dss.server.backing_store.ledger import Ledger, Stamp
 from dss.server.backing_store.ports import Stored
 from dss.server.backing_store.sqlite import tables
 from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.agent import CACHE_LINE_OVERHEAD_BYTES
 from dss.server.core.mesi.handover import Stage
 from dss.server.core.mesi.messages import (
     ANY_VERSION,
@@ -522,7 +522,7 @@ class World:
         self.loaders = Loaders(self) if loads else None
         self.request_count = 0
         self._homes = {key: self.random.choice(names) for key in self.keys}
-        one_copy = limits.CACHE_LINE_OVERHEAD_BYTES + 50
+        one_copy = CACHE_LINE_OVERHEAD_BYTES + 50
         self.capacity_bytes = self.random.choice([20 * one_copy, (2 if near else 1) * one_copy])
         self.memory_faults = self.random.choice([0, 0, 0.05, 0.2])
         self.reorder = self.random.random() < 0.5

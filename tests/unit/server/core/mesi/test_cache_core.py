@@ -7,11 +7,10 @@ from collections import deque
 import pytest
 from agent_effects import take_effects
 
-from dss.base import limits
 from dss.server.core.mesi import effects as fx
 from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi.agent import CACHE_LINE_OVERHEAD_BYTES, Agent
 from dss.server.core.mesi.agent import TABLE as AGENT_TABLE
-from dss.server.core.mesi.agent import Agent
 from dss.server.core.mesi.directory import TABLE as HOME_TABLE
 from dss.server.core.mesi.eviction import Link, Sieve
 from dss.server.core.mesi.node import CacheNode
@@ -19,7 +18,7 @@ from dss.server.core.mesi.states import IllegalTransition, Phase, State
 from helpers.allocations import traced_allocations
 
 LEASE_MS = 1_000
-ONE_COPY = limits.CACHE_LINE_OVERHEAD_BYTES + 50
+ONE_COPY = CACHE_LINE_OVERHEAD_BYTES + 50
 
 
 def agent(**changes: int) -> Agent:

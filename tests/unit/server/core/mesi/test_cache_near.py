@@ -8,21 +8,22 @@ import pytest
 from cache_near import simulate_near_caches
 from cache_simulation import judge
 
-from dss.base import limits
 from dss.base.errors import Invalid
 from dss.client import connect
 from dss.client.cache.near_cache import size_of
 from dss.client.cache.near_copies import MUTABLE, NearCopies
+from dss.server.common import internal_limits
 from dss.server.core.mesi import effects as fx
 from dss.server.core.mesi import messages as ms
+from dss.server.core.mesi.agent import CACHE_LINE_OVERHEAD_BYTES
 from dss.server.core.mesi.lines import Lease, Line
-from dss.server.core.mesi.near import NearTracker
+from dss.server.core.mesi.near import CACHE_NEAR_COOLDOWN_MS, NearTracker
 from dss.server.core.mesi.node import CacheNode
 from helpers.marks import slow_after
 
 LEASE_MS = 3_000
 ONE, TWO = 1, 2
-FOUR = 4 * (limits.CACHE_LINE_OVERHEAD_BYTES + 10)
+FOUR = 4 * (CACHE_LINE_OVERHEAD_BYTES + 10)
 """A capacity that holds four small copies."""
 SEEDS = 10
 BATCH = 10
@@ -68,7 +69,7 @@ def with_copies(made: CacheNode, *keys: str) -> CacheNode:
     """Write each key and give client ONE a near copy of it."""
     for key in keys:
         run_store_effects(made, write(made, key, 0), 0)
-    assert made.near.renew(ONE, 0, fresh=True) == limits.CACHE_NEAR_MS
+    assert made.near.renew(ONE, 0, fresh=True) == internal_limits.CACHE_NEAR_MS
     for key in keys:
         line = made.agent.lookup(key, 0)
         assert line is not None
@@ -96,7 +97,7 @@ def test_unresponsive_client__the_write_waits_until_its_lease_expires() -> None:
     assert made.near.renew(ONE, 100, fresh=False) == 0
     made.step([fx.Tick()], 100)
     due_ms = made.next_deadline_ms()
-    assert limits.CACHE_NEAR_MS < due_ms < limits.CACHE_NEAR_MS + 10
+    assert internal_limits.CACHE_NEAR_MS < due_ms < internal_limits.CACHE_NEAR_MS + 10
     assert made.step([fx.Tick()], due_ms - 1) == []
     (result,) = run_store_effects(made, list(made.step([fx.Tick()], due_ms)), due_ms)
     assert made.agent.counters.near_silent == 1
@@ -108,7 +109,7 @@ def test_invalidated_key__is_not_granted_during_the_quiet_period() -> None:
     (invalidation,) = write(made, "k", 10)
     made.near.dropped(ONE, invalidation.number)
     run_store_effects(made, list(made.step([], 20)), 20)
-    for now_ms, kept in ((30, False), (10 + limits.CACHE_NEAR_COOLDOWN_MS, True)):
+    for now_ms, kept in ((30, False), (10 + CACHE_NEAR_COOLDOWN_MS, True)):
         line = made.agent.lookup("k", now_ms)
         assert line is not None
         made.near.renew(ONE, now_ms, fresh=True)
@@ -140,9 +141,9 @@ def test_client_drops_its_last_key_of_a_home__that_lease_no_longer_limits_it() -
     made.near._home_of = lambda key: "b" if key == "m" else "a"
     line = Line("m")
     line.lease = Lease()
-    line.lease.end_ms = limits.CACHE_NEAR_MS
+    line.lease.end_ms = internal_limits.CACHE_NEAR_MS
     assert made.near.grant(ONE, line, 0)
-    assert made.near.renew(ONE, 200, fresh=False, gone=["m"]) == limits.CACHE_NEAR_MS
+    assert made.near.renew(ONE, 200, fresh=False, gone=["m"]) == internal_limits.CACHE_NEAR_MS
 
 
 @pytest.mark.parametrize("kept", [True, False])

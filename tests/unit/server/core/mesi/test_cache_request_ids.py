@@ -13,12 +13,19 @@ import pytest
 from cache_seeds import seeds
 from cache_world import World
 
-from dss.base import limits
+from dss.server.api.cache.execution import CACHE_ID_AHEAD_MS
 from dss.server.backing_store.sqlite import tables
 from dss.server.core.mesi import directory
 from dss.server.core.mesi import effects as fx
 from dss.server.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
-from dss.server.core.mesi.request_ids import OutcomeTable, WriteLog, split_log, with_log
+from dss.server.core.mesi.request_ids import (
+    CACHE_ID_MARGIN_MS,
+    CACHE_WRITE_LOG_MAX,
+    OutcomeTable,
+    WriteLog,
+    split_log,
+    with_log,
+)
 from helpers.marks import slow_after
 
 BATCH = 4
@@ -35,7 +42,7 @@ class Request:
         self.value = b"%d" % number
         self.delta = 4**number if key == COUNTER else 0
         # The client's clock may be far behind, or as far ahead as a node accepts.
-        skew_ms = world.random.choice([0, 0, 0, limits.CACHE_ID_AHEAD_MS, -3_000])
+        skew_ms = world.random.choice([0, 0, 0, CACHE_ID_AHEAD_MS, -3_000])
         request_id = (world.now + skew_ms, number)
         if key == COUNTER:
             self.write = partial(fx.Write, op=INCR, delta=self.delta)
@@ -89,7 +96,7 @@ def simulate_retries(seed):
     world = World(seed, older=0.1 * (seed % 8 == 7), takeover_enabled=True)
     chance, choice = world.random.random, world.random.choice
     applied, requests = count_writes(world), []
-    world.run_until(world.now + 500 + limits.CACHE_ID_MARGIN_MS)
+    world.run_until(world.now + 500 + CACHE_ID_MARGIN_MS)
     for number in range(30):
         requests.append(Request(world, number, choice([COUNTER, COUNTER, FLAG])))
         requests[-1].attempt()
@@ -124,8 +131,8 @@ def simulate_retries(seed):
 @pytest.mark.parametrize("size", [None, 3], ids=["usual limits", "tiny limits"])
 def test_faults__each_request_is_applied_once_or_reported_unknown(monkeypatch, first, size):
     if size:
-        monkeypatch.setattr(limits, "CACHE_OUTCOMES_MAX", size)
-        monkeypatch.setattr(limits, "CACHE_WRITE_LOG_MAX", size)
+        monkeypatch.setattr("dss.server.core.mesi.request_ids.CACHE_OUTCOMES_MAX", size)
+        monkeypatch.setattr("dss.server.core.mesi.request_ids.CACHE_WRITE_LOG_MAX", size)
     seen = sum(map(simulate_retries, range(first, first + BATCH)), Counter())
     assert seen["resolved by a retry"], seen
 
@@ -175,7 +182,7 @@ def test_busy_counter__the_previous_homes_outcomes_outlive_the_log():
     table.on_slots_acquired([0], 1_000)
     log = WriteLog(500).extended([(request, (5, 1))])
     table.inherit(COUNTER, 0, log)
-    log = log.extended([((1_100, n), (6 + n, 2 + n)) for n in range(limits.CACHE_WRITE_LOG_MAX)])
+    log = log.extended([((1_100, n), (6 + n, 2 + n)) for n in range(CACHE_WRITE_LOG_MAX)])
     assert table.find(COUNTER, [request], log) == [(5, 1)]
     assert table.horizon_ms(COUNTER, 0, log, inherited=True) == 500
 

@@ -9,12 +9,13 @@ import pytest
 from machine_bench import Bench, deliveries_of, restored, spill
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL
-from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, SWEEP_ITEMS_MAX
+from dss.server.common.internal_limits import DUE_ITEMS_MAX, SWEEP_ITEMS_MAX
 from dss.server.core.queues import commands as c
 from dss.server.core.queues import dead_letters, dedup, index, keys, receives, sends, settlements
 from dss.server.core.queues.blocks import Block, PackedBlock
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receives import with_payload
+from dss.server.core.queues.settlements import DUE_TIMES_MAX
 from helpers.marks import slow_after
 
 QUEUES = ("plain", "ordered", "failed")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from machine_bench import Bench, deliveries_of, restored
 
-from dss.base.limits import DUE_ITEMS_MAX, FLOW_LIMIT_MAX
+from dss.base.limits import FLOW_LIMIT_MAX
+from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.queues import commands as c
 from dss.server.core.queues.commands import Rate
 

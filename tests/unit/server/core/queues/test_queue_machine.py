@@ -8,14 +8,8 @@ import msgspec
 import pytest
 
 from dss.base.errors import Invalid
-from dss.base.limits import (
-    DUE_ITEMS_MAX,
-    EXPIRY_RETRY_MS,
-    INTERRUPTIONS_MAX,
-    LOST_LEASES_MAX,
-    MIB,
-    RECEIVE_BYTES_MAX,
-)
+from dss.base.limits import MIB, RECEIVE_BYTES_MAX
+from dss.server.common.internal_limits import DUE_ITEMS_MAX, EXPIRY_RETRY_MS
 from dss.server.core.machine import join_items
 from dss.server.core.queues.commands import (
     Ack,
@@ -35,6 +29,7 @@ from dss.server.core.queues.commands import (
 )
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receipts import message_id, parse_receipt, receipt
+from dss.server.core.queues.settlements import INTERRUPTIONS_MAX, LOST_LEASES_MAX
 
 STALE = (200, Settled((0,)))
 DONE = (200, Settled())

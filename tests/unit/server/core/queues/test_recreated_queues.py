@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from machine_bench import Bench, deliveries_of
 
-from dss.base.limits import QUEUE_RESTORES_MAX
 from dss.server.core.queues.commands import (
     Configure,
     Drop,
@@ -15,6 +14,7 @@ from dss.server.core.queues.commands import (
     Restore,
     RestoredMessage,
 )
+from dss.server.core.queues.restores import QUEUE_RESTORES_MAX
 
 NEWER = Configure("jobs", 2, 2, QueueSettings())
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from machine_bench import Bench, deliveries_of
 
-from dss.base.limits import DUE_ITEMS_MAX
+from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.queues.commands import Ack, Expire, Nack, Redrive, Reject, SetClock
 
 HOUR_MS = 3_600_000

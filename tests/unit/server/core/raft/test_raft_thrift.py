@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from dss.base.limits import DEFERRED_APPLY_BYTES_MAX
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import membership
 from dss.server.core.raft import messages as msg
-from dss.server.core.raft.raft import NEVER_MS
+from dss.server.core.raft.raft import DEFERRED_APPLY_BYTES_MAX, NEVER_MS
 from dss.server.core.raft.thrift import LAZY_PERIODS_MAX, RESELECT_MS
 from helpers.in_process.raft_cores import Cluster
 

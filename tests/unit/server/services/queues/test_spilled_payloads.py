@@ -275,7 +275,7 @@ def test_fair_backlog_with_one_huge_message__only_the_others_are_read_ahead():
 
 
 def test_fair_backlog_of_large_messages__is_read_ahead_within_the_budget(monkeypatch):
-    monkeypatch.setattr("dss.base.limits.FAIR_READ_AHEAD_BYTES", 20_000)
+    monkeypatch.setattr("dss.server.services.queues.read_ahead.FAIR_READ_AHEAD_BYTES", 20_000)
 
     async def scenario(world, services, spilled):
         await fill_tenants(services[0], 600, size=1_000)

@@ -20,7 +20,8 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import Unavailable
-from dss.base.limits import BATCH_ITEMS_MAX, DEAD_REASONS_MAX
+from dss.base.limits import BATCH_ITEMS_MAX
+from dss.server.common.internal_limits import DEAD_REASONS_MAX
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.blocks import SEQUENCE
 from dss.server.core.queues.failures import Death

@@ -12,10 +12,13 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from dss.base.heartbeats import FinishedAttempt, Heartbeat
-from dss.base.limits import LIST_ITEMS_MAX, RECENT_TASKS_MAX, TASK_TOTALS_MAX
+from dss.base.limits import LIST_ITEMS_MAX, RECENT_TASKS_MAX
 from dss.server.services.metadata.view import MetadataView
 from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
+
+TASK_TOTALS_MAX: Final = 5_000
+"""How many (queue, task name) pairs one node counts. It forgets the least recently used."""
 
 
 class TaskTotals(msgspec.Struct, gc=False):

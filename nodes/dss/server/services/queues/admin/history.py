@@ -17,14 +17,19 @@ from typing import Final
 import msgspec
 
 from dss.base.ids import partition_group
-from dss.base.limits import QUEUE_HISTORY_ROWS_MAX, TRAFFIC_SAMPLES_MAX, TRAFFIC_STEP_MS
 from dss.base.tasks import BackgroundService
+from dss.server.common.internal_limits import TRAFFIC_SAMPLES_MAX, TRAFFIC_STEP_MS
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.views import counts
 from dss.server.engine.ports import Consensus
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
+
+QUEUE_HISTORY_ROWS_MAX: Final = 50_000
+"""How many earlier counts of a queue in a partition one node keeps for the console's charts, which
+is about 10 MB. A node on which more of them change keeps less than 15 minutes.
+"""
 
 _Row = tuple[int, int, int, int, int, int]
 """One queue's counts in one partition, in the order of `QueueSample`."""

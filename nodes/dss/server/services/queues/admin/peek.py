@@ -18,12 +18,8 @@ import msgspec
 from msgspec.structs import replace
 
 from dss.base.errors import Unavailable
-from dss.base.limits import (
-    RECEIVE_BYTES_MAX,
-    SEARCH_BYTES_MAX,
-    SEARCH_MESSAGES_MAX,
-    TASK_TEXT_CHARS_MAX,
-)
+from dss.base.limits import MIB, RECEIVE_BYTES_MAX
+from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import Message, decode_payload
 from dss.server.core.queues.failures import moved_death
@@ -46,6 +42,10 @@ from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
 
+SEARCH_MESSAGES_MAX: Final = 10_000
+"""How many messages a node reads for one search request, before it returns a cursor."""
+SEARCH_BYTES_MAX: Final = 32 * MIB
+"""How many bytes of messages a node reads for one search request, because they may be on disk."""
 STEPS_MAX: Final = 32
 """How many search steps a node spends on one request, besides one per partition. A request that
 needs more returns a cursor, even if it has found nothing yet.

@@ -13,8 +13,11 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Raw
 
-from dss.base.limits import TASK_DECODE_BYTES_MAX, TASK_TEXT_CHARS_MAX
+from dss.base.limits import KIB
+from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 
+TASK_DECODE_BYTES_MAX: Final = 64 * KIB
+"""A listing decompresses or parses this much of a task's arguments, which takes about 1 ms."""
 _MALFORMED: Final = (ValueError, msgspec.DecodeError, RecursionError, zlib.error)
 _ABSENT: Final = Raw(b"null")
 _CELERY_STUB: Final = b"\0dss-large "

@@ -20,8 +20,9 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from dss.base.client_identity import HEARTBEATS_MARK
-from dss.base.limits import CONSUMERS_MAX, LIST_ITEMS_MAX
+from dss.base.limits import LIST_ITEMS_MAX
 from dss.base.websocket import Pongs
+from dss.server.common.internal_limits import CONSUMERS_MAX
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.types import Leased
 from dss.server.transport.ports import Transport

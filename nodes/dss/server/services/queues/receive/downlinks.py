@@ -19,9 +19,10 @@ from operator import itemgetter
 from time import monotonic
 from typing import Final, cast
 
-from dss.base.limits import CONSUMERS_MAX, KIB, RECEIVE_BYTES_MAX, VISIBILITY_MS_MAX
+from dss.base.limits import KIB, RECEIVE_BYTES_MAX, VISIBILITY_MS_MAX
 from dss.base.sockets import acknowledged_bytes, limit_send_queue, unacknowledged_bytes
 from dss.base.tasks import TaskSet
+from dss.server.common.internal_limits import CONSUMERS_MAX
 from dss.server.core.queues.commands import Extend
 from dss.server.core.queues.receipts import SECRET_MIN
 from dss.server.services.queues.receive.consumers import Client

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP
-from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MAX
+from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX
 from dss.base.tasks import TaskSet
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
@@ -51,6 +51,10 @@ from dss.server.transport.rpc import Method, stall_timeout
 
 log = logging.getLogger("dss.queues")
 
+RECEIVE_PARTITIONS_MAX: Final = 8
+"""How many partitions one receive takes messages from. With one message of the largest size from
+each, the response still fits RECEIVE_BYTES_MAX.
+"""
 CALL_TIMEOUT_MS: Final = 12_000
 """Long enough for a busy peer. A call to a dead peer fails earlier, together with its link."""
 EMPTY_PENALTY_S: Final = 1.0

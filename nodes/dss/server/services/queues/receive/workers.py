@@ -20,13 +20,18 @@ from msgspec.structs import replace
 
 from dss.base.errors import Conflict, DssError, Indeterminate
 from dss.base.heartbeats import IDLE_INTERVAL_S, DeliveryId, Heartbeat, Interruption, RunningAttempt
-from dss.base.limits import CONSUMERS_MAX, HEARTBEATS_BYTES_MAX
+from dss.base.limits import MIB
 from dss.base.tasks import TaskSet
+from dss.server.common.internal_limits import CONSUMERS_MAX
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.receive.consumers import Client, Consumer, Consumers
 from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
 
+HEARTBEATS_BYTES_MAX: Final = 4 * MIB
+"""The running and prefetched tasks that one node keeps, which is about 30,000. Beyond that, it
+lists workers without their tasks.
+"""
 EXPIRY_S: Final = 3 * IDLE_INTERVAL_S
 """How long a worker is listed after its last heartbeat, unless its stream closes."""
 LATE_S: Final = 5.0

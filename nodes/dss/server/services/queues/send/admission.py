@@ -23,12 +23,8 @@ from typing import Any, Final
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import GroupId, group_partition
 from dss.base.levels import FULL_DISK_LEVEL
-from dss.base.limits import (
-    MIB,
-    NODE_OVERDRAFT_DIVISOR,
-    NODE_SMALL_QUEUE_DIVISOR,
-    QUEUE_HEADROOM_RATIO,
-)
+from dss.base.limits import MIB
+from dss.server.common.internal_limits import NODE_OVERDRAFT_DIVISOR, NODE_SMALL_QUEUE_DIVISOR
 from dss.server.core.machine import Result
 from dss.server.core.queues import views
 from dss.server.core.queues.commands import Redrive, Restore, Send, SendBodies, SendWithOptions
@@ -40,6 +36,10 @@ from dss.server.services.queues.replicas.partitions import Partitions
 
 log = logging.getLogger("dss.queues")
 
+QUEUE_HEADROOM_RATIO: Final = 16
+"""A queue may grow until it is this many times as large as the node's remaining free capacity. One
+queue can therefore use 16/17 of the node's capacity, and the rest stays available to other queues.
+"""
 LOG_EVERY_S: Final = 60.0
 OMITTED_REASON: Final = "(not stored: a queue node is out of memory)"
 """Replaces the reason of a failure. All dead letters with the same reason share its memory."""

@@ -10,8 +10,8 @@ from typing import Any
 import dramatiq
 import pytest
 
-from dss.base.limits import TASK_TEXT_CHARS_MAX
 from dss.celery.envelope import Envelope, encode
+from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 from dss.server.services.queues.admin.tasks import TaskView, task_of
 
 JSON, PICKLE = "application/json", "application/x-python-serialize"
