@@ -14,7 +14,7 @@ from helpers.manual.examples import PAGES, ROOT
 CODE = re.compile(r"```.*?```", re.DOTALL)
 FILE = re.compile(r"`((?:[\w-]+/)+(?:[\w.-]+\.(?:py|md|yaml|yml))?)`")
 """A path in backticks, relative to one of BASES."""
-BASES = ("", "nodes/dss", "nodes/dss/server", "simulation", "operator")
+BASES = ("", "nodes/dss", "simulation", "operator")
 EXTERNAL = {"crds/", "shop/locks.py"}
 """Paths outside the repository: a folder that Helm defines, and a file that the reader writes."""
 CACHE_KEYS = ("dss/results/", "dss/schedules/", "dss/django-tasks/")
