@@ -85,7 +85,7 @@ install: $(VENV)/.installed-load
 	@echo "the dss command is $(BIN)/dss; for this shell: . $(BIN)/activate"
 
 test: $(VENV)/.installed-dev
-	$(PYTEST) $(PARALLEL) -m "not slow and not ($(OWN_TARGET))" $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "not slow and not ($(OWN_TARGET))" --ignore-deselected $(ARGS)
 
 # test_distribution.py installs into temporary environments, so it needs the package index.
 test-slow: $(VENV)/.installed-dev

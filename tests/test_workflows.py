@@ -47,6 +47,7 @@ def pytest_selections(arguments):
     parser.add_argument("-m", default="True")
     parser.add_argument("-s", action="store_true")
     parser.add_argument("-n", "--dist")
+    parser.add_argument("--ignore-deselected", action="store_true")
     parser.add_argument("paths", nargs="*", default=["tests"])
     recipe = subprocess.check_output(
         ["make", "-n", *arguments], cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True
@@ -70,8 +71,10 @@ def runs_nightly():
     return selected
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_every_test__runs_nightly(runs_nightly, pytestconfig):
-    """This checks the tests of the current run, which are all tests in `make test`."""
+    """This checks the collected tests. Unlike `make test`, `make test-slow` collects all tests."""
     kinds = {
         (item.path, frozenset(mark.name for mark in item.iter_markers())): item.nodeid
         for item in pytestconfig.stash[COLLECTED]

@@ -1,0 +1,79 @@
+"""A pytest plugin that shortens the collection, which every xdist worker repeats."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Generator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from _pytest.assertion import rewrite
+
+_MODULE_MARKS = re.compile(r"^pytestmark = (\[[^]]*|.*)", re.MULTILINE)
+
+
+def excluded_markers(expression: str) -> set[str]:
+    """Return the markers that `-m` excludes whatever other markers a test has.
+
+    Only terms of the forms `not a` and `not (a or b)` in a conjunction are recognized.
+    """
+    terms = expression.split(" and ")
+    if not all(re.fullmatch(r"(not )?(\w+|\(\w+( or \w+)*\))", term) for term in terms):
+        return set()
+    negated = " ".join(term for term in terms if term.startswith("not "))
+    return set(re.findall(r"\w+", negated)) - {"not", "or"}
+
+
+def module_markers(source: str) -> set[str]:
+    """Return the markers without arguments in the `pytestmark` of a module's source."""
+    assignment = _MODULE_MARKS.search(source)
+    if assignment is None:
+        return set()
+    return set(re.findall(r"pytest\.mark\.(\w+)(?=,|$)", assignment[1]))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--ignore-deselected",
+        action="store_true",
+        help="do not import a module whose `pytestmark` has a marker that -m excludes",
+    )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.getoption("ignore_deselected") and collection_path.match("test_*.py"):
+        excluded = excluded_markers(config.getoption("markexpr"))
+        if excluded & module_markers(collection_path.read_text()):
+            return True
+    return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Compile this worker's share of a folder's test modules, before the worker imports them all.
+
+    The workers collect in the same order at the same time, so in a fresh checkout each of them
+    would otherwise rewrite the assertions of every module.
+    """
+    report = yield
+    worker = getattr(collector.config, "workerinput", None)
+    if worker and isinstance(collector, pytest.Directory) and not sys.dont_write_bytecode:
+        modules = [node.path for node in report.result if isinstance(node, pytest.Module)]
+        index = int(worker["workerid"].removeprefix("gw"))
+        for path in modules[index :: worker["workercount"]]:
+            _cache_bytecode(path, collector.config)
+    return report
+
+
+def _cache_bytecode(path: Path, config: pytest.Config) -> None:
+    """Write the bytecode file that pytest's import hook reads, for which there is no public API."""
+    cached = rewrite.get_cache_dir(path) / (path.stem + rewrite.PYC_TAIL)
+    if cached.exists() or not rewrite.try_makedirs(cached.parent):
+        return
+    try:
+        source_version, code = rewrite._rewrite_test(path, config)
+    except SyntaxError:
+        return  # The import reports it as an error of the module.
+    rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, source_version, cached)
