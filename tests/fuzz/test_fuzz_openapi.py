@@ -17,6 +17,8 @@ from fuzzing import Fuzzer
 from helpers.processes.dss_up import Cluster
 from helpers.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SAMPLE = 200
 """Cases for each role with `make test-slow`."""
 # Each role's share of the cases is proportional to its number of operations.
@@ -49,7 +51,6 @@ def assert_no_failures(cluster: Cluster, role: str, fuzzer: Fuzzer) -> None:
 
 
 @pytest.mark.smoke(first_only=True)
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("role", SHARES)
 def test_small_sample__all_responses_conform(small: Cluster, role: str) -> None:
@@ -67,7 +68,6 @@ def test_full_run__all_responses_conform(large: Cluster, role: str) -> None:
     assert_no_failures(large, role, fuzzer)
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("role", SHARES)
 def test_document__is_the_same_on_every_node_and_names_the_roles_that_serve_each_path(
