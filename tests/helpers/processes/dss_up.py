@@ -110,6 +110,9 @@ class Cluster(LocalCluster):
         assert self.process is not None
         for child in psutil.Process(self.process.pid).children():
             with contextlib.suppress(psutil.Error):
+                # Listing a process's connections parses those of the whole machine.
+                if child.environ().get("NODE_ID") != name:
+                    continue
                 for found in child.net_connections("tcp"):
                     if (found.status, found.laddr.port) == (psutil.CONN_LISTEN, self.port(name)):
                         return child.pid

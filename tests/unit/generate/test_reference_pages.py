@@ -26,6 +26,7 @@ def test_python_page__has_every_export(module: str) -> None:
         assert f"\n### {name}\n" in page or f"\n| `{name}` |" in page, name
 
 
+@pytest.mark.xdist_group("generated")
 def test_python_page__has_public_methods_and_omits_internal_ones_and_aliases() -> None:
     page = render_python_page()
     assert "#### Cache.set\n" in page

@@ -222,6 +222,7 @@ def test_cluster_recreated_during_a_backup__the_backup_belongs_to_neither(tmp_pa
     assert made.lock_disks == ()
 
 
+@pytest.mark.xdist_group("s3")
 def test_upload__has_the_checksum_that_object_lock_requires(s3):
     bucket, sent = open_location(f"s3://{BUCKET}", s3), []
     bucket._client.meta.events.register(
@@ -253,6 +254,7 @@ def test_any_byte_of_the_manifest_changed__is_refused(tmp_path):
             decode_manifest(good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "there")
 
 
+@pytest.mark.xdist_group("s3")
 def test_wrong_s3_settings__one_line_without_the_secret(s3):
     with pytest.raises(ConfigProblem, match="set AWS_SECRET_ACCESS_KEY"):
         open_location(f"s3://{BUCKET}", s3 | {"AWS_SECRET_ACCESS_KEY": ""})
