@@ -15,6 +15,7 @@ OPERATOR_IMAGE ?= dss-operator:$(VERSION)
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 WITH_BIN := PATH="$(abspath $(BIN)):$$PATH"
 PARALLEL := -n $(JOBS) --dist loadgroup
+DURATIONS = --record-durations=build/durations/$@.tsv
 OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or lowest or celery_suites or limits_suite or apps
 
 .DEFAULT_GOAL := help
@@ -85,11 +86,11 @@ install: $(VENV)/.installed-load
 	@echo "the dss command is $(BIN)/dss; for this shell: . $(BIN)/activate"
 
 test: $(VENV)/.installed-dev
-	$(PYTEST) $(PARALLEL) -m "not slow and not ($(OWN_TARGET))" --ignore-deselected $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "not slow and not ($(OWN_TARGET))" --ignore-deselected $(DURATIONS) $(ARGS)
 
 # test_distribution.py installs into temporary environments, so it needs the package index.
 test-slow: $(VENV)/.installed-dev
-	$(PYTEST) $(PARALLEL) -m "slow and not ($(OWN_TARGET))" $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "slow and not ($(OWN_TARGET))" $(DURATIONS) $(ARGS)
 
 # Installs into a temporary environment, so it needs the package index.
 test-lowest: $(VENV)/.installed-dev

@@ -15,7 +15,7 @@ import pytest
 
 from helpers.inputs.tls_files import TLS_EVERYWHERE, shared_directory
 
-pytest_plugins = ["helpers.fast_collection", "helpers.suite_selection"]
+pytest_plugins = ["helpers.durations", "helpers.fast_collection", "helpers.suite_selection"]
 
 ROOT = Path(__file__).parents[1]
 PROCESSES = ROOT / "tests/processes"

@@ -48,6 +48,7 @@ def pytest_selections(arguments):
     parser.add_argument("-s", action="store_true")
     parser.add_argument("-n", "--dist")
     parser.add_argument("--ignore-deselected", action="store_true")
+    parser.add_argument("--record-durations")
     parser.add_argument("paths", nargs="*", default=["tests"])
     recipe = subprocess.check_output(
         ["make", "-n", *arguments], cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True
