@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import logging
 import os
@@ -13,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from helpers.fast_collection import excluded_markers
 from helpers.inputs.tls_files import TLS_EVERYWHERE, shared_directory
 
 pytest_plugins = ["helpers.durations", "helpers.fast_collection", "helpers.suite_selection"]
@@ -36,15 +38,22 @@ def pytest_configure(config: pytest.Config) -> None:
     Tests call `await client.lock(name).acquire()` without a release, to keep a lock busy.
     """
     config.addinivalue_line("filterwarnings", "ignore:lock .* is still held:ResourceWarning")
+    # Otherwise argparse searches the disk for translations of each help text, which doubles the
+    # time to build the parser of `dss`.
+    os.environ["LANGUAGE"] = "C"
     if TLS_EVERYWHERE:
         os.environ["DSS_CA_FILE"] = str(shared_directory().bundle)
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_auto_num_workers() -> int:
-    """Use one more worker than there are cores, because many tests wait for timers."""
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Use more workers than there are cores, because many tests wait for timers.
+
+    Slow tests get fewer workers, because most of them keep several processes busy.
+    """
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return min((cores or 1) + 1, WORKERS_MAX)
+    extra = 2 if "slow" in excluded_markers(config.getoption("markexpr")) else 1
+    return min((cores or 1) + extra, WORKERS_MAX)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -95,6 +104,8 @@ def _freeze_live_objects() -> None:
 def pytest_sessionfinish() -> None:
     """Let pytest's final collection report the unclosed resources among the frozen objects."""
     gc.unfreeze()
+    # The interpreter's own collections at exit would take seconds, and can fail no test.
+    atexit.register(gc.freeze)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -119,7 +130,8 @@ def restore_log_levels() -> Iterator[None]:
     levels = {logger: logger.level for logger in map(logging.getLogger, ("", "dss", "dss.audit"))}
     yield
     for logger, level in levels.items():
-        logger.setLevel(level)
+        if logger.level != level:  # Setting a level clears the cache of every logger.
+            logger.setLevel(level)
 
 
 @pytest.fixture(autouse=True)

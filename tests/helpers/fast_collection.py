@@ -1,4 +1,7 @@
-"""A pytest plugin that shortens the collection, which every xdist worker repeats."""
+"""A pytest plugin that shortens the collection, which every xdist worker repeats.
+
+conftest.py imports this module before pytest can rewrite it: PYTEST_DONT_REWRITE.
+"""
 
 from __future__ import annotations
 
