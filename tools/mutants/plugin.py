@@ -13,7 +13,15 @@ import pytest
 
 FOLDER: Final = Path(__file__).parents[3]
 """The sandbox's folder, which contains the copy of the working tree."""
+UNIT_SMOKE_MAX_S: Final = 5.0
+"""The duration up to which a slow smoke test that starts no nodes counts as a unit test."""
 _reports: list[pytest.TestReport] = []
+
+
+def _is_slow(item: pytest.Item, duration_s: float) -> bool:
+    markers = {mark.name for mark in item.iter_markers()}
+    is_brief_smoke = "smoke" in markers and duration_s <= UNIT_SMOKE_MAX_S
+    return "processes" in markers or ("slow" in markers and not is_brief_smoke)
 
 
 def _record(**fields: object) -> None:
@@ -40,11 +48,12 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, Any]:
     result = yield
     reached = importlib.import_module("mutant_probes")._reached
     outcomes = {report.outcome for report in _reports}
+    duration_s = sum(report.duration for report in _reports)
     _record(
         id=item.nodeid,
         outcome=next(each for each in ("failed", "skipped", "passed") if each in outcomes),
-        duration_s=sum(report.duration for report in _reports),
-        is_slow=any(map(item.get_closest_marker, ("slow", "processes"))),
+        duration_s=duration_s,
+        is_slow=_is_slow(item, duration_s),
         reached=[match.start() for match in re.finditer(b"\x01", reached[:])],
     )
     reached[:] = bytes(len(reached))

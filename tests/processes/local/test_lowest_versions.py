@@ -16,6 +16,8 @@ ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 LOWEST_KOMBU = "kombu==5.3.0"
 """The lowest version that the lowest Celery allows."""
+SELECTION = "not slow or (smoke and not smoke(first_only=True))"
+"""The tests of `make test`, and the slow tests of which CI runs every case for every change."""
 
 pytestmark = [
     pytest.mark.lowest,
@@ -37,7 +39,7 @@ def lowest(*extras: str) -> list[str]:
 def run_tests(venv: Path, requirements: list[str], *tests: str) -> None:
     python = venv / "bin/python"
     install = [python, "-m", "pip", "install", "-q", "--no-compile"]
-    options = ["-n", "auto", "--dist", "loadgroup", "-m", "not slow"]
+    options = ["-n", "auto", "--dist", "loadgroup", "-m", SELECTION]
     for command in (
         [sys.executable, "-m", "venv", venv],
         [*install, "-e", ROOT, "pytest-xdist", "psutil", *requirements],
