@@ -7,6 +7,8 @@ import os
 import signal
 from typing import Any
 
+import pytest
+
 from helpers.processes.dss_up import Cluster, dss, request
 from helpers.waiting import wait_until
 
@@ -58,6 +60,8 @@ def test_deleted__gone_on_both(cluster: Cluster) -> None:
     assert request("GET", f"{one}/v1/cache/mesi-c").status == 404
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_command_with_more_keys_than_a_batch__all_are_written_and_read(cluster: Cluster) -> None:
     one = cluster.url("cache-1")
     values = {f"many-{n}": f"ü {n}" for n in range(1_001)}
@@ -73,6 +77,8 @@ def test_command_with_more_keys_than_a_batch__all_are_written_and_read(cluster: 
     assert done.stdout.splitlines()[1:] == ["many-bytes  (binary: use --json)"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_unresponsive_home__its_keys_fail_over(cluster: Cluster) -> None:
     one = cluster.url("cache-1")
     key = next(

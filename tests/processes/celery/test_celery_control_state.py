@@ -73,6 +73,8 @@ def test_every_queue_is_purged__the_bindings_remain(lab):
     assert lengths(lab, "billing") == [1]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["topic", "fanout", "direct"])
 @pytest.mark.parametrize("returning", [(), ("audit",)])
 def test_lost_bindings__are_recovered_for_every_durable_queue(lab, kind, returning):

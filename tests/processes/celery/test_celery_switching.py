@@ -46,12 +46,16 @@ def test_celery_command__needs_only_the_url(lab):
     assert lab.queue().stats()["ready"] == 1
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_celery_command_for_another_broker__does_not_load_the_sdk():
     code = "import sys, celery.bin.celery; print(*sys.modules)"
     loaded = {name for name in python("-c", code).split() if name.startswith("dss.")}
     assert loaded == {"dss.client_common", "dss.client_common.celery_scheme"}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "recipe",
     [
@@ -65,12 +69,16 @@ def test_recipe_of_the_manual__registers_the_scheme(lab, recipe):
     assert lab.queue().stats()["ready"] == 1
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_first_send_after_the_import__loads_no_more_of_the_client(lab):
     lines = "import sys, dss.celery", "before = set(sys.modules)", "app.send_task('add')"
     loaded = script(lab, *lines, "print(*set(sys.modules) - before)").split()
     assert [name for name in loaded if name.startswith(("dss", "aiohttp", "asyncio"))] == []
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_exit__sends_the_events_and_deletes_the_rpc_queue(lab):
     lab.settings |= {"task_send_sent_event": True, "result_backend": "rpc://"}
     with lab.app.connection_for_write() as connection:

@@ -46,6 +46,8 @@ def test_healthy_cluster__every_group_has_one_leader_and_nothing_is_wrong(cluste
     assert nodes["queue-1"].memory.limit_bytes > nodes["queue-1"].memory.used_bytes
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_client_requests__show_in_the_counts_and_the_next_traffic_sample(cluster: Cluster) -> None:
     url = cluster.url("lock-1")
     since_ms = request("GET", f"{url}/v1/raft/events").body["now_ms"]

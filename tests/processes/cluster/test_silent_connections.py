@@ -12,7 +12,11 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
+import pytest
+
 from helpers.processes.free_ports import free_port
+
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 FILES = 256
 

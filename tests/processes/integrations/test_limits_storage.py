@@ -118,6 +118,8 @@ def test_hits_in_one_slot_of_a_moving_window__expire_with_the_last(uri, new_stor
     assert storage.get_moving_window("k", 4, 600) == (6_002.0, 1)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @each_strategy
 def test_node_hangs__hits_raise_the_storages_error(strategy, silent_port, new_storage):
     for wraps, error in ((False, DssError), (True, StorageError)):

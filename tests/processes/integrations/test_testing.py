@@ -35,6 +35,8 @@ def client(running):
         yield client
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_reset__leaves_only_the_empty_startup_queues(running, client):
     client.cache.set_many({f"key/{n}": n for n in range(1_001)})
     client.lock("a/b", ttl=600).acquire()

@@ -107,6 +107,8 @@ def run_with_client(cluster, scenario):
 # --- on and off ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_off__imports_no_opentelemetry_and_a_missing_library_names_the_extra():
     program = (
         "import sys, dss.client.sync, dss.otel\n"
@@ -428,6 +430,8 @@ def test_worker__attempts_retries_and_redrives_stay_in_the_producers_trace(clust
     assert len(traces.all()) == 14
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_background_work__lease_extensions_and_keepalives_have_no_spans(
     cluster, traces, name, monkeypatch
 ):

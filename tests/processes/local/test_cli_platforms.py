@@ -34,6 +34,8 @@ def succeed(cluster: Cluster, *words: str, stdin: str = "") -> str:
     return output
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_windows__client_commands_work(cluster: Cluster) -> None:
     assert "lock-1" in succeed(cluster, "status")
     program = "import os; print(os.environ['DSS_LOCK_NAME'])"
@@ -47,11 +49,15 @@ def test_windows__client_commands_work(cluster: Cluster) -> None:
     succeed(cluster, "doctor")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_windows__backup_is_written_and_checked(cluster: Cluster, tmp_path: Path) -> None:
     made = json.loads(succeed(cluster, "backup", "--to", str(tmp_path / "new"), "--json"))
     assert succeed(cluster, "restore", "--from", made["location"], "--check").startswith("verified")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "command", ["up", "up --detach", "down", "node", "restore --from backup --node"]
 )

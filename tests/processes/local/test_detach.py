@@ -108,6 +108,8 @@ def test_down__server_uses_another_directory__says_how_to_stop_it(tmp_path: Path
     assert f"down --data-dir {served}" in done.stdout
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_down__stale_files__leave_the_process_with_that_pid_alone(data: Path) -> None:
     assert down(data).returncode == 0
     assert not data.exists()

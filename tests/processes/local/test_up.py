@@ -39,6 +39,8 @@ def test_status__of_a_healthy_cluster(cluster: Cluster) -> None:
         assert name in done.stdout
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_example_commands__work_as_printed(cluster: Cluster) -> None:
     env = {"DSS_ENDPOINTS": cluster.endpoints()}
     held = dss("lock", "run", "demo", "--", "sh", "-c", "echo token $DSS_LOCK_TOKEN", env=env)
@@ -86,6 +88,8 @@ def test_even_number_of_lock_nodes__refused_78(tmp_path: Path) -> None:
     assert done.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("value", ["", "[{", '{"id": 1}', "lock-1,lock-2"])
 def test_bad_peer_list__one_line_and_78(value: str, tmp_path: Path) -> None:
     env = {"NODE_ID": "lock-1", "NODE_ROLE": "lock", "DATA_DIR": str(tmp_path),
@@ -97,6 +101,8 @@ def test_bad_peer_list__one_line_and_78(value: str, tmp_path: Path) -> None:
     assert "Example: RAFT_PEERS=[" in line
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_node_killed__is_restarted_and_the_restart_is_logged(cluster: Cluster) -> None:
     before = cluster.kill("cache-2")
     wait_until("cache-2 runs again", lambda: cluster.pid("cache-2") not in (0, before), 30)
@@ -144,6 +150,8 @@ def test_stop_and_restart__no_process_is_left_and_data_is_kept(
     assert own_cluster.stop(signal.SIGTERM) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @linux_only
 def test_up_killed__no_node_survives(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "data", counts=(1, 1, 1))

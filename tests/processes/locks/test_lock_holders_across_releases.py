@@ -45,6 +45,8 @@ def standby_of(url, name):
     return waiter
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_forked_holder__is_shown_with_its_own_pid_and_broken_only_by_its_token(cluster):
     url = cluster.url("lock-1")
     with subprocess.Popen(

@@ -10,10 +10,13 @@ from typing import Any
 
 import aiohttp
 import msgspec
+import pytest
 
 from helpers.clients.lock_requests import events, newest, session
 from helpers.processes.dss_up import Cluster, request
 from helpers.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 Event = dict[str, Any]
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import aiohttp
 import msgspec
+import pytest
 
 from helpers.clients.lock_requests import session
 from helpers.processes.dss_up import Cluster, dss, request
@@ -85,6 +86,8 @@ def test_shared_holders__block_a_writer_until_both_release(cluster: Cluster) -> 
     assert granted[0].body["token"] > max(tokens)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_session_without_keepalives__expires_and_frees_its_lock(cluster: Cluster) -> None:
     url = cluster.url("lock-2")
     body = {"session": session(url, ttl_ms=2_000)}
@@ -127,6 +130,8 @@ def test_stream__many_requests_in_one_message(cluster: Cluster) -> None:
     assert responses[2][1]["token"] == tokens[7]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_lock_run__stops_its_command_when_the_lock_is_taken_away(cluster: Cluster) -> None:
     url = cluster.url("lock-1")
     done: list[Any] = []
@@ -216,6 +221,8 @@ class Load:
         return max(after - before for before, after in itertools.pairwise(times))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_leader_killed_under_load__nothing_acknowledged_is_lost(cluster: Cluster) -> None:
     with Load(cluster.urls("lock")) as load:
         wait_until("the load runs", lambda: len(load.acknowledged) > 200, 30)
@@ -246,6 +253,8 @@ def test_leader_killed_under_load__nothing_acknowledged_is_lost(cluster: Cluster
     assert request("DELETE", f"{cluster.url(leader)}/v1/sessions/{load.session}").status < 300
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_two_of_three_paused__requests_fail_with_no_quorum_instead_of_hanging(
     cluster: Cluster,
 ) -> None:

@@ -6,6 +6,8 @@ import threading
 import time
 from typing import Any
 
+import pytest
+
 from helpers.clients.lock_requests import events, newest, session
 from helpers.processes.dss_up import Cluster, Reply, request
 from helpers.waiting import wait_until
@@ -31,6 +33,8 @@ class BackgroundRequest(threading.Thread):
         return self.reply
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_wait_across_a_leader_crash__continues_and_a_keyed_retry_gets_the_same_response(
     cluster: Cluster,
 ) -> None:
@@ -81,6 +85,8 @@ def test_wait_across_a_leader_crash__continues_and_a_keyed_retry_gets_the_same_r
     assert reused.done().body["code"] == "idempotency_key_reused"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_leader_crash_with_waiters_on_every_node__waiters_on_other_nodes_are_unaffected(
     cluster: Cluster,
 ) -> None:

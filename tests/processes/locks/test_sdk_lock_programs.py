@@ -23,6 +23,8 @@ from helpers.processes.dss_up import Cluster, request
 from helpers.waiting import wait_until
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_standby_service__its_other_locks_work_while_it_campaigns(cluster: Cluster) -> None:
     with (
         sync.connect(cluster.url("lock-1"), name="leader") as leader,
@@ -103,6 +105,8 @@ def shop(cluster: Cluster) -> Iterator[str]:
     client.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_lock_in_a_web_service__requests_for_one_order_are_serialized(shop: str) -> None:
     def ship(number: int) -> int:
         return request("POST", f"{shop}/orders/{number % 3}").status

@@ -45,6 +45,8 @@ def test_broken_lock__stops_its_guarded_task_at_once(cluster: Cluster) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_websocket_unavailable__falls_back_to_http(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,6 +76,8 @@ def test_websocket_unavailable__falls_back_to_http(
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_lock_run__stops_its_command_when_the_lock_is_broken(cluster: Cluster) -> None:
     url = cluster.url("lock-1")
     done: list[Any] = []
@@ -363,6 +367,8 @@ def test_http_responses_lost__retried_by_sequence_number_and_executed_once(
     assert keys == []
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_unclosed_blocking_client__releases_locks_at_exit_and_a_fork_gets_its_own_session(
     cluster: Cluster,
 ) -> None:

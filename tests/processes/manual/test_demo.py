@@ -100,6 +100,8 @@ def test_demo__survives_the_death_of_every_node(own_cluster: Cluster) -> None:
         assert (demo.communicate(timeout=60)[1], demo.returncode) == ("", 0)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_demo__without_a_cluster__says_how_to_start_one() -> None:
     done = dss("demo", "--endpoints", f"http://127.0.0.1:{free_base_port() + 1}")
     assert done.returncode == 69

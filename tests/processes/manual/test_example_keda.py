@@ -40,6 +40,8 @@ def server(tmp_path):
         made.kill()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_examples_request__counts_the_work_that_pods_have_or_could_take(server):
     def value(token="keda"):
         headers = bearer_of(token) | {"Host": URL.netloc}

@@ -163,6 +163,8 @@ def test_webhooks__failed_delivery_is_retried_dead_lettered_and_redriven(
     assert worker.wait(TIMEOUT_S) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_catalog__instances_share_one_load_until_the_tag_is_invalidated(examples: Examples) -> None:
     ports = [free_port(), free_port()]
     servers = [examples.start("catalog", "--port", str(port)) for port in ports]
@@ -191,6 +193,8 @@ def test_catalog__instances_share_one_load_until_the_tag_is_invalidated(examples
 needs_node = pytest.mark.skipif(not shutil.which("node"), reason="needs Node.js")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @needs_node
 def test_invoices_with_an_unreachable_endpoint__writes_each_invoice_and_releases_the_lock(
     cluster: Cluster, examples: Examples
@@ -207,6 +211,8 @@ def test_invoices_with_an_unreachable_endpoint__writes_each_invoice_and_releases
             assert held.token > 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @needs_node
 def test_invoices_whose_lock_is_broken__exits_with_an_error(
     cluster: Cluster, examples: Examples

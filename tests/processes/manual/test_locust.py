@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from helpers.marks import slow_after
+from helpers.marks import smoke_first
 from helpers.processes.dss_up import Cluster, environment
 from helpers.waiting import wait_until
 
@@ -35,7 +35,7 @@ def counts(table: Path) -> dict[str, tuple[int, int]]:
         }
 
 
-@pytest.mark.parametrize("variable", slow_after(1, ["DSS_ENDPOINTS", "DSS_BASE_PORT"]))
+@pytest.mark.parametrize("variable", smoke_first(1, ["DSS_ENDPOINTS", "DSS_BASE_PORT"]))
 def test_many_requests_of_every_kind__zero_failures(
     variable: str, cluster: Cluster, tmp_path: Path
 ) -> None:

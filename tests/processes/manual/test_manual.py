@@ -33,6 +33,7 @@ from helpers.manual.shell import (
     run_shell,
     save,
 )
+from helpers.marks import SLOW_SMOKE
 from helpers.processes.dss_up import Cluster, alive, environment, request
 from helpers.waiting import wait_until
 
@@ -118,7 +119,12 @@ def run_as_program(example: Example, cluster: Cluster, folder: Path) -> tuple[in
 
 
 @pytest.mark.parametrize(
-    "page", [page for page in GUIDES if examples(page)], ids=lambda page: page.name
+    "page",
+    [
+        pytest.param(page, id=page.name, marks=() if page == ROOT / "README.md" else SLOW_SMOKE)
+        for page in GUIDES
+        if examples(page)
+    ],
 )
 def test_first_example_of_a_guide__runs_when_pasted_into_a_file(
     page: Path, cluster: Cluster, tmp_path: Path

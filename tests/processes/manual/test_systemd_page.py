@@ -154,6 +154,8 @@ def test_cluster__serves_all_roles_and_survives_the_loss_of_a_machine(tmp_path: 
             cluster.stop()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_unit__waits_for_a_graceful_shutdown_and_does_not_retry_bad_settings(
     tmp_path: Path,
 ) -> None:

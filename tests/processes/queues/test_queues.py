@@ -41,6 +41,8 @@ def test_message__leased_redelivered_and_gone_after_ack(cluster: Cluster) -> Non
     assert empty["messages"] == []
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_change_and_deletion__every_node_reports_them_at_once(cluster: Cluster) -> None:
     for attempt in range(15):
         paths = make_queue(cluster, "changing")
@@ -64,6 +66,8 @@ def test_long_poll__returns_when_a_message_arrives(cluster: Cluster) -> None:
     assert [m["body"] for m in got[0].body["messages"]] == ["hello"], got
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_client_disconnects_during_long_poll__uses_up_no_try(cluster: Cluster) -> None:
     paths = make_queue(cluster, "hung-up", max_deliveries=1, visibility_ms=60_000)
     for path in paths * 5:
@@ -98,6 +102,8 @@ def test_partitions__every_one_on_three_distinct_nodes(cluster: Cluster) -> None
     assert set(replica_counts.values()) == {3}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_queue_node_killed_under_load__no_acknowledged_message_lost(cluster: Cluster) -> None:
     partitions = request("GET", f"{cluster.urls('queue')[0]}/v1/partitions").body["items"]
     paths = make_queue(cluster, "killed", partitions=len(partitions))

@@ -17,6 +17,8 @@ from helpers.clients.blocking_calls import pools, warm_up
 from helpers.processes.dss_up import Cluster, dss, request
 from helpers.waiting import wait_until
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 ADMIN, CLIENT, NEW = "admin-token-1", "client-token-1", "client-token-2"
 
 

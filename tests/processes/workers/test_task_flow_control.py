@@ -172,6 +172,8 @@ def test_unique_task__shares_its_result_and_its_retry_is_not_merged(client, queu
     assert index.result(merged) == "first"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_worker_busy_with_another_queue__does_not_waste_a_token(client, queue):
     settings = {queue.name: {"rate": Rate(1, per=HOUR)}}
     worker = Worker(client, queue=queue.name, concurrency=1, queue_settings=settings)
@@ -295,6 +297,8 @@ def test_dramatiq_retries_and_pipelines__keep_the_key_and_are_not_merged(client,
     assert caplog.text.count("'misspelt'") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("busy", "leased"), [(0, 4), (2, 2), (4, 0)])
 def test_dramatiq_worker__leases_a_limited_queue_only_for_idle_threads(client, queue, busy, leased):
     broker = DssBroker(client, middleware=[], queue_settings={queue.name: {"rate": Rate(1_000)}})

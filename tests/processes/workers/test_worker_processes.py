@@ -159,6 +159,8 @@ def test_signal__each_process_finishes_its_task_and_takes_no_other(
     assert "Traceback" not in program.log.read_text()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_second_signal__tasks_are_released_immediately(program: Program) -> None:
     program.start("wait", "wait")
     program.parent.terminate()
@@ -168,6 +170,8 @@ def test_second_signal__tasks_are_released_immediately(program: Program) -> None
     program.wait_for_stats(ready=2, leased=0)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_child_killed__its_replacement_retries_the_task(program: Program) -> None:
     children = program.start("wait", "wait", lease=5)
     os.kill(children[0], signal.SIGKILL)
@@ -185,6 +189,8 @@ def test_task_calls_stop__all_processes_end(program: Program) -> None:
     assert program.queue.stats()["acked"] in (3, 4), "each process may begin one of them"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_parent_killed__children_exit_even_with_a_non_daemon_thread(
     program: Program,
 ) -> None:
@@ -194,6 +200,8 @@ def test_parent_killed__children_exit_even_with_a_non_daemon_thread(
     program.wait_for_stats(ready=2, leased=0)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @linux_only
 def test_one_child_killed_and_one_stopped__only_the_first_loses_its_subprocess(
     program: Program,
@@ -242,6 +250,8 @@ def test_task_signals_its_parent_process__the_worker_stops(program: Program) -> 
     assert program.wait_for_exit() == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_child_hangs__killed_after_the_grace_period(program: Program) -> None:
     children = program.start("wait", "wait", grace=0.1)
     os.kill(children[0], signal.SIGSTOP)
@@ -258,6 +268,8 @@ def test_task_holds_the_gil_for_two_leases__the_parent_keeps_its_lease(program: 
     program.wait_for_stats(acked=2, expired=0)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("processes", [0, 2])
 def test_task_terminates_its_children__they_exit(program: Program, processes: int) -> None:
     program.gate.touch()
@@ -266,6 +278,8 @@ def test_task_terminates_its_children__they_exit(program: Program, processes: in
     assert "stopping" not in program.log.read_text()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @linux_only
 @pytest.mark.parametrize("processes", [0, 2])
 def test_task_exceeds_the_grace_period__its_subprocesses_exit_with_the_worker(
@@ -276,6 +290,8 @@ def test_task_exceeds_the_grace_period__its_subprocesses_exit_with_the_worker(
     assert program.wait_for_exit() == 0  # a surviving `sleep` would keep the output open
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_queue_deleted__run_raises_and_no_child_is_replaced(program: Program) -> None:
     program.start("wait", "wait")
     program.queue.delete()
