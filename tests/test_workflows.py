@@ -129,6 +129,8 @@ def outcomes(folder, *options, **variables):
     return {name: outcome for outcome, name in found}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_shards__each_has_the_smoke_tests_and_every_other_test_is_in_one(tmp_path):
     (tmp_path / "test_a.py").write_text(
         "import pytest\n"
@@ -142,6 +144,8 @@ def test_shards__each_has_the_smoke_tests_and_every_other_test_is_in_one(tmp_pat
         assert list(ran) == ["test_always", *(f"test_row[{row}]" for row in rows)]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_no_skips__fails_every_kind_of_skip_unless_the_test_is_not_applicable(tmp_path):
     (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('absent')\n")
     (tmp_path / "test_a.py").write_text(

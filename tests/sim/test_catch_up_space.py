@@ -88,6 +88,8 @@ class Trio:
         assert not self.away.engine.payloads.reader.damaged
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("fault", ["none", "power loss", "election"])
 def test_backlog_was_replaced__the_old_one_is_freed_first(fault):
     trio = Trio()
@@ -103,6 +105,8 @@ def test_backlog_was_replaced__the_old_one_is_freed_first(fault):
     trio.check_catches_up()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("remedy", ["purge", "larger disk"])
 def test_backlog_does_not_fit__takes_no_space_and_is_reported_until_remedied(remedy, caplog):
     trio = Trio()
@@ -119,6 +123,8 @@ def test_backlog_does_not_fit__takes_no_space_and_is_reported_until_remedied(rem
     trio.check_catches_up()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_long_stall__neither_node_keeps_the_outdated_snapshot():
     trio = Trio()
     trio.send(24)

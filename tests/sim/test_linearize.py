@@ -245,6 +245,8 @@ def test_histories_of_a_lock__are_accepted():
         assert is_linearizable(spec.LockSpecification(), history), seed
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_small_and_mutated_histories__get_the_verdict_of_brute_force():
     verdicts = {True: 0, False: 0}
     for seed in range(1_500):

@@ -88,6 +88,8 @@ def test_session__counts_uptime_but_not_downtime():
     assert group.wait(10_000) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_idempotency_key_without_a_session__counts_uptime_but_not_downtime():
     group = Quiet("locks")
     create = keyed(SessionCreate(60_000, "", SESSION), "key")

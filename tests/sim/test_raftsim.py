@@ -10,7 +10,7 @@ import pytest
 from dss.base.levels import FEATURE_LEVEL
 from dss.server.core.queues import commands as c
 from dss.server.core.queues.machine import QueueMachine
-from helpers.marks import slow_after
+from helpers.marks import slow_after, smoke_first
 from simulation.queueing.model import PartitionModel
 from simulation.raftsim import Simulation
 from simulation.zoo import search as zoo
@@ -55,7 +55,7 @@ def test_the_same_seed_twice__gives_the_same_trace():
     assert hashes[0] != hashes[2]
 
 
-@pytest.mark.parametrize("scenario", slow_after(1, ["rolling", "old", "new"]))
+@pytest.mark.parametrize("scenario", smoke_first(1, ["rolling", "old", "new"]))
 def test_each_upgrade_scenario__ends_at_the_expected_level(scenario: str):
     simulation = Simulation(1013, seconds=SECONDS)
     simulation.upgrades.scenario = scenario
@@ -68,7 +68,7 @@ def test_each_upgrade_scenario__ends_at_the_expected_level(scenario: str):
     assert simulation.upgrades.level == (old_level if scenario == "old" else FEATURE_LEVEL)
 
 
-@pytest.mark.parametrize("bug", slow_after(2, sorted(RECORDED)))
+@pytest.mark.parametrize("bug", smoke_first(2, sorted(RECORDED)))
 def test_a_planted_bug__is_found(bug: str):
     assert search(bug)
 
@@ -109,6 +109,8 @@ def test_make_zoo__finds_a_named_bug():
     assert "1 passed, 0 failed" in found.stdout
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_make_zoo__lists_the_bugs_after_an_unknown_name():
     search_it = [sys.executable, "-m", "simulation.zoo", "double_vot"]
     refused = subprocess.run(search_it, capture_output=True, text=True)

@@ -29,6 +29,8 @@ def test_workload_option__counts_only_its_seeds_and_resumes_from_the_ledger(tmp_
         assert len(path.read_text().splitlines()) == count
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("other", ["--moving", "--seed=3"])
 def test_workload_with_seed_or_moving__is_rejected(other: str) -> None:
     done = simulate("--workload", "queues", other)

@@ -44,6 +44,8 @@ def test_shared_options__have_defaults_and_refuse_bad_values(words, capsys):
     assert f"argument {words.split()[0]}:" in capsys.readouterr().err
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_locustfile__offers_the_scenarios_of_loadtest(tmp_path):
     path = f"{benchmarks.__path__[0]}/load_test_scenarios.py"
     command = [sys.executable, "-m", "locust", "-f", path, "--list"]

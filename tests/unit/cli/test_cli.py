@@ -37,6 +37,8 @@ LOCKS: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_hanging_node__times_out_and_is_tried_last_afterwards(
     serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -211,6 +213,8 @@ def test_run__token_in_the_environment_and_the_commands_exit_code(
     assert node.requests[-1][0] == "DELETE /v1/sessions/s1"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_run__keeps_the_session_alive(serve: Callable[..., Node], tmp_path: Path) -> None:
     """The command ends once the session has been kept alive twice."""
     renewals: list[Any] = []
@@ -378,6 +382,8 @@ def test_receive_and_ack_into_a_closed_pipe__not_acknowledged(
     assert [line for line, _ in node.requests] == ["POST /v1/queues/jobs/receive"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @linux_only
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("words", [("list",), ("list", "--json"), ("tail", "jobs")])

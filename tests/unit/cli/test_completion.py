@@ -39,6 +39,8 @@ def require(shell: str) -> str:
     return shutil.which(shell) or pytest.skip(f"{shell} is not installed")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("shell", SETUP)
 def test_tab__completes_commands_options_and_paths(shell: str, folder: Path) -> None:
     options, setup = SETUP[shell]
@@ -75,6 +77,8 @@ def test_tab__completes_commands_options_and_paths(shell: str, folder: Path) -> 
     assert completed == list(CASES.values())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_fish__completes_commands_options_and_paths(folder: Path) -> None:
     script = f"function dss; end; {DSS} completion fish | source"
     script += "".join(f"; complete -C '{line}' | head -n 1" for line in CASES)

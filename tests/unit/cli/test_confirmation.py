@@ -84,6 +84,8 @@ def test_counts_are_unknown__the_queue_does_not_count_as_empty(execute, verb):
     assert ("unknown number" in question, has_written) == (True, False)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("job_control", "asks"), [("-m", True), ("+m", False)])
 def test_real_terminal__a_typed_command_asks_but_one_in_a_script_does_not(serve, job_control, asks):
     node = serve({".*": (200, {"deleted": 0, "next": None})})

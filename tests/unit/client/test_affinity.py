@@ -98,6 +98,8 @@ def program(text: str, *endpoints: str) -> tuple[str, str]:
     return done.stdout, done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_second_asyncio_run__error_says_that_the_clients_loop_has_ended() -> None:
     output, stderr = program("""
         async def connected(): return await connect(name="worker-7")
@@ -115,6 +117,8 @@ def test_second_asyncio_run__error_says_that_the_clients_loop_has_ended() -> Non
     assert stderr == ""
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_client_never_closed__is_reported_at_exit() -> None:
     _, stderr = program("""
         async def main():
@@ -128,6 +132,8 @@ def test_client_never_closed__is_reported_at_exit() -> None:
     assert "the client of <string>:8 was never closed" in stderr
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_many_open_clients__are_reported_once() -> None:
     _, stderr = program("""
         async def main():
@@ -175,6 +181,8 @@ def run_forking_program(text: str) -> list[str]:
     return output
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_blocking_client_after_a_fork__works_in_both_processes() -> None:
     output = run_forking_program("""
         client = sync.connect(name="web")
@@ -198,6 +206,8 @@ def test_blocking_client_after_a_fork__works_in_both_processes() -> None:
     assert output[-1].startswith("Closed")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_lock_held_across_a_fork__belongs_to_the_parent() -> None:
     output = run_forking_program("""
         client = sync.connect()
@@ -227,6 +237,8 @@ def test_lock_held_across_a_fork__belongs_to_the_parent() -> None:
     assert output[6:] == ["still held"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_asyncio_client_in_a_forked_child__names_the_process_it_belongs_to() -> None:
     output = run_forking_program("""
         async def main():

@@ -12,6 +12,8 @@ from dss.client import Client
 from helpers.fakes.cluster import FakeCluster, run_with_fake_cluster
 from helpers.fakes.other_platforms import python_on
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 PROGRAM = """
 import asyncio, time
 import dss.guards

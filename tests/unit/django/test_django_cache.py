@@ -98,6 +98,8 @@ def test_integers__are_incremented_on_the_node(tmp_path: Path) -> None:
     run_with_backend(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.filterwarnings("ignore:Cache key")
 @pytest.mark.parametrize("prefix", ["", "shop", "a/b: %"])
 def test_clear__forgets_its_own_prefix_and_nothing_else(tmp_path: Path, prefix: str) -> None:
@@ -194,6 +196,8 @@ def test_secret_key_changes__fallback_keys_are_still_accepted(tmp_path: Path) ->
     run_with_backend(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_value_is_too_large__the_old_value_is_deleted(tmp_path: Path) -> None:
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         cache.set("k", "old")
@@ -269,6 +273,8 @@ def either_release(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
         monkeypatch.setattr(caches.Cache, "_incr_existing", refuse)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.usefixtures("either_release")
 @pytest.mark.parametrize("delta", [1, 0.5, Decimal(2), 2**63])
 def test_incr__is_atomic_and_keeps_the_expiry(tmp_path: Path, delta: Any) -> None:

@@ -246,6 +246,8 @@ signal.pause()
 """
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_worker_killed__another_one_gets_its_messages() -> None:
     def scenario(urls: list[str]) -> None:
         died = subprocess.run([sys.executable, "-c", DYING, *urls], timeout=50)
@@ -286,6 +288,8 @@ signal.pause()
 """
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_worker_killed_by_a_task__the_earlier_tasks_are_acknowledged() -> None:
     def scenario(urls: list[str]) -> None:
         died = subprocess.run([sys.executable, "-c", DYING_IN_A_BACKLOG, *urls], timeout=50)

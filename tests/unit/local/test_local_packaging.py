@@ -58,6 +58,8 @@ def test_python_too_old__one_clear_line(tmp_path: Path) -> None:
     assert done.stderr.splitlines()[0].startswith(expected)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_locust_host__published_ports_or_one_base_url() -> None:
     """Runs in a subprocess, because importing locust permanently monkey-patches sockets."""
     cases: list[tuple[str, str, dict[str, str], list[str]]] = [

@@ -123,6 +123,8 @@ def test_reconciles_fail_without_a_spec_change__reported_only_if_it_lasts() -> N
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_one_object_always_gets_500__refused_and_the_pods_still_restart() -> None:
     async def scenario() -> None:
         lab = Lab(**SPEC)

@@ -205,6 +205,8 @@ def test_crd_installed_after_the_operator__waits_for_it(
     run(scenario(), 120)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_operator_started_after_the_resource__reconciles_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

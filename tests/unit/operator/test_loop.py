@@ -92,6 +92,8 @@ async def test_status_writes_always_fail__samples_do_not_shorten_the_backoff(sta
     assert waits[-1] > 20
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("status", "body"),
     [

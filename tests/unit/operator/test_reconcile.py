@@ -168,6 +168,8 @@ DRIFT = [
 ]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("plural", "name", "change"), DRIFT, ids=[f"{p}-{n}-{c.__name__[1:]}" for p, n, c in DRIFT]
 )
@@ -351,6 +353,8 @@ def test_unsupported_change__touches_nothing_and_reports_what_to_revert(
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("restarted", [False, True])
 def test_statefulset_deleted_during_a_pending_change__recreated_as_last_applied(
     restarted: bool,

@@ -158,6 +158,8 @@ def test_restart_of_a_process_restarted_since__not_touched(stub: Callable[..., S
     assert node.process.poll() is None
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @linux_only
 def test_restart_of_a_hung_process__not_touched(stub: Callable[..., Stub]) -> None:
     node = stub()

@@ -68,6 +68,8 @@ def test_set_many__names_a_key_that_fails_or_has_no_value(
     assert '"a": it is full' in capsys.readouterr().err
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("charset", ["iso-8859-1", "utf-16-be", "utf-8"])
 def test_get_and_get_many__decode_text_by_its_charset(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], charset: str

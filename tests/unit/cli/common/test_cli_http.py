@@ -77,6 +77,8 @@ def test_first_endpoint_hangs__a_write_goes_to_the_next_one(serve: Callable[...,
             assert connection.recv(100).startswith(b"GET /healthz")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("order", ["{hung},{lock}", "{lock},{hung}", "{lock}"])
 def test_node_hangs__a_write_goes_to_a_discovered_node(serve, order) -> None:
     cache = serve({".*": (200, {"value": 1, "version": 1})})

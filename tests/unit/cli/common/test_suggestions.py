@@ -36,6 +36,8 @@ def test_version() -> None:
     assert dss("--version").stdout.decode() == f"dss {__version__}\n"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("encoding", ENCODINGS)
 @pytest.mark.parametrize(
     "words",
@@ -67,6 +69,8 @@ def test_ascii_locale__arguments_are_decoded_as_utf8(node) -> None:
     assert server.requests[0] == ("GET /v1/queues/caf%C3%A9/stats", None)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_undecodable_standard_input__one_line_error() -> None:
     done = dss("queue", "send", "q", "-", given=b"caf\xe9")
     expected = (
@@ -75,6 +79,8 @@ def test_undecodable_standard_input__one_line_error() -> None:
     assert (done.returncode, done.stderr) == (2, expected)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_output_that_the_terminal_cannot_encode__is_still_valid_json(node, encoding: str) -> None:
     server = node({"name": "caf\u00e9 \u2026 \U0001f512"})
@@ -84,6 +90,8 @@ def test_output_that_the_terminal_cannot_encode__is_still_valid_json(node, encod
     assert json.loads(done.stdout.decode(encoding)) == {"name": "caf\u00e9 \u2026 \U0001f512"}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_up_with_a_port_taken__suggestion_keeps_what_was_typed(node, tmp_path: Path) -> None:
     server = node({})
     port = server.server_address[1]
@@ -94,6 +102,8 @@ def test_up_with_a_port_taken__suggestion_keeps_what_was_typed(node, tmp_path: P
     assert done.stderr.decode().endswith(expected)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_up_with_an_even_number_of_lock_nodes__suggests_a_corrected_command() -> None:
     done = dss("up", "--lock", "2", "--queue", "1", "--data-dir", "x")
     assert done.returncode == 78

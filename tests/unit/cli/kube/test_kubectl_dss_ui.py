@@ -111,6 +111,8 @@ def test_ui__opens_a_ready_node_and_keeps_its_url_when_pods_go_away(tmp_path: Pa
         assert served_by(url) == "", "kubectl still holds the port"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("pods", "message"),
     [({}, "no node is running"), ({"demo-lock-1": True}, "choose another with --port")],

@@ -109,6 +109,8 @@ def check(tmp_path, monkeypatch, capsys):
     return save_and_check
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_each_use_of_redis__is_reported_and_lookalikes_are_not(check):
     found = check({f"{number}.py": f"\n{code}" for number, code in enumerate(PYTHON)})
     assert found == {(rule.topic, f"{n}.py", 2) for n, rule in enumerate(PYTHON.values()) if rule}

@@ -43,6 +43,8 @@ def test_long_input__a_message_for_each_line_and_few_requests(
     assert len(set(capsys.readouterr().out.splitlines())) == 2_502
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_queue_full__reports_the_unsent_lines(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -85,6 +87,8 @@ def test_line_that_is_too_large__wrong_usage_as_for_an_argument(
     assert capsys.readouterr().out == ""
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_redrive_after_the_source_was_deleted__suggests_another_destination(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -152,6 +156,8 @@ def test_bodies_that_are_not_valid_json__arrive_as_text_and_null_as_null(
     run_with_queue_servers(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_more_lines_than_max_length__suggests_a_command_that_raises_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

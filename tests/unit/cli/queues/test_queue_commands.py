@@ -39,6 +39,8 @@ async def receipts(dss: Dss, queue: str, count: int) -> list[str]:
     return found
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_list__long_names_and_control_characters_do_not_break_the_table(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -66,6 +68,8 @@ def test_list__long_names_and_control_characters_do_not_break_the_table(
     with_dss(capsys, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_conditions__select_what_to_peek_at_redrive_and_drop(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -90,6 +94,8 @@ def test_conditions__select_what_to_peek_at_redrive_and_drop(
     with_dss(capsys, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("command", ["drop", "redrive"])
 def test_dead_letter_ids__may_follow_an_option(
     capsys: pytest.CaptureFixture[str], command: str
@@ -129,6 +135,8 @@ def test_full_queue__prints_the_sent_ids_and_suggests_a_purge(
     with_dss(capsys, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_messages__can_be_peeked_nacked_rejected_and_redriven(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

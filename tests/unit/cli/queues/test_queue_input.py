@@ -174,6 +174,8 @@ def test_format_option__json_refuses_and_text_never_parses(
     run_with_queue_servers(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_refusal_after_blank_lines__names_the_line_of_the_file(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -186,6 +188,8 @@ def test_refusal_after_blank_lines__names_the_line_of_the_file(
     assert capsys.readouterr().err.startswith("lines sent: 1,000; not sent: line 2,001 and all")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("body", [EXACT, "-"], ids=["argument", "stdin"])
 def test_numbers__are_sent_and_printed_digit_for_digit(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], body: str

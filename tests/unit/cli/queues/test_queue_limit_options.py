@@ -68,6 +68,8 @@ def test_bad_limits__are_refused_with_the_reason(queue_command):
     queue_command(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_throttled_key__appears_in_stats_and_peek(queue_command):
     def scenario(dss):
         dss("create q --fair --key-max-in-flight 1 --visibility 600")

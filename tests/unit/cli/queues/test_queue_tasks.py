@@ -64,6 +64,8 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
     with_dss(capsys, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("by", ["task", "message"])
 def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys, monkeypatch, by):
     monkeypatch.setattr("dss.cli.queues.tasks.NOTIFY_S", 0)
@@ -155,6 +157,8 @@ def test_failed_tasks__show_their_reason_traceback_and_worker(
     with_dss(capsys, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("words", [(), ("--newest",), ("--dead",)])
 def test_long_search__stops_and_continues_until_it_has_found_each_match_once(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
@@ -191,6 +195,8 @@ def test_long_search__stops_and_continues_until_it_has_found_each_match_once(
     with_dss(capsys, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_delete__asks_only_on_a_terminal_and_if_messages_would_be_lost(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -216,6 +216,8 @@ def test_method_returns_its_own_class__results_are_decoded_to_it(tmp_path: Path)
     run_blocking(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("over_http", [False, True])
 def test_argument_that_only_a_tag_names__separates_results_under_one_key(
     tmp_path: Path, over_http: bool, caplog: pytest.LogCaptureFixture
@@ -275,6 +277,8 @@ def test_self_or_cls_is_not_in_the_key__warns_at_the_decorator(tmp_path: Path) -
     run_blocking(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("value", [Kind.A, "ann@example.org", None, datetime(2026, 1, 2, 3)])
 def test_tag__can_be_forgotten_in_escaped_and_in_plain_form(tmp_path: Path, value: Any) -> None:
     def scenario(client: sync.Client) -> None:

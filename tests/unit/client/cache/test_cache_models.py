@@ -112,6 +112,8 @@ def test_cached_function__returns_its_annotated_model(tmp_path):
     run_with_cache_clients(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_program_without_models__does_not_import_pydantic():
     program = """
 import datetime, sys

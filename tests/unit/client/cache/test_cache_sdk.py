@@ -179,6 +179,8 @@ def test_put_many_with_an_invalid_key__names_it_and_stores_the_others(tmp_path: 
     run_with_cache_clients(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @stream_and_http
 def test_prefix__its_keys_are_listed_and_deleted_and_no_others(
     tmp_path: Path, over_http: bool

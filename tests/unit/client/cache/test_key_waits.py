@@ -58,6 +58,8 @@ def test_key_is_written__waiters_wake_without_polling(tmp_path, monkeypatch, hom
     run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("over_http", [False, True])
 def test_only_a_new_visible_value_of_the_type__ends_the_wait(tmp_path, over_http):
     async def scenario(one, two):

@@ -38,6 +38,8 @@ def lose_next_response(client, meanwhile=None):
     transport.request = request
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("over_http", [False, True])
 def test_incr__counts_once_and_returns_its_own_sum(tmp_path, over_http):
     async def scenario(one, two):

@@ -158,6 +158,8 @@ def start_waiters(
     )
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("fate", ["cancelled", "invalidated", "killed"])
 @pytest.mark.parametrize("waiters_in", ["the same client", "another client", "both"])
 def test_loader_is_lost__exactly_one_waiter_takes_over_and_stores(

@@ -8,6 +8,8 @@ import pytest
 
 from dss.client.locks import mutex
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 PROGRAM = """
 import runpy, signal, sys
 

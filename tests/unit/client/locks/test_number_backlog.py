@@ -14,6 +14,8 @@ from dss.client.transport.routing import LockRouting
 from dss.client.transport.stream import Stream
 from helpers.instant_timers import instant
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 CAPACITY_PER_S = 100
 
 

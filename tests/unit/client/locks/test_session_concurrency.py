@@ -14,6 +14,8 @@ from helpers.fakes.cluster import FakeCluster, run_with_fake_cluster
 from helpers.waiting import until
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_election_standby__does_not_block_other_locks_of_its_session() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="leader") as leader:
@@ -32,6 +34,8 @@ def test_election_standby__does_not_block_other_locks_of_its_session() -> None:
     run_with_fake_cluster(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_thousands_at_once__all_are_granted_and_released() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         handles = [client.lock(f"many/{n}", wait=0) for n in range(2 * SEQUENCE_WINDOW)]

@@ -72,6 +72,8 @@ class Server:
                 self.window.done(seq)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("waits", [1, 30, SESSION_WAITS])
 def test_long_waits_and_short_commands__no_number_is_refused_and_none_is_stuck(waits: int) -> None:
     async def scenario() -> None:

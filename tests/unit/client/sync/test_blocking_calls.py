@@ -132,6 +132,8 @@ def test_asyncio_client_is_closed__observer_raises_closed() -> None:
     run_with_fake_cluster(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "election"])
 def test_interruption_at_any_point_of_a_with_block__leaves_nothing_held(kind: str) -> None:

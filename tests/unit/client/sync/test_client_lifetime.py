@@ -64,6 +64,8 @@ in_daemon_thread(work)
 }  # fmt: skip
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("program", "still_held"), EXITS.values(), ids=EXITS)
 def test_exit__finally_releases_all_locks_but_those_of_running_threads(program, still_held):
     def scenario(_):

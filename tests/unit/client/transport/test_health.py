@@ -125,6 +125,8 @@ async def send(client: Client, body: Any = 1, **options: Any) -> str:
         return await client.queue("q").send(body, **options)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", ["direct", "proxy", "http"])
 @pytest.mark.parametrize("fault", ["paused", "disk"])
 def test_node_hangs__only_the_idempotent_write_is_repeated_elsewhere(fault: str, way: str) -> None:
@@ -227,6 +229,8 @@ def test_all_nodes_are_slow__write_succeeds(way: str) -> None:
     with_nodes(scenario, way)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("count", "size"), [(1, 1), (2, 200_000)], ids=["one node", "upload"])
 def test_silence_without_proof_of_a_fault__write_succeeds(count: int, size: int) -> None:
     async def scenario(client: Client, a: Node, *_: Node) -> None:

@@ -219,6 +219,8 @@ def test_many_unknown_tasks__the_excess_waits_in_the_queue(monkeypatch, level, e
     with_worker(scenario, level, concurrency=1)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["def", "to_thread", "slow cleanup"])
 def test_task_outlives_the_grace__it_stays_leased_until_it_ends(
     monkeypatch: pytest.MonkeyPatch, kind: str

@@ -40,6 +40,8 @@ def _owners(backup: BackupLab, plural: str, name: str) -> list[str]:
     return [each["uid"] for each in backup.api.get(plural, name)["metadata"]["ownerReferences"]]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @BOTH_KINDS
 def test_sidecar_outlives_a_good_backup__succeeds_and_the_job_is_deleted(schedule: str) -> None:
     async def scenario() -> None:

@@ -29,6 +29,8 @@ async def message_after_hours(lab):
     return lab.message("Degraded")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("member", "machine", "label", "spec"),
     [
@@ -65,6 +67,8 @@ async def test_machine_of_prometheus_is_gone__its_volume_is_replaced_after_the_w
     assert "demo-prometheus-1 gets a new" in lab.event_messages("VolumeGivenUp")[0]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("taint", ["", "disk-pressure", "unschedulable", "out-of-service"])
 @scenario
 async def test_machine_ready__the_volume_is_kept_and_the_scheduler_is_quoted(taint):
@@ -81,6 +85,8 @@ async def test_machine_unreachable__the_volume_is_kept_and_the_taint_is_suggeste
     assert lab.condition("Degraded") == ("True", "MachineLost")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("machine", "pin"),
     [(None, ("", "")), (None, ("zone", "a")), (OUT_OF_SERVICE, ("zone", "a"))],
@@ -98,6 +104,8 @@ async def test_node_without_the_label_of_its_driver__is_not_taken_for_deleted():
     assert "m1, which is ready" in await message_after_hours(lab)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("status", [403, 404, 500])
 @pytest.mark.parametrize("plural", ["nodes", "persistentvolumes"])
 @scenario
@@ -115,6 +123,8 @@ async def test_pod_stuck_terminating__its_volume_is_kept():
     assert "demo-lock-2 waits for m1" in await message_after_hours(lab)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_node_deleted_and_registered_again__the_wait_starts_again():
     lab = await stranded("lock-2", {})
@@ -126,6 +136,8 @@ async def test_node_deleted_and_registered_again__the_wait_starts_again():
     assert lab.event_messages("VolumeGivenUp") == []
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("member", "silent", "spec", "reason"),
     [
@@ -174,6 +186,8 @@ async def refusing(members, message, **spec):
     return lab
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("member", ["lock-2", "queue-2"])
 @scenario
 async def test_volume_is_reverted__it_is_replaced_after_the_wait(member, reverted_error):
@@ -185,6 +199,8 @@ async def test_volume_is_reverted__it_is_replaced_after_the_wait(member, reverte
     assert list(dict(lab.uids(CLAIMS).items() - before.items())) == [f"data-demo-{member}"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("members", "spec"),
     [

@@ -30,6 +30,8 @@ async def test_new_cluster__gets_a_pair_without_a_restart_and_then_writes_nothin
     assert not lab.api.writes
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("spec", [{"image": NEW}, {"featureLevelMax": 4}, {"redis": ONE}])
 @scenario
 async def test_new_cluster_that_cannot_have_a_pair__gets_one_redis(spec):
@@ -109,6 +111,8 @@ async def test_second_server_cannot_start__the_first_keeps_running_and_the_user_
     assert lab.uids("pods")["demo-redis-1"] == pod
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_failover_overtakes_the_scale_down__the_second_server_is_started_again():
     lab = await serving()
@@ -120,6 +124,8 @@ async def test_failover_overtakes_the_scale_down__the_second_server_is_started_a
     assert (lab.status["redis"], lab.nodes.changes) == (ONE, [FIRST])
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_recreated_with_one_replica_on_the_volumes_of_a_pair__keeps_the_newest_writes():
     lab = await serving()
@@ -130,6 +136,8 @@ async def test_recreated_with_one_replica_on_the_volumes_of_a_pair__keeps_the_ne
     assert (lab.status["redis"], lab.nodes.changes) == (ONE, [FIRST])
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_stateful_set_deleted_or_its_stage_removed__stays_a_pair():
     lab = await serving()
@@ -141,6 +149,8 @@ async def test_stateful_set_deleted_or_its_stage_removed__stays_a_pair():
     assert lab.status["redis"] == REPLICATED | {"primary": SECOND}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_template_changed__standby_restarts_then_takes_over_then_the_other_restarts():
     lab = await serving()
@@ -151,6 +161,8 @@ async def test_template_changed__standby_restarts_then_takes_over_then_the_other
     assert not lab.event_messages("StoreAlone")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_standby_down__reported_and_the_primary_is_not_restarted():
     lab = await serving()

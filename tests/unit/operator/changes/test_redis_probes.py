@@ -70,6 +70,8 @@ def test_readiness__only_the_primary_and_an_admitted_standby_pass(servers):
     assert standby.passes("liveness")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("issuer", [intermediate(), None], ids=["intermediate", "self-signed"])
 def test_bundle_without_a_root_ca__replicates_with_tls_and_later_without(servers, tmp_path, issuer):
     primary, standby = servers

@@ -94,6 +94,8 @@ def test_backoff_does_not_help__eviction_of_that_pod_then_alert_then_nothing() -
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("older", [(), ("lock-1",), ("lock-1", "lock-2")])
 def test_restart__reported_afterwards_to_the_peers_that_have_the_route(older: tuple[str]) -> None:
     async def scenario() -> None:
@@ -156,6 +158,8 @@ def test_pod_replaced_meanwhile__no_eviction_is_sent() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_budget_refuses_the_eviction__recorded_and_not_tried_again() -> None:
     async def scenario() -> None:
         lab = await _formed()
@@ -172,6 +176,8 @@ def test_budget_refuses_the_eviction__recorded_and_not_tried_again() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_unreachable_member__uncertain_and_nothing_is_done() -> None:
     async def scenario() -> None:
         lab = await _formed()
@@ -186,6 +192,8 @@ def test_unreachable_member__uncertain_and_nothing_is_done() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_all_lock_pods_disappear_while_stuck__uncertain_and_no_step_is_used_up() -> None:
     async def scenario() -> None:
         lab = await _formed()
@@ -220,6 +228,8 @@ def test_candidates_pod_just_gone__no_row_for_what_cannot_be_done() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("plural", ["networkpolicies", "services"])
 def test_other_object_hangs_on_a_finalizer__remediation_goes_on(plural: str) -> None:
     async def scenario() -> None:
@@ -261,6 +271,8 @@ def test_not_enforced__no_member_is_touched(mode: str) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_paused__no_member_is_touched() -> None:
     async def scenario() -> None:
         lab = await _formed()
@@ -300,6 +312,8 @@ def test_foreign_pod_with_the_labels_of_a_member__gets_no_token_and_is_no_member
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_state_not_on_a_volume__never_touched() -> None:
     async def scenario() -> None:
         lab = await _formed()
@@ -377,6 +391,8 @@ def test_restarted_after_the_row_was_stored__outcome_unknown_and_escalation_cont
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_unparsable_history__no_action_and_kept_for_an_administrator() -> None:
     async def scenario() -> None:
         lab = await _formed()
@@ -439,6 +455,8 @@ def test_resource_changed_since_it_was_read__read_again_before_anything_is_done(
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_status_cannot_be_stored__nothing_is_done() -> None:
     async def scenario() -> None:
         lab = await _formed()

@@ -88,6 +88,8 @@ def test_recreated_on_its_volumes_without_the_backup_pvc__gets_ready() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("origin", "condition", "expected"),
     [

@@ -109,6 +109,8 @@ async def _ready_lab(**spec: Any) -> RolloutLab:
     return lab
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_template_changed__each_role_one_by_one_and_the_leader_last() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()
@@ -123,6 +125,8 @@ def test_template_changed__each_role_one_by_one_and_the_leader_last() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_labels_and_annotations_changed__running_pods_are_patched_in_place() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()
@@ -152,6 +156,8 @@ def test_labels_and_annotations_changed__running_pods_are_patched_in_place() -> 
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_pod_recreated_between_two_label_changes__uses_the_newest_template() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()
@@ -168,6 +174,8 @@ def test_pod_recreated_between_two_label_changes__uses_the_newest_template() -> 
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_labels_beside_a_real_change__one_restart_brings_both() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()
@@ -196,6 +204,8 @@ def test_restart_requested_by_annotation__restarts_every_pod() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_template_changed__redis_restarts_after_all_nodes_are_back() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()
@@ -211,6 +221,8 @@ def test_template_changed__redis_restarts_after_all_nodes_are_back() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_change_makes_pods_unschedulable__the_rollout_halts_and_quotes_the_scheduler() -> None:
     async def rounds(lab: RolloutLab, count: int, every_s: float) -> None:
         for _ in range(count):
@@ -238,6 +250,8 @@ def test_change_makes_pods_unschedulable__the_rollout_halts_and_quotes_the_sched
     run(scenario(lab))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_kubectl_rollout_restart__restarts_that_role_one_by_one_and_once() -> None:
     def annotate(live: Object) -> None:
         notes = live["spec"]["template"]["metadata"]["annotations"]
@@ -364,6 +378,8 @@ def test_new_pod_without_a_link__no_other_pod_restarts_until_it_has_one() -> Non
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_disruption_budget_refuses__waits_and_reports_it() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()
@@ -587,6 +603,8 @@ def test_restarted_pod_runs_out_of_memory__degraded_without_waiting_for_it() -> 
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("reason", "degraded"),
     [("CreateContainerConfigError", "MembersNotReady"), ("ContainerCreating", "RollingOut")],

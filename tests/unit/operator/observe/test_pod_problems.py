@@ -133,6 +133,8 @@ def _not_listening(lab: Lab) -> None:
     _event(lab, "Pod", "pods", "demo-lock-2", "Unhealthy", "Startup probe failed: refused")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("slow", [_not_listening, _container({"running": {}}, started=True)])
 def test_new_cluster_starts_slowly__not_degraded_for_two_minutes(slow: Any) -> None:
     async def scenario() -> None:

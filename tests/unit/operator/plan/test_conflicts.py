@@ -80,6 +80,8 @@ ADDED = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("plural", "name", "add", "field"), ADDED, ids=["data", "container"])
 def test_recurring_addition__removed_once_then_reported(
     plural: str, name: str, add: Any, field: str

@@ -39,6 +39,8 @@ async def test_new_cluster_without_an_image__gets_the_operators_default_and_keep
     assert (lab.uids("pods"), lab.event_messages("Upgrading")) == (pods, [])
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("replaced", [False, True], ids=["untouched", "replaced"])
 @scenario
 async def test_image_stored_by_an_earlier_crd__new_operator_restarts_nothing(replaced):
@@ -55,6 +57,8 @@ async def test_image_stored_by_an_earlier_crd__new_operator_restarts_nothing(rep
     assert images(lab) == {OLD}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_image_unset_during_an_upgrade__the_upgrade_finishes():
     lab = await serving(image=OLD, default_image="dss-node:0.3.0")

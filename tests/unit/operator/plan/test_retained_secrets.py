@@ -17,6 +17,8 @@ def metadata(lab):
     return [lab.api.get("secrets", name)["metadata"] for name in lab.api.names("secrets")]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_cluster_recreated__keeps_its_secrets_and_ca():
     lab = await tls.serving(**TLS)
@@ -31,6 +33,8 @@ async def test_cluster_recreated__keeps_its_secrets_and_ca():
     assert lab.event_messages("SecretReplaced") == []
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_volumes_retained_without_the_secrets__each_replacement_is_reported():
     lab = await tls.serving(**TLS)
@@ -42,6 +46,8 @@ async def test_volumes_retained_without_the_secrets__each_replacement_is_reporte
     assert replaced >= {"demo-tokens", "demo-cluster", "demo-redis", "demo-ca-key"}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("first", "then"), [("Delete", "Retain"), ("Retain", "Delete")])
 @scenario
 async def test_policy_changed__the_last_one_applies_and_no_pod_restarts(first, then):

@@ -165,6 +165,8 @@ async def without_finalizer(**settings):
     return lab
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("settings", [{"watch_namespaces": (NS,)}, {"pod_namespace": NS}])
 @scenario
 async def test_no_finalizer__the_queue_is_deleted_once_despite_outages(settings):
@@ -180,6 +182,8 @@ async def test_no_finalizer__the_queue_is_deleted_once_despite_outages(settings)
     assert "mail" in lab.queues.machine.queues
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "doubt", ["retain", "recreated", "events expired", "forbidden", "restart", "released", "late"]
 )

@@ -70,6 +70,8 @@ async def test_rotation__keeps_the_old_token_while_a_pod_has_it(restarts):
     assert (lab.nodes.accepts(old), lab.ready(USERS, "shop").reason) == (False, "AsDeclared")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_rotation__lasts_for_the_overlap_and_zero_ends_it_despite_pods():
     lab = await with_user()
@@ -152,6 +154,8 @@ async def test_secret_of_another_owner__is_never_written():
     assert len(entries(lab)) == 1
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_other_namespace__gets_no_more_than_the_cluster_admits():
     lab = await resources_lab(auth=TEAM)
@@ -170,6 +174,8 @@ async def test_other_namespace__gets_no_more_than_the_cluster_admits():
     assert entries(lab) == []
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_namespace_narrowed_during_an_overlap__both_tokens_stay_with_the_smaller_scope():
     lab = await resources_lab(auth=TEAM)
@@ -302,6 +308,8 @@ async def test_wider_scopes_do_not_fit__their_tokens_keep_the_previous_ones():
     assert all(lab.nodes.accepts(lab.token(name)) for name in names)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("denied", "is_kept"), [({"team"}, False), ({"ns", "team"}, True)])
 @scenario
 async def test_role_deleted_with_an_admitted_namespace__its_tokens_are_revoked(denied, is_kept):

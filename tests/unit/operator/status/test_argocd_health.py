@@ -63,6 +63,8 @@ async def test_only_lock_node_restarts_as_planned__progressing():
     assert await states_until_settled(lab) == ["Progressing", "Healthy"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("change", "silent", "expected"),
     [

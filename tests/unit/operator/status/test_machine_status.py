@@ -55,6 +55,8 @@ async def watch(lab, seconds):
     return reasons
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("placement", "lost"), [({}, ON_M2), ({"lock2": "m4", "cache2": "m4"}, {"queue-2"})]
 )
@@ -104,6 +106,8 @@ async def test_only_pod_of_a_machine_crashes_and_recovers__the_machine_is_not_bl
     assert reasons == {"AsDeclared", "MembersNotReady"}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("suffixes", [("2",), ("2", "3"), ("1", "2", "3")])
 @scenario
 async def test_only_the_operator_cannot_reach_machines__none_is_blamed(suffixes):
@@ -162,6 +166,8 @@ def mismatch_data(lab):
     lab.status["queue"]["partitions"] = 64
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("cause", "minor"),
     [

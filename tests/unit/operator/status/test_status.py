@@ -47,6 +47,8 @@ LOSSES: list[tuple[str, tuple[str, ...], set[str], tuple[str, str], tuple[str, s
 ]  # fmt: skip
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("gone", "silent", "ready", "degraded"), [x[1:] for x in LOSSES], ids=[x[0] for x in LOSSES]
 )

@@ -295,6 +295,8 @@ def test_new_password__used_at_the_next_connection(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_dns_lookup_outlasts_a_batch__its_result_serves_the_next_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

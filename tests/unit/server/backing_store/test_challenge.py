@@ -74,6 +74,8 @@ async def start_challenge(store, mark):
     return task
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("owner", [LIVE, InstallationId()], ids=["with an id", "without"])
 def test_owner_is_running__is_refused_and_no_other_node_claims_the_store(url, owner, monkeypatch):
     monkeypatch.setattr(challenge, "WAIT_S", 60)
@@ -119,6 +121,8 @@ def test_owner_is_of_an_earlier_release__sees_unclaimed_and_its_id_counts(url, m
     run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("after_a_crash", [False, True])
 def test_owner_has_stopped__the_check_passes_and_leaves_the_mark(url, after_a_crash, monkeypatch):
     monkeypatch.setattr(challenge, "WAIT_S", 0.1)

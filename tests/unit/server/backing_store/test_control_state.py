@@ -28,6 +28,8 @@ async def writer(memory):
     return write
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["redis", "sqlite"])
 def test_pages_fill_the_store__they_evict_no_control_state(tmp_path, kind):
     async def scenario(memory):

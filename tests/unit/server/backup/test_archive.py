@@ -25,6 +25,7 @@ from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.queues.commands import Message, Send, Withdraw
 from dss.server.storage.manifest import MANIFEST_NAME, decode_manifest, encode_manifest
 from dss.server.storage.payloads import decode_file
+from helpers.marks import SLOW_SMOKE
 from helpers.processes.s3_server import BUCKET, s3_server
 
 
@@ -37,7 +38,9 @@ def s3(tmp_path_factory):
             yield variables
 
 
-@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.xdist_group("s3"))])
+@pytest.fixture(
+    params=["folder", pytest.param("s3", marks=[*SLOW_SMOKE, pytest.mark.xdist_group("s3")])]
+)
 def location(request, tmp_path):
     if request.param == "folder":
         return open_location(str(tmp_path / "a" / "b"), {})
@@ -222,6 +225,8 @@ def test_cluster_recreated_during_a_backup__the_backup_belongs_to_neither(tmp_pa
     assert made.lock_disks == ()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.xdist_group("s3")
 def test_upload__has_the_checksum_that_object_lock_requires(s3):
     bucket, sent = open_location(f"s3://{BUCKET}", s3), []
@@ -254,6 +259,8 @@ def test_any_byte_of_the_manifest_changed__is_refused(tmp_path):
             decode_manifest(good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "there")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.xdist_group("s3")
 def test_wrong_s3_settings__one_line_without_the_secret(s3):
     with pytest.raises(ConfigProblem, match="set AWS_SECRET_ACCESS_KEY"):

@@ -31,6 +31,8 @@ def aws(tmp_path, monkeypatch):
         yield mock
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_web_identity__backs_up_and_reads_back_with_one_exchange_each(aws, capsys):
     assert dss(["backup", "--to", URL, "--json"]) == 0
     made = json.loads(capsys.readouterr().out)["location"]
@@ -39,6 +41,8 @@ def test_web_identity__backs_up_and_reads_back_with_one_exchange_each(aws, capsy
     assert [each["RoleArn"] for each in aws.exchanges] == [ROLE, ROLE]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("level", [1, 2, 5])
 def test_one_queue__is_read_from_s3_with_its_lease_ended(level, monkeypatch, capsys):
     monkeypatch.setattr("dss.cli.backup.commands.StateFetcher", lambda *_: Cluster(level))

@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+import pytest
+
 from dss.server.consensus import bridge
 from dss.server.consensus.bridge import MISSED_ROUNDS_MAX, PING_INTERVAL_S, BridgeMonitor
 from helpers.in_process.raft_nodes import GROUP, Sink, run_with_hosts
@@ -33,6 +35,8 @@ async def bridged(world):
         await asyncio.gather(*(bridge.stop() for bridge in bridges))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_leader_and_one_follower_cut_from_each_other__the_third_leads_and_all_are_served():
     async def scenario(world):
         async with bridged(world):
@@ -51,6 +55,8 @@ def test_leader_and_one_follower_cut_from_each_other__the_third_leads_and_all_ar
     run_with_hosts(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_follower_is_gone__the_leader_stays():
     async def scenario(world):
         async with bridged(world):

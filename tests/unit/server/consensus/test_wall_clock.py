@@ -102,6 +102,8 @@ def test_all_clocks_jump_as_after_a_suspend__no_node_uses_the_old_time():
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_slow_responses__do_not_change_the_offset(monkeypatch):
     respond = WallClock._on_call
 

@@ -69,6 +69,8 @@ def test_same_name_with_another_type_or_labels__is_rejected() -> None:
         registry.gauge("dss_x_total", "X.", lambda: 1)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_process_monitor__sees_a_blocked_loop_and_a_collection() -> None:
     registry = Registry()
     monitor = ProcessMonitor(registry, version="1", node_id="lock-1", role="lock")

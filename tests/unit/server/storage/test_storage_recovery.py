@@ -205,6 +205,8 @@ def test_every_byte_flipped__refused_or_without_effect() -> None:
     assert refused > used, "every record's bytes must matter"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_every_bit_of_the_last_records_flipped__never_another_state() -> None:
     files, start, end, before, after = wal_with_unsynced_record()
     for offset in range(end + 16):

@@ -232,6 +232,8 @@ def test_names__come_from_the_peer_list_and_not_from_the_address(net, caplog):
     net.run(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_ca_is_replaced_one_node_at_a_time__no_message_is_lost(net, order):
     async def scenario():
@@ -270,6 +272,8 @@ def test_unused_ca_is_removed_while_dials_fail__the_link_stays_up(net):
     net.run(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("thief", ["lock-1", "lock-2"])
 def test_ca_is_removed__closes_the_link_of_a_node_that_has_only_an_old_key(net, thief, tmp_path):
     async def scenario():
@@ -409,6 +413,8 @@ def test_relay_changes_one_byte__only_tls_breaks_the_link_instead_of_delivering_
     net.run(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01"])
 def test_stalled_connections__are_evicted_and_do_not_keep_a_peer_out(net, sent):
     async def scenario():

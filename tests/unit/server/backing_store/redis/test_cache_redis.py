@@ -78,6 +78,8 @@ def test_scripts_flushed__are_reloaded_transparently(tmp_path: Path) -> None:
         run_with_acquired_slot(port, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @linux_only
 def test_failover_by_replicaof__new_primary_found_by_its_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -24,6 +24,8 @@ from helpers.waiting import run, until
 slow = pytest.mark.slow
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_primary_and_its_disk_lost__no_write_is_lost_and_no_key_revived(tmp_path):
     async def main():
         async with pair_lab(tmp_path) as lab:

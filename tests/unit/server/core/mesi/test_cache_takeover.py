@@ -425,6 +425,8 @@ def test_owner_of_a_release_without_ownership_leases__is_never_reported_as_stall
     asyncio.run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_paused_node_was_replaced__rejoins_and_gets_its_keys_back(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path) as made:

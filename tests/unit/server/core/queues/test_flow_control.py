@@ -103,6 +103,8 @@ def test_key_without_messages__keeps_its_bucket_until_that_is_full():
     assert (bench.machine.memory_of("jobs"), bench.machine.next_due_ms()) == (0, None)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_more_refills_than_one_entry_handles__continue_in_the_next():
     bench = bench_with(fair=True, key_rate=Rate(1))
     for first in (0, 600):

@@ -17,7 +17,7 @@ from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receipts import SECRET_MIN
 from helpers.allocations import traced_allocations
-from helpers.marks import slow_after
+from helpers.marks import smoke_first
 
 COUNT = 3_000
 BODY = b"x" * 100
@@ -86,7 +86,7 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("level", slow_after(1, [5, 4, 3]))
+@pytest.mark.parametrize("level", smoke_first(1, [5, 4, 3]))
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(
@@ -104,7 +104,7 @@ def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(
 
 
 @pytest.mark.parametrize("fate", ["leased", "retried", "dead", "half dead", "moved"])
-@pytest.mark.parametrize("kind", slow_after(1, ["all options", "plain"]))
+@pytest.mark.parametrize("kind", smoke_first(1, ["all options", "plain"]))
 def test_estimate_of_spilled_messages__covers_any_later_state(allocated, kind, fate):
     """Only a send can be refused, so the memory that it reserves must last until the ack."""
     machine = machine_with(dead_letter_queue="failed" if fate == "moved" else None)
@@ -127,6 +127,8 @@ def test_estimate_of_spilled_messages__covers_any_later_state(allocated, kind, f
     assert machine.memory_bytes <= reserved + EMPTY_BYTES
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("size", [0, 10_000])
 @pytest.mark.parametrize("kind", ["plain", "key", "delayed", "all options"])
 def test_waiting_message_after_a_snapshot__takes_under_50_bytes(allocated, kind, size):
@@ -176,6 +178,8 @@ def test_estimate__covers_dead_letters_and_their_reasons(allocated):
     assert COUNT * 600 < allocated() <= machine.memory_bytes
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("emptied_by", ["acks", "deletion"])
 def test_emptied_queue__frees_its_memory(allocated, emptied_by):
     machine = machine_with(ordered=True)
@@ -244,7 +248,7 @@ def test_partition_limits__apply_only_below_level_4(monkeypatch, limit, level, a
     )
 
 
-@pytest.mark.parametrize("per_key", slow_after(1, [1, 2, 100]))
+@pytest.mark.parametrize("per_key", smoke_first(1, [1, 2, 100]))
 @pytest.mark.parametrize("unique", [False, True])
 def test_estimate_of_a_fair_queue__covers_keys_ids_and_later_buckets(allocated, per_key, unique):
     def message(at):

@@ -37,6 +37,8 @@ async def states(made: Cluster, key: str) -> list[str]:
     return [(await node.service.diagnostics.line(key)).state for node in made.nodes.values()]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("home", ["cache-1", "cache-2"])
 def test_read_read_write_read__goes_through_states_e_s_m_i(tmp_path: Path, home: str) -> None:
     async def main() -> None:
@@ -142,6 +144,8 @@ def test_ttl__value_is_never_served_after_it_expires(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_backing_store_fails_during_handover__failover_home_serves_once_it_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -176,6 +180,8 @@ def test_sharer_dies__write_waits_at_most_its_lease(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_home_of_an_older_release_dies__its_keys_fail_with_503_until_it_is_back(
     tmp_path: Path,
 ) -> None:

@@ -127,6 +127,8 @@ def test_node_of_an_older_release__no_tags_until_it_is_upgraded(tmp_path: Path) 
     run_with_cache_streams(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_home_of_a_tag_is_down__the_read_fails_and_names_the_tag(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         made = setting.made

@@ -167,6 +167,8 @@ def test_partitions_about_to_reach_level_4__the_creation_waits_for_them():
     run_in_world(scenario, level=3)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("queues", [3, 5])
 def test_several_partitions__a_steady_flow_of_new_messages_does_not_starve_old_ones(
     queues, monkeypatch

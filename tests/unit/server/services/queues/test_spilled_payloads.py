@@ -274,6 +274,8 @@ def test_fair_backlog_with_one_huge_message__only_the_others_are_read_ahead():
     run_spilling(scenario, fair=True)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_fair_backlog_of_large_messages__is_read_ahead_within_the_budget(monkeypatch):
     monkeypatch.setattr("dss.server.services.queues.read_ahead.FAIR_READ_AHEAD_BYTES", 20_000)
 

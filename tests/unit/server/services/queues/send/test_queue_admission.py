@@ -90,6 +90,8 @@ def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_r
     run_with_limit(scenario, level=level)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_spilled_payloads__count_as_disk_and_not_as_memory():
     async def scenario(world, services):
         world.spills = True
@@ -102,6 +104,8 @@ def test_spilled_payloads__count_as_disk_and_not_as_memory():
     run_with_limit(scenario, queues=1, replication_factor=1)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_index_of_spilled_messages_fills_the_memory__sends_are_refused(monkeypatch):
     monkeypatch.setattr(sizes, "ROW_BYTES", MIB)
 
@@ -115,6 +119,8 @@ def test_index_of_spilled_messages_fills_the_memory__sends_are_refused(monkeypat
     run_with_limit(scenario, queues=1, replication_factor=1)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("level", "expected"), [(3, range(8, 11)), (4, range(17, 20))])
 def test_disk_fills_up__payloads_need_twice_their_size_only_below_level_4(level, expected):
     async def scenario(world, services):
@@ -416,6 +422,8 @@ def test_move_of_spilled_payloads__needs_disk_space_but_hardly_any_memory():
     run_with_limit(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_metrics__show_usage_capacity_and_refusals():
     async def scenario(world, services):
         registry = Registry()
