@@ -230,7 +230,7 @@ def install(venv: Venv, extras: list[str], lock: IO[bytes], progress: Progress) 
         target = f"{directory}[{','.join(extras)}]" if extras else str(directory)
         if "dev" in extras:
             # Most modules of the development tools are never imported, and compiling them all
-            # takes half of the installation's time. Python compiles the others on first use.
+            # delays the first test run. Python compiles the others on first use.
             arguments.insert(0, "--no-compile")
         run([*pip, "install", *arguments, target], lock, progress)
     fingerprint = venv.fingerprint()

@@ -8,7 +8,7 @@ HTML = "<img src=x onerror=alert(1)>&amp;\"'#?%"
 
 
 def expect(locator):
-    from playwright import sync_api  # `make test` collects this file without the ui extra.
+    from playwright import sync_api  # Other targets collect this without the ui extra.
 
     return sync_api.expect(locator)
 
