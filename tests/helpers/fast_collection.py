@@ -5,6 +5,7 @@ conftest.py imports this module before pytest can rewrite it: PYTEST_DONT_REWRIT
 
 from __future__ import annotations
 
+import compileall
 import re
 import sys
 from collections.abc import Generator
@@ -14,6 +15,8 @@ from typing import Any
 import pytest
 from _pytest.assertion import rewrite
 
+IMPORTED_FOLDERS = ("nodes", "operator", "simulation", "tests/helpers")
+"""The folders of which the collection imports most modules."""
 _MODULE_MARKS = re.compile(r"^pytestmark = (\[[^]]*|.*)", re.MULTILINE)
 
 
@@ -53,19 +56,33 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
+def _share_to_compile(paths: list[Path], config: pytest.Config) -> list[Path]:
+    """Return the modules that this xdist worker compiles for all workers.
+
+    The workers import the same modules at the same time, so in a fresh checkout each of them would
+    otherwise compile every module.
+    """
+    worker = getattr(config, "workerinput", None)
+    if worker is None or sys.dont_write_bytecode:
+        return []
+    index = int(worker["workerid"].removeprefix("gw"))
+    return paths[index :: worker["workercount"]]
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    root = session.config.rootpath
+    modules = sorted(path for name in IMPORTED_FOLDERS for path in (root / name).rglob("*.py"))
+    for path in _share_to_compile(modules, session.config):
+        compileall.compile_file(path, quiet=2)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
-    """Compile this worker's share of a folder's test modules, before the worker imports them all.
-
-    The workers collect in the same order at the same time, so in a fresh checkout each of them
-    would otherwise rewrite the assertions of every module.
-    """
+    """Rewrite the assertions of a share of a folder's test modules, before importing them all."""
     report = yield
-    worker = getattr(collector.config, "workerinput", None)
-    if worker and isinstance(collector, pytest.Directory) and not sys.dont_write_bytecode:
+    if isinstance(collector, pytest.Directory):
         modules = [node.path for node in report.result if isinstance(node, pytest.Module)]
-        index = int(worker["workerid"].removeprefix("gw"))
-        for path in modules[index :: worker["workercount"]]:
+        for path in _share_to_compile(modules, collector.config):
             _cache_bytecode(path, collector.config)
     return report
 
