@@ -38,6 +38,8 @@ def lose_cache(lab):
     lab.client.cache.delete_prefix(f"{lab.namespace}/")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_deletion_by_prefix__warns_of_control_state_or_spares_it(lab, caplog):
     cache, prefix = lab.client.cache, f"{lab.namespace}/"
     lab.app.control.revoke("7")
@@ -62,6 +64,8 @@ def test_deletion_by_prefix__warns_of_a_waiting_large_task_or_spares_it(lab, cap
     assert "3 of the deleted cache keys" in caplog.text
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_every_queue_is_purged__the_bindings_remain(lab):
     declare(lab, "billing")
     assert lab.queue(RECORDS_QUEUE).purge() == 0

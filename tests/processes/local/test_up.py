@@ -62,6 +62,8 @@ def test_example_commands__work_as_printed(cluster: Cluster) -> None:
             assert shown.stdout.strip()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_second_up_on_the_same_data__refused(cluster: Cluster) -> None:
     assert cluster.process is not None
     done = dss("up", "--data-dir", str(cluster.data_dir), "--base-port", str(free_base_port()))
@@ -70,6 +72,8 @@ def test_second_up_on_the_same_data__refused(cluster: Cluster) -> None:
     assert done.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @linux_only
 def test_port_in_use__named_with_its_process_and_a_remedy(tmp_path: Path) -> None:
     base = free_base_port()
@@ -81,6 +85,8 @@ def test_port_in_use__named_with_its_process_and_a_remedy(tmp_path: Path) -> Non
     assert f"(pid {os.getpid()}). Stop it, or run: {suggestion}" in done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_even_number_of_lock_nodes__refused_78(tmp_path: Path) -> None:
     done = dss("up", "--lock", "2", "--data-dir", str(tmp_path / "data"))
     assert done.returncode == 78

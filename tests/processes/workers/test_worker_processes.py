@@ -181,6 +181,8 @@ def test_child_killed__its_replacement_retries_the_task(program: Program) -> Non
     program.wait_for_log(f"{children[0]} has ended by signal 9", 1)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_task_calls_stop__all_processes_end(program: Program) -> None:
     program.start("wait", "wait")
     program.queue.send_many([{"task": "stop"}] * 20)
@@ -242,6 +244,8 @@ def test_reaper_killed__its_child_is_replaced(program: Program) -> None:
     wait_until("the child has ended", lambda: not alive(child), 60)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @linux_only
 def test_task_signals_its_parent_process__the_worker_stops(program: Program) -> None:
     program.gate.touch()

@@ -290,6 +290,8 @@ def test_incr__is_atomic_and_keeps_the_expiry(tmp_path: Path, delta: Any) -> Non
     run_with_backend(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.usefixtures("either_release")
 @pytest.mark.parametrize("delta", [1, 0.5])
 def test_continuous_incr__the_counter_expires_and_is_not_recreated(

@@ -179,6 +179,8 @@ def test_message_that_was_never_received__settling_it_changes_nothing() -> None:
     with_broker(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("method", "acked", "dead"), [("ack", 1, 0), ("nack", 0, 1)])
 def test_connections_lost__a_message_is_settled_when_the_nodes_are_back(
     monkeypatch: pytest.MonkeyPatch,

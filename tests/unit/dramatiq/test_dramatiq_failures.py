@@ -113,6 +113,8 @@ def test_full_queue__retries_drain_it_and_count_towards_max_retries(
     with_broker(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("sender", ["actor", "pipeline"])
 def test_every_send_is_refused__the_sender_is_redelivered_and_other_messages_run(
     monkeypatch: pytest.MonkeyPatch, sender: str

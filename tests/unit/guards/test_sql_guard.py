@@ -14,6 +14,7 @@ import pymysql
 import pytest
 
 from dss.guards import SqlGuard, StaleToken
+from helpers.marks import smoke_first
 from helpers.processes.sql_servers import mariadb_server, postgres_server
 
 WORKERS = 8
@@ -34,7 +35,7 @@ def postgres() -> Iterator[str]:
         yield dsn
 
 
-@pytest.fixture(scope="module", params=["sqlite", "postgres", "mariadb"])
+@pytest.fixture(scope="module", params=["sqlite", *smoke_first(2, ["postgres", "mariadb"])])
 def database(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Database]:
     if request.param == "sqlite":
         path: Path = tmp_path_factory.mktemp("sqlite") / "fences.db"

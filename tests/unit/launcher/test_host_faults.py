@@ -45,6 +45,8 @@ def evaluate(faults, tmp_path):
         child.kill()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("sync", ["fsync", "fdatasync"])
 def test_slow_disk__a_sync_takes_at_least_the_delay(faults, evaluate, sync):
     faults.set(sync_delay_ms=100)

@@ -25,7 +25,7 @@ from dss.remediation import (
     failed_sample,
     parse_status,
 )
-from helpers.marks import slow_after
+from helpers.marks import smoke_first
 
 GROUPS = (0, 1)
 TICK_S = 5
@@ -220,7 +220,7 @@ class Walk:
         assert len(recent) < policy.max_per_hour, "over the cap"
 
 
-@pytest.mark.parametrize("first", slow_after(1, range(0, 60, 15)))
+@pytest.mark.parametrize("first", smoke_first(1, range(0, 60, 15)))
 def test_random_walks__never_acts_where_it_must_not(first: int) -> None:
     kinds: dict[str, int] = {}
     for seed in range(first, first + 15):

@@ -37,6 +37,8 @@ async def listed(keys: AsyncIterator[str]) -> list[str]:
     return sorted([key async for key in keys])
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @stream_and_http
 def test_key__can_be_any_text(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:

@@ -116,6 +116,8 @@ def test_body_raises__message_is_nacked_with_the_reason_and_the_others_are_relea
     with_client(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("max_deliveries", [1, 2, 3, 6])
 def test_poison_message__does_not_dead_letter_other_messages(
     max_deliveries: int,

@@ -175,6 +175,8 @@ def test_long_wait__moves_to_the_io_thread_and_keeps_its_position(
     with_warm_client(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_threads_share_a_handle__they_exclude_each_other() -> None:
     def scenario(fake: FakeCluster, client: sync.Client) -> None:
         @client.lock("a", wait=25)

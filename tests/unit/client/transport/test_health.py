@@ -143,6 +143,8 @@ def test_node_hangs__only_the_idempotent_write_is_repeated_elsewhere(fault: str,
     with_nodes(scenario, way)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", ["direct", "proxy", "http", "http proxy"])
 @pytest.mark.parametrize("fault", ["paused", "tokens"])
 def test_first_node_is_faulty__new_client_uses_another(fault: str, way: str) -> None:

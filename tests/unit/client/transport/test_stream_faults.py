@@ -168,6 +168,8 @@ def test_push_listener_raises__connection_is_closed_and_the_error_is_reported() 
     assert errors == ["KeyError('strange')"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_node_does_not_read__requests_are_queued_until_it_does(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

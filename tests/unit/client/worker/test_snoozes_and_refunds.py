@@ -86,6 +86,8 @@ def test_bad_pause__is_refused():
         Snooze(1, pause=True)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("api", ["queue", "consumer"])
 @pytest.mark.parametrize(("ahead_s", "state"), [(3_600, "delayed"), (-5, "ready")])
 def test_snooze_method__accepts_a_unix_time(api, ahead_s, state):

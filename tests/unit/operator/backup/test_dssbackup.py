@@ -199,6 +199,8 @@ def test_crd_or_permission_missing__reconciled_once_it_is_added(
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_operator_killed_at_each_call__one_job_and_its_result() -> None:
     async def life(backup: BackupLab) -> None:
         await backup.reconcile()

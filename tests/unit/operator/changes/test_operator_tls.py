@@ -11,6 +11,7 @@ from dss.deploy import kube
 from dss.server.pki import authority, pem
 from helpers.in_process.operator.changes import NEW, OLD, scenario
 from helpers.in_process.operator.tls import TlsLab, serving, user_secret
+from helpers.marks import smoke_first
 
 ON = {"enabled": True, "caOverlap": "1m"}
 DAY_S = 86_400
@@ -152,9 +153,7 @@ async def test_release_without_tls__is_upgraded_first_and_cannot_return_while_tl
     assert (lab.modes(), lab.nodes.image("cache-1")) == ({"off"}, OLD)
 
 
-@pytest.mark.parametrize(
-    "writes", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2, 3))]
-)
+@pytest.mark.parametrize("writes", smoke_first(1, range(4)))
 @scenario
 async def test_requested_rotation__replaces_the_ca_once_without_a_restart(writes):
     lab = await serving(tls=ON)

@@ -40,6 +40,8 @@ async def test_new_cluster_that_cannot_have_a_pair__gets_one_redis(spec):
     assert not lab.api.has(CLAIMS, "data-demo-redis-2")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_existing_cluster_without_the_field__keeps_one_redis_even_if_recreated():
     lab = await serving(redis=ONE)
@@ -98,6 +100,8 @@ async def test_change_reverted_at_any_point__keeps_the_data(start, other, rounds
     assert lab.status["redis"] == (ONE if start == ONE else REPLICATED)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_second_server_cannot_start__the_first_keeps_running_and_the_user_can_revert():
     lab = await serving(redis=ONE)
@@ -190,6 +194,8 @@ async def test_volumes_grow__both_claims_are_expanded_without_a_restart():
     assert (lab.status["redis"], lab.uids("pods")) == (REPLICATED, before)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_machine_of_a_lone_primary_gone__its_volume_is_kept_until_a_forced_promotion():
     lab = await serving(healing={"redisVolume": "Replace"})
@@ -206,6 +212,8 @@ async def test_machine_of_a_lone_primary_gone__its_volume_is_kept_until_a_forced
     assert [name for name, _ in before.items() - lab.uids(CLAIMS).items()] == ["data-demo-redis-1"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("cause", "reason", "ready"),
     [
@@ -277,6 +285,8 @@ async def test_own_certificate_lacks_the_servers_names__one_redis_until_it_has_l
     assert lab.status["redis"] == REPLICATED
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_second_server_has_data_that_the_first_lacks__scaling_down_keeps_its_volume():
     lab = await serving()

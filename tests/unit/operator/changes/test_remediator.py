@@ -472,6 +472,8 @@ def test_status_cannot_be_stored__nothing_is_done() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("window_s", "every_s"), [(10, 10 / 6), (30, 5), (3_600, 5)])
 def test_short_window__is_sampled_often_enough_to_be_judged(window_s: int, every_s: float) -> None:
     async def scenario() -> None:

@@ -31,6 +31,8 @@ def _restores(lab: Lab) -> bool:
     return bool(subprocess.check_output([*container["command"], "echo", "yes"], env=env))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("place", [CLAIM, BUCKET])
 def test_cluster_has_served__nothing_restarts_and_nothing_needs_the_backup(place: Object) -> None:
     async def scenario() -> None:

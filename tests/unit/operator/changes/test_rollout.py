@@ -584,6 +584,8 @@ def test_paused_midway__no_other_pod_restarts_until_it_is_resumed() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_restarted_pod_runs_out_of_memory__degraded_without_waiting_for_it() -> None:
     async def scenario() -> None:
         lab = await _ready_lab()

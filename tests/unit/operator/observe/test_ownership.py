@@ -51,6 +51,8 @@ def test_two_operators_for_all_namespaces__the_first_manages_the_cluster() -> No
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_first_operator_removed__the_second_takes_over_after_a_minute() -> None:
     async def scenario() -> None:
         lab = Lab()
@@ -89,6 +91,8 @@ def test_tokens_rotated_under_another_operator__old_ones_stay_revoked() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_namespaced_operator__takes_precedence_over_the_cluster_wide_one() -> None:
     async def scenario() -> None:
         lab = Lab()

@@ -37,6 +37,8 @@ def test_field_overwritten_again__reported_and_left_alone() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_ongoing_conflict__further_reconciles_write_and_emit_nothing() -> None:
     async def scenario() -> None:
         lab = Lab()

@@ -70,6 +70,8 @@ async def test_image_unset_during_an_upgrade__the_upgrade_finishes():
     assert images(lab) == {NEW}
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(("volumes_kept", "expected"), [(True, OLD), (False, NEW)])
 @scenario
 async def test_recreated_without_an_image__runs_the_image_of_its_volumes(volumes_kept, expected):

@@ -106,6 +106,8 @@ def test_webhook_adds_a_field_only_at_creation__field_kept():
     run(scenario())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("change", [add_request, raise_request])
 def test_manual_edit_beside_a_webhook__still_reverted(change):
     async def scenario():

@@ -35,6 +35,8 @@ async def with_user(**spec):
     return lab
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_user__gets_a_scoped_token_and_loses_it_when_deleted():
     lab = await with_user(allow=scope("shop/"))
@@ -116,6 +118,8 @@ async def test_any_rotations_crashes_and_api_errors__no_token_in_use_is_ever_ref
     assert (len(entries(lab)), lab.ready(USERS, "shop").reason) == (1, "AsDeclared")
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_secret_deleted__is_a_rotation():
     lab = await with_user()
@@ -140,6 +144,8 @@ async def test_tls_turned_on__the_secret_follows_and_the_workload_restarts():
     assert lab.api.get("deployments", "web")["spec"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_secret_of_another_owner__is_never_written():
     lab = await with_user()
@@ -281,6 +287,8 @@ async def test_write_of_a_rotated_admin_token_fails__the_rotation_is_not_recorde
     assert lab.api.get("secrets", "demo-tokens")["data"]["admin"] != old
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_leaked_token__is_revoked_before_its_successor_works_even_if_the_spec_is_refused():
     lab = await with_user()

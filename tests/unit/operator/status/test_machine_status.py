@@ -92,6 +92,8 @@ async def test_readiness_gate_fails__the_machine_is_not_blamed():
     assert "MachineUnresponsive" not in await watch(lab, 60)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @scenario
 async def test_only_pod_of_a_machine_crashes_and_recovers__the_machine_is_not_blamed():
     lab = await on_machines(queue2="m9")

@@ -194,6 +194,8 @@ def _behind(lab: Lab, member: str) -> Callable[..., Any]:
     return group
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("cause", ["disk_slow", "disk_stalled"])
 def test_member_reports_a_problem__degraded_names_it_until_it_ends(cause, monkeypatch) -> None:
     async def scenario() -> None:

@@ -180,6 +180,8 @@ def test_successor_takes_over_again__only_slots_that_lost_data_are_emptied(url):
     run_with_tampering(url, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_flushed_while_no_home_runs__versions_keep_rising(url: str) -> None:
     async def main() -> None:
         begun = []

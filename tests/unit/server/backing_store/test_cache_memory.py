@@ -368,6 +368,8 @@ async def all_keys(memory: BackingStore, prefix: str, limit: int) -> list[str]:
     return found
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_keys__every_one_with_the_prefix_and_no_other(url: str) -> None:
     async def scenario(memory: BackingStore) -> None:
         assert await all_keys(memory, "", 10) == []

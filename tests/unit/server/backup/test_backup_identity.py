@@ -95,6 +95,8 @@ def test_credentials_missing__the_error_names_the_variables(monkeypatch, capsys,
     assert not job.RESULT.exists()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("fault", "words"),
     [

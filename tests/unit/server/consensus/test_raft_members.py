@@ -194,6 +194,8 @@ def test_join_for_another_incarnation__is_ignored(tmp_path):
     run_with_lock_nodes(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_new_id__joins_although_no_other_node_lists_it(tmp_path):
     async def scenario(cluster, start, stop):
         await bootstrap_cluster(cluster, start)

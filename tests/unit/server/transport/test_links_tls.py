@@ -252,6 +252,8 @@ def test_ca_is_replaced_one_node_at_a_time__no_message_is_lost(net, order):
     net.run(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_unused_ca_is_removed_while_dials_fail__the_link_stays_up(net):
     async def scenario():
         net.directory.add_authority()

@@ -135,6 +135,8 @@ async def test_link_is_down__only_an_outdated_address_is_replaced(host, is_synci
             assert sum(each[0] == "REPLICAOF" for each in pair.b.commands) == expected
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @instant
 async def test_synchronization_keeps_failing__the_attempts_back_off_until_one_succeeds():
     async with model_pair() as pair:

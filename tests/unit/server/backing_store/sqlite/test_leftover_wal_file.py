@@ -26,6 +26,8 @@ async def assert_holds(lab, values):
         assert {key: await node.get(key) for key in values} == values
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("seed", range(16))
 def test_wal_file_of_the_first_pass_beside_the_final_database__is_ignored(tmp_path, seed):
     """A clean stop of 0.3.0 deletes the file, so the second pass does not replace it."""
@@ -46,6 +48,8 @@ def test_wal_file_of_the_first_pass_beside_the_final_database__is_ignored(tmp_pa
     run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("seed", range(16))
 def test_power_fails_during_a_checkpoint__the_wal_file_is_replayed(tmp_path, seed):
     lab, rng, values = SqliteLab(tmp_path), Random(seed), {}

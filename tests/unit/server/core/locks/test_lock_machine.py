@@ -567,6 +567,8 @@ def test_check_invariants__notices_a_planted_second_holder():
         world.machine.check_invariants()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_sessions_with_many_locks_expire__few_per_entry():
     world = World(sessions=10, ttl_ms=1_000)
     for number in range(1, 11):

@@ -32,6 +32,8 @@ from dss.server.core.locks.machine import LockMachine
 from dss.server.core.machine import PENDING
 from helpers.in_process.lock_machine import sid
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 ENTRIES = 250
 NAMES = "abcd"
 KINDS = {

@@ -26,7 +26,7 @@ from dss.server.core.mesi.request_ids import (
     split_log,
     with_log,
 )
-from helpers.marks import slow_after
+from helpers.marks import smoke_first
 
 BATCH = 4
 COUNTER, FLAG = "n", "a"
@@ -127,7 +127,7 @@ def simulate_retries(seed):
     return seen
 
 
-@pytest.mark.parametrize("first", slow_after(1, range(0, seeds(120), BATCH)))
+@pytest.mark.parametrize("first", smoke_first(1, range(0, seeds(120), BATCH)))
 @pytest.mark.parametrize("size", [None, 3], ids=["usual limits", "tiny limits"])
 def test_faults__each_request_is_applied_once_or_reported_unknown(monkeypatch, first, size):
     if size:

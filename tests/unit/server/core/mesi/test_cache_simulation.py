@@ -7,7 +7,7 @@ from cache_simulation import judge, simulate
 from cache_world import INFINITY, Operation, linearizable
 
 from dss.server.core.mesi.states import State
-from helpers.marks import slow_after
+from helpers.marks import slow_after, smoke_first
 
 SEEDS = 54
 BATCH = 18
@@ -30,7 +30,7 @@ def test_random_faults__coherent_at_every_step_and_linearizable(
     assert all(seen.get(state, 0) > 0 for state in (State.S, State.E, State.M)), seen
 
 
-@pytest.mark.parametrize("first", slow_after(1, range(0, SEEDS, BATCH)))
+@pytest.mark.parametrize("first", smoke_first(1, range(0, SEEDS, BATCH)))
 @pytest.mark.parametrize("stops", [0, 0.03])
 def test_cached_rows__no_stale_row_is_read_after_its_delete(first: int, stops: float) -> None:
     """The checks are in cache_loaders.py."""

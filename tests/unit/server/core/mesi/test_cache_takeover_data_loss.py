@@ -121,6 +121,8 @@ def seed_with_two_slots(nodes: int) -> int:
     return next(seed for seed in count() if fits(World(seed, takeover_enabled=True)))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("nodes", [2, 3])
 @pytest.mark.parametrize("evicted", ["a", "b", "ab"])
 @pytest.mark.parametrize("after_ms", [0, LEASE_MS // 2, LEASE_MS, 3 * LEASE_MS])

@@ -16,7 +16,7 @@ from dss.server.core.queues.blocks import Block, PackedBlock
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receives import with_payload
 from dss.server.core.queues.settlements import DUE_TIMES_MAX
-from helpers.marks import slow_after
+from helpers.marks import smoke_first
 
 QUEUES = ("plain", "ordered", "failed")
 BACKLOG = 100_000
@@ -70,7 +70,7 @@ def any_command(rng, machine, step):
     return rng.choice(often if rng.random() < 0.7 else seldom)
 
 
-@pytest.mark.parametrize("seed", slow_after(4, range(60)))
+@pytest.mark.parametrize("seed", smoke_first(4, range(60)))
 def test_replica_that_spills_and_restarts__agrees_with_one_that_does_neither(seed, monkeypatch):
     for module, name, value in (
         (index, "BLOCK_ROWS", 6),

@@ -17,7 +17,7 @@ from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receipts import message_id, parse_receipt, receipt_ranges
 from dss.server.services.queues.types import Leased, expand_batches
 from helpers.in_process.queue_servers import run_with_queue_servers
-from helpers.marks import slow_after
+from helpers.marks import smoke_first
 
 
 def any_command(chance, machine):
@@ -43,7 +43,7 @@ def any_command(chance, machine):
     return chance.choice(often if chance.random() < 0.7 else seldom)
 
 
-@pytest.mark.parametrize("seed", slow_after(5, range(20)))
+@pytest.mark.parametrize("seed", smoke_first(5, range(20)))
 def test_random_commands__match_their_expanded_form(seed, monkeypatch):
     monkeypatch.setattr(sends, "SWEEP_ITEMS_MAX", 7)
     monkeypatch.setattr(sends, "PARTITION_MESSAGES_MAX", 60)

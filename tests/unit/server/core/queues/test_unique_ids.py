@@ -74,6 +74,8 @@ def clock_was_ahead(partition):
     partition.elect(0)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("origin", [new, upgraded, restored, clock_was_ahead])
 @pytest.mark.parametrize("seed", range(10))
 def test_generated_returns_to_snapshots__repeat_no_id(origin, seed):

@@ -74,6 +74,8 @@ def test_delete_many__returns_a_result_per_key(tmp_path: Path) -> None:
     run_with_cache_streams(tmp_path, scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_delete_prefix__deletes_all_matching_keys_and_no_others(tmp_path: Path) -> None:
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         await put(one, *(f"many/{n}" for n in range(1_100)))
