@@ -9,6 +9,7 @@ import compileall
 import re
 import sys
 from collections.abc import Generator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -83,7 +84,10 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, A
     if isinstance(collector, pytest.Directory):
         modules = [node.path for node in report.result if isinstance(node, pytest.Module)]
         for path in _share_to_compile(modules, collector.config):
-            _cache_bytecode(path, collector.config)
+            # Another version of pytest may lack these private functions. Each worker then
+            # compiles all modules itself.
+            with suppress(AttributeError, TypeError):
+                _cache_bytecode(path, collector.config)
     return report
 
 
