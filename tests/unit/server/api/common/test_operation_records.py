@@ -22,6 +22,12 @@ from helpers.instant_timers import instant
 
 RECORDS = {"lock": locks.OPERATIONS, "queue": queues.OPERATIONS, "cache": cache.OPERATIONS}
 ROUTES = routes_by_role([])
+NOT_IN_THE_SDK = {
+    "lock": {"list", "waits", "events"},
+    "queue": {"dead.reasons", "promote", "interrupt"},
+    "cache": set(),
+}
+"""The operations with a route that the SDK never sends through a `Channel`."""
 
 
 def endpoint(method: str, path: str) -> str:
@@ -44,6 +50,15 @@ def test_sdk_table__has_the_method_and_path_of_each_record(role: str) -> None:
     for name, sent in SDK_OPERATIONS[role].items():
         used = {endpoint(sent.method, path) for path in (sent.path, sent.by_query) if path}
         assert used == endpoints_of(role, RECORDS[role][name]), name
+
+
+@pytest.mark.parametrize("role", RECORDS)
+def test_sdk_table__has_a_row_for_each_operation_that_the_sdk_sends(role: str) -> None:
+    """Without its row, an operation works until its first retry or its first HTTP fallback."""
+    routed = {name for name, operation in RECORDS[role].items() if isinstance(operation, Route)}
+    assert routed - SDK_OPERATIONS[role].keys() == NOT_IN_THE_SDK[role], (
+        "add a row to client/transport/operations.py"
+    )
 
 
 def test_urgent_ops_of_the_sdk__are_the_urgent_records() -> None:
