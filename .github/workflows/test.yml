@@ -47,3 +47,4 @@ jobs:
           cache-dependency-path: pyproject.toml
       - run: brew install redis
       - run: make lint test
+      - run: make test-slow ARGS='--shard=smoke tests/unit tests/sim'

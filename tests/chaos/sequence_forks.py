@@ -62,11 +62,12 @@ def _become_node(env: dict[str, str], log: str) -> None:
 def _serve() -> None:
     gc.disable()
     node = importlib.import_module("dss.node")
-    # Until 0.3.0, the server's packages were directly in `dss`.
-    server = "dss.server" if Path(node.__file__).with_name("server").is_dir() else "dss"
-    for service in ("cache", "locks", "queues"):
-        importlib.import_module(f"{server}.api.{service}.routes")
-    importlib.import_module("redis.asyncio")
+    if Path(node.__file__).with_name("server").is_dir():
+        roles = [f"dss.server.node.{role}_role" for role in ("cache", "lock", "queue")]
+    else:  # 0.3.0 or older
+        roles = [f"dss.api.{service}.routes" for service in ("cache", "locks", "queues")]
+    for module in (*roles, "redis.asyncio"):
+        importlib.import_module(module)
     gc.freeze()
     for command in map(json.loads, sys.stdin):
         if "poll" in command:

@@ -1,6 +1,6 @@
 """Definitions that both the SDK and the server need. This package imports nothing else from DSS.
 
-What clients and nodes must agree on:
+What clients and nodes must agree on, which includes every limit that the manual lists:
 
 * `errors.py`, `error_text.py`: the exceptions, and the phrases in them that clients match.
 * `limits.py`, `names.py`: the limits, and the rules for the names of locks, queues and keys.

@@ -7,5 +7,7 @@
   imports only the roles that it runs.
 * `raft_role.py` has what the lock and queue roles share: the log, the Raft host and its monitors.
 
-A service takes its safety callbacks as required arguments, so that a role cannot omit one.
+A service takes its safety callbacks as required arguments, so that a role cannot omit one. Two
+checks depend on the object that calls them, so they are bound later: the peer links take their gate
+when they start, and the node asserts that the Raft host has its admission check before it starts.
 """

@@ -52,6 +52,7 @@ class LockRole(RaftRole):
         self._memory = LockMemory(host, context.resources, lock_bytes)
         doubts = (bootstrap.doubt, self.installation.doubt)
         self._rollback = RollbackCheck(host, self._witness, self.installation, doubts)
+        # These checks read the host's state machines, so the host cannot take them at its creation.
         host.set_admission(refusing_grants(self._rollback, self._memory.check))
         register_metrics(context.registry, self._locks)
         self.members = RaftMembers(config, host, links)

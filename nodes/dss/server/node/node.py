@@ -235,6 +235,8 @@ class Node:
         self._app = self._make_app(routes)
         runner = await self._listen(stack)
         if (host := self.role.host) is not None:
+            # Without the role's checks, the engine would grant from rolled-back data.
+            assert host.engine.admission is not None, "the role has not called set_admission"
             stack.push_async_callback(host.stop)
             host.start()
         for service in self._services:

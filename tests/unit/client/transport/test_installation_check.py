@@ -42,7 +42,7 @@ class Node:
             Route(
                 method="GET",
                 path=STREAM,
-                handler=session_handler(self._session),
+                handler=session_handler(self._session, ()),
                 summary="",
                 permission=ANY_TOKEN,
             ),

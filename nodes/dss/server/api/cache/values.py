@@ -55,7 +55,8 @@ ignoring one would store a value that never expires."""
 
 def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[CacheResult]:
     check_put(args)
-    if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
+    if_match = _versions(args.if_match)
+    if_none_match = _versions(args.if_none_match)
     states = tags.decode_states(args.tag_states)
     if args.request_id is None:
         return operations.put(service, args, if_match, if_none_match, args.claim, None, states)
@@ -70,7 +71,8 @@ def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[CacheResult]
 
 
 def _delete(service: CacheService, args: schemas.DeleteArgs) -> Awaitable[CacheResult]:
-    if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
+    if_match = _versions(args.if_match)
+    if_none_match = _versions(args.if_none_match)
     return operations.delete(service, check_key(args.key), if_match, if_none_match)
 
 

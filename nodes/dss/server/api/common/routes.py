@@ -61,8 +61,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     memory, the node discards the response and repeats the read later.
     """
     audit_event: str = ""
-    """The operation's event in the audit log, or "" if it is not audited. The event is written for
-    an operation with `execute`. Any other handler must write it.
+    """The operation's event in the audit log, or "" if it is not audited. The service's
+    execution.py writes it for an operation with `execute`. Any other handler must write it itself.
     """
 
     def __post_init__(self) -> None:

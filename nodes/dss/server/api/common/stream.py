@@ -357,7 +357,7 @@ def drain_streams(app: web.Application) -> None:
         connection.drain()
 
 
-def evict_streams(app: web.Application, reason: str = ISOLATED_REASON) -> None:
+def evict_streams(app: web.Application, reason: str) -> None:
     """Close all WebSockets because this node cannot serve them, so that clients go elsewhere.
 
     Requests in flight get ISOLATION_GRACE_S to finish. Any that remain fail with 504 (outcome
@@ -393,7 +393,7 @@ def _connections_of(app: web.Application) -> list[StreamConnection]:
 
 def session_handler(
     create_session: Callable[[StreamConnection], StreamSession],
-    operations: Iterable[Operation] = (),
+    operations: Iterable[Operation],
 ) -> Handler:
     """Return the handler of a WebSocket route, which creates one StreamSession per connection.
 

@@ -46,7 +46,7 @@ ROUTES = [
     ),
     Route(
         method="GET", path="/v1/locks:stream", summary="Stream", status=101, permission=ANY_TOKEN,
-        handler=session_handler(lambda connection: Mock()),
+        handler=session_handler(lambda connection: Mock(), ()),
     ),
 ]  # fmt: skip
 

@@ -18,6 +18,7 @@ from dss.base.errors import NoQuorum
 from dss.base.websocket import BINARY, frame
 from dss.server.api.common.stream import (
     ADMISSION_CHECK,
+    ISOLATED_REASON,
     StreamConnection,
     close_streams,
     drain_streams,
@@ -71,7 +72,7 @@ class Setting:
 async def running() -> AsyncIterator[Setting]:
     app = web.Application()
     settings: list[Setting] = []
-    app.router.add_get(PATH, session_handler(lambda connection: settings[0].begin(connection)))
+    app.router.add_get(PATH, session_handler(lambda connection: settings[0].begin(connection), ()))
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.5)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -233,7 +234,7 @@ async def test_node_that_is_cut_off__admitted_requests_are_indeterminate_and_lat
     async with setting.http.ws_connect(PATH) as idle, setting.http.ws_connect(PATH) as busy:
         await busy.send_bytes(pack([[1, "never", None]]))
         await until(lambda: any(one.connection.in_flight for one in setting.sessions))
-        evict_streams(setting.app)
+        evict_streams(setting.app, ISOLATED_REASON)
         await busy.send_bytes(pack([[2, "echo", "too late"]]))
         assert await next_responses(idle) == 1001
         [[request_id, status, body]] = await next_responses(busy)
@@ -246,10 +247,10 @@ def test_node_that_is_cut_off__refuses_new_streams_until_it_reconnects() -> None
 
     async def run() -> None:
         app = web.Application()
-        app.router.add_get(PATH, session_handler(Echo))
+        app.router.add_get(PATH, session_handler(Echo, ()))
         app[ADMISSION_CHECK] = lambda: reason[0] if reason else None
         request = make_mocked_request("GET", PATH, app=app)
-        handler = session_handler(Echo)
+        handler = session_handler(Echo, ())
         with pytest.raises(NoQuorum, match="cut off"):
             await handler(request)
         reason.clear()
