@@ -116,11 +116,12 @@ def test_restore__holds_the_queues_until_the_values_are_back_and_happens_once(ba
 
 
 def test_copy_is_deleted_during_a_cache_outage__the_queues_start(backups, tmp_path):
-    with cluster_at(tmp_path / "new", (1, 1, 0)) as nodes:
+    with cluster_at(tmp_path / "new", (1, 1, 1)) as nodes:
         leader = start_without_cache(nodes, backups[0])
         # The node deletes the other files as soon as the manifest is gone.
         shutil.rmtree(nodes.data_dir / leader / CACHE_SEED_NAME, ignore_errors=True)
-        nodes.wait_ready()
+        url = f"{nodes.url('queue-1')}/readyz"
+        nodes.until(lambda: request("GET", url).status == 200, "the queues are ready", 90)
 
 
 def test_cluster_without_queue_nodes__gets_its_values_back(tmp_path):

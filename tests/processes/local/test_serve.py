@@ -13,6 +13,7 @@ import ssl
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -242,6 +243,7 @@ def test_sigterm__finishes_open_requests_and_a_consumer_resumes_afterwards(serve
             http("GET", lock)  # The server has now read the first part.
             serve.process.send_signal(signal.SIGTERM)
             assert waiter.result().json["code"] == "stopping"
+            time.sleep(0.3)  # The cache node must still serve, however late the rest arrives.
             upload.sendall(b"2")
             assert upload.recv(100).startswith(b"HTTP/1.1 20")
         assert serve.process.wait(60) == 0

@@ -37,6 +37,7 @@ class CacheRole(Role):
         links = context.links
         installation = self.installation
         self._store_url = config.memory_url
+        self._has_keys = True
         roles = StoreRolesClient(links, lambda: self.current_nodes().raft_peers)
         store = open_store(config.memory_url, config.cluster_id, roles, context.data_path)
         self._store = store
@@ -89,7 +90,20 @@ class CacheRole(Role):
         return self._monitor.refusal()
 
     async def hand_over(self) -> None:
-        await self._cache.hand_over()
+        # Without a peer to take the keys, this node serves the requests that are still open.
+        if len(self.current_nodes().cache_peers) > 1:
+            await self._give_up_keys()
+
+    async def end_waits(self) -> None:
+        await self._cache.waits.close()
+
+    async def stop_serving(self) -> None:
+        await self._give_up_keys()
+
+    async def _give_up_keys(self) -> None:
+        if self._has_keys:
+            self._has_keys = False
+            await self._cache.hand_over()
 
     async def wait_until_safe_to_listen(self) -> None:
         # When peers see a new process, they assume that all copies handed out by the previous one

@@ -376,6 +376,10 @@ class Node:
         groups = () if host is None else host.engine.groups.values()
         return all(group.level >= self.config.feature_level_max for group in groups)
 
+    def installation_id(self) -> str:
+        """Return the installation id of this started node, or "" if it does not know one yet."""
+        return self.role.installation.id
+
     def _problems(self) -> list[str]:
         """Return the causes of the problems that this node has found in itself."""
         causes = self.role.disk_problems()
@@ -431,3 +435,4 @@ class Node:
         await (self._shared.drain() if self._shared else web_app.drain(runner))
         # Further requests may have arrived on the open connections meanwhile.
         await self.role.end_waits()
+        await self.role.stop_serving()

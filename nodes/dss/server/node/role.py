@@ -141,6 +141,9 @@ class Role(ABC):
     async def end_waits(self) -> None:  # noqa: B027
         """End the requests that wait for an event, so that their connections can close."""
 
+    async def stop_serving(self) -> None:  # noqa: B027
+        """End a graceful shutdown, once the clients' connections have closed."""
+
     async def wait_until_safe_to_listen(self) -> None:  # noqa: B027
         """Delay the start while peers and clients must not yet see this process."""
 

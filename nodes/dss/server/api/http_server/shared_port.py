@@ -45,6 +45,8 @@ class Member(Protocol):
 
     def has_all_features(self) -> bool: ...
 
+    def installation_id(self) -> str: ...
+
 
 class SharedPort:
     """Listens on one port, and passes each request to a node's handler."""
@@ -86,6 +88,14 @@ class SharedPort:
             for member in self._members
             if (reason := self._startup_reason(member) or member.readiness())
         ]
+        if not reasons and (installation := self._members[0].installation_id()):
+            # The other nodes learn the id from the lock node a moment after they are ready. Until
+            # then, they would accept the clients of another installation.
+            reasons = [
+                f"{member.config.node_id}: {_STARTING}"
+                for member in self._members
+                if member.installation_id() != installation
+            ]
         return "; ".join(reasons) or None
 
     def _startup_reason(self, member: Member) -> str | None:

@@ -12,6 +12,7 @@ from dss.server.api.queues.stream import PATH
 from dss.server.core.queues.commands import Message, QueueSettings
 from dss.server.services.queues.receive import downlinks
 from helpers.clients.raw_stream import RawStream
+from helpers.controlled_clock import external_server
 from helpers.in_process.queue_servers import run_with_queue_servers
 from helpers.waiting import until
 
@@ -95,7 +96,10 @@ def test_response_that_outlasts_its_lease__is_acknowledged_and_the_next_is_small
             await sdk.close()
         assert BATCH == counts[0] > counts[1] > 0
 
-    run_with_queue_servers(scenario, partitions=1)
+    # The kernel's TCP timers run in real time. On the faster virtual clock, their pauses would look
+    # like a hung client, whose leases expire.
+    with external_server():
+        run_with_queue_servers(scenario, partitions=1)
 
 
 def test_client_that_stops_reading__loses_its_leases_and_slows_no_other():
