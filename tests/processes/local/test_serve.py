@@ -219,6 +219,19 @@ def test_kill_9_under_load__loses_no_acknowledged_write(serve: Serve) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("attempt", range(8))
+def test_ready__all_nodes_are_connected_and_know_the_installation(serve, attempt) -> None:
+    """The links come up in a random order."""
+    serve.start()
+    nodes = [
+        http("GET", f"{serve.url}/nodes/{role}-1/v1/node").json
+        for role in ("cache", "queue", "lock")
+    ]
+    assert not any(node.get("links_down") for node in nodes)
+    assert len({node["installation_id"] for node in nodes}) == 1
+
+
+@pytest.mark.slow
 def test_sigterm__finishes_open_requests_and_a_consumer_resumes_afterwards(serve: Serve) -> None:
     serve.start()
     received = []

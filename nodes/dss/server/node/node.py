@@ -376,6 +376,10 @@ class Node:
         groups = () if host is None else host.engine.groups.values()
         return all(group.level >= self.config.feature_level_max for group in groups)
 
+    def has_all_links(self) -> bool:
+        """Return True if this started node is connected to every node that it knows."""
+        return all(link["up"] for link in self._links.links().values())
+
     def installation_id(self) -> str:
         """Return the installation id of this started node, or "" if it does not know one yet."""
         return self.role.installation.id

@@ -45,6 +45,8 @@ class Member(Protocol):
 
     def has_all_features(self) -> bool: ...
 
+    def has_all_links(self) -> bool: ...
+
     def installation_id(self) -> str: ...
 
 
@@ -59,6 +61,7 @@ class SharedPort:
         self._by_resource = {name: by_role[role] for name, role in web_app.ROLE_OF_PREFIX.items()}
         self._starting = set(members)
         """The nodes that have never been ready. They may still lack features that clients use."""
+        self._has_connected = False
         app = web.Application(client_max_size=BODY_BYTES_MAX)
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=web_app.SHUTDOWN_S)
 
@@ -88,15 +91,23 @@ class SharedPort:
             for member in self._members
             if (reason := self._startup_reason(member) or member.readiness())
         ]
-        if not reasons and (installation := self._members[0].installation_id()):
-            # The other nodes learn the id from the lock node a moment after they are ready. Until
-            # then, they would accept the clients of another installation.
-            reasons = [
-                f"{member.config.node_id}: {_STARTING}"
-                for member in self._members
-                if member.installation_id() != installation
-            ]
+        if not reasons and not self._are_connected():
+            return "the nodes are connecting to each other"
         return "; ".join(reasons) or None
+
+    def _are_connected(self) -> bool:
+        """Return True once the nodes have had all their links, and the lock node's installation id.
+
+        Each node is ready a moment earlier. Until then, it would accept the clients of another
+        installation, and the cache node would miss the tokens that it must record in the store.
+        """
+        if not self._has_connected:
+            installation = self._members[0].installation_id()
+            self._has_connected = all(
+                member.has_all_links() and installation in ("", member.installation_id())
+                for member in self._members
+            )
+        return self._has_connected
 
     def _startup_reason(self, member: Member) -> str | None:
         """Return why a node has not finished its startup, or None if it has."""
