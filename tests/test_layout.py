@@ -59,6 +59,8 @@ def test_large_packages__name_each_module_in_their_map():
         assert not missing, f"add {sorted(missing)} to the map in {init.relative_to(ROOT)}"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_imports__only_helpers_of_the_same_folder_or_shared_ones():
     """Any other import works only if pytest happens to collect that folder first."""
     paths = {path.stem: path for path in modules() if HELPERS not in path.parents}
@@ -68,6 +70,8 @@ def test_imports__only_helpers_of_the_same_folder_or_shared_ones():
             assert paths[name].parent == path.parent, f"move {name} to {HELPERS}"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_run_and_until__are_defined_once():
     defined = defaultdict(list)
     for path, module in modules().items():

@@ -39,6 +39,11 @@ def files() -> dict[str, str]:
     return generated_files(CLUSTER)
 
 
+def committed(path: str) -> str:
+    """Read a generated file. `make lint` checks that it equals the generator's output."""
+    return (ROOT / path).read_text()
+
+
 def compose(cluster: DSSCluster = CLUSTER) -> dict[str, Any]:
     document: dict[str, Any] = yaml.safe_load(render_compose(cluster))
     return document
@@ -60,11 +65,15 @@ def node_environments(cluster: DSSCluster = CLUSTER) -> dict[str, dict[str, str]
     }
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_generated_files__in_the_repository_are_not_stale() -> None:
     """Another process wrote them, so this also shows that the hash seed does not matter."""
     assert stale_files(ROOT, files()) == []
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_generate__writes_then_check_is_clean_then_finds_a_change(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -80,13 +89,15 @@ def test_generate__writes_then_check_is_clean_then_finds_a_change(
     assert capsys.readouterr().err == ".env.example: stale. Run: make generate\n"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_every_generated_file__has_a_generated_notice() -> None:
     for path, text in files().items():
         assert "enerated by `make generate`" in text[:700], path
 
 
 def test_env_example__has_no_problem_and_every_variable() -> None:
-    env = parse_env(files()[".env.example"])
+    env = parse_env(committed(".env.example"))
     assert check_env_file(env) == []
     assert list(env.values) == [v.name for v in VARIABLES if v.scope != "node"]
 
@@ -175,8 +186,8 @@ def test_compose_redis__durable_never_evicts_needs_a_password() -> None:
 
 
 def test_compose_secrets__have_no_default_and_guard_each_service_that_uses_them() -> None:
-    assert (
-        ":?" not in files()["docker/docker-compose.yml"] + files()["docker/docker-compose.tls.yml"]
+    assert ":?" not in committed("docker/docker-compose.yml") + committed(
+        "docker/docker-compose.tls.yml"
     )
     for name, service in compose()["services"].items():
         assert "${REDIS_PASSWORD:+" in service["extends"]["service"], name
@@ -188,15 +199,15 @@ def test_compose_secrets__have_no_default_and_guard_each_service_that_uses_them(
 
 
 def test_compose_file__holds_no_secret() -> None:
-    text = files()["docker/docker-compose.yml"]
+    text = committed("docker/docker-compose.yml")
     for variable in VARIABLES:
-        value = parse_env(files()[".env.example"]).values.get(variable.name)
+        value = parse_env(committed(".env.example")).values.get(variable.name)
         if variable.secret and value and value != "admin":
             assert value not in text
 
 
 def test_prometheus__scrapes_every_node_once() -> None:
-    config = yaml.safe_load(files()["docker/prometheus/prometheus.yml"])
+    config = yaml.safe_load(committed("docker/prometheus/prometheus.yml"))
     targets = [
         target
         for job in config["scrape_configs"]
@@ -207,16 +218,16 @@ def test_prometheus__scrapes_every_node_once() -> None:
 
 
 def test_alerts__each_has_a_rule_and_a_runbook() -> None:
-    rules = yaml.safe_load(files()["docker/prometheus/rules.yml"])["groups"][0]["rules"]
+    rules = yaml.safe_load(committed("docker/prometheus/rules.yml"))["groups"][0]["rules"]
     assert [rule["alert"] for rule in rules] == [alert.name for alert in alerts(CLUSTER)]
     for rule in rules:
         page, _, anchor = rule["annotations"]["runbook"].partition("#")
         assert anchor == rule["alert"].lower()
-        assert f"## {rule['alert']}" in files()[page].splitlines()
+        assert f"## {rule['alert']}" in committed(page).splitlines()
 
 
 def test_alerts__links_of_released_rules_lead_to_the_runbook() -> None:
-    old_page = files()["docs/operations/runbook.md"].splitlines()
+    old_page = committed("docs/operations/runbook.md").splitlines()
     for alert in ALERTS:
         assert f"## [{alert.name}](../reference/runbook.md#{alert.name.lower()})" in old_page
 
@@ -232,7 +243,7 @@ def test_alerts__query_only_metrics_that_exist() -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 def test_prometheus_files__promtool_accepts_them(tmp_path: Path) -> None:
     for name in ("prometheus.yml", "rules.yml"):
-        text = files()[f"docker/prometheus/{name}"].replace("/etc/prometheus/", f"{tmp_path}/")
+        text = committed(f"docker/prometheus/{name}").replace("/etc/prometheus/", f"{tmp_path}/")
         (tmp_path / name).write_text(text)
     command = ["promtool", "check", "config", str(tmp_path / "prometheus.yml")]
     result = subprocess.run(command, capture_output=True, text=True)

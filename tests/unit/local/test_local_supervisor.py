@@ -175,11 +175,11 @@ def test_backoff__doubles_up_to_its_maximum() -> None:
 def test_large_log__is_rotated_at_the_next_start(tmp_path: Path) -> None:
     log = tmp_path / "lock-1.log"
     with open(log, "wb") as file:
-        file.truncate(supervisor.limits.LOCAL_LOG_BYTES_MAX + 1)
+        file.truncate(supervisor.LOCAL_LOG_BYTES_MAX + 1)
     with supervisor.open_log(log) as file:
         file.write(b"new\n")
     assert log.read_bytes() == b"new\n"
-    assert (tmp_path / "lock-1.log.1").stat().st_size > supervisor.limits.LOCAL_LOG_BYTES_MAX
+    assert (tmp_path / "lock-1.log.1").stat().st_size > supervisor.LOCAL_LOG_BYTES_MAX
 
 
 def test_large_log__is_rotated_while_the_node_runs(tmp_path: Path, monkeypatch) -> None:
