@@ -395,7 +395,14 @@ def test_all_volumes_are_empty__locks_wait_until_the_old_store_is_given_up(make_
     site.wait("the refusal", lambda: "tokens would start from 1" in str(site.try_lock().body))
     jobs = f"{site.url('queue')}/v1/queues/jobs"
     site.wait("the queue", lambda: request("PUT", jobs, {}).status in (200, 201))
-    assert "would start from 1" in str(request("POST", f"{jobs}/messages", {"body": "job"}).body)
+
+    def refusal():
+        """The queue node gives another reason until it has heard from the cache node."""
+        reply = request("POST", f"{jobs}/messages", {"body": "job"})
+        assert reply.status == 503
+        return str(reply.body)
+
+    site.wait("the queue's refusal", lambda: "would start from 1" in refusal())
     if remedy == "adopt":
         command = site.wait_for_advice(r"store adopt \w+").split()
         done = dss(*command, f"--endpoints={site.nodes.endpoints()}")
