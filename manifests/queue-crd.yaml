@@ -228,6 +228,20 @@ spec:
                         format: int64
                     required:
                     - count
+                  historyMs:
+                    type: integer
+                    minimum: 1000
+                    maximum: 31622400000
+                    description: How long the history keeps a message that has ended, with its outcome,
+                      in ms. If absent, the queue has no history, and an existing one is deleted.
+                    format: int64
+                  historyMaxBytes:
+                    type: integer
+                    minimum: 1
+                    maximum: 9007199254740991
+                    description: The size in bytes beyond which the oldest entries of the history are
+                      deleted. Null means 1 GiB. The history does not count towards `max_bytes`.
+                    format: int64
                 x-kubernetes-validations:
                 - rule: (has(self.fair) && self.fair) || !(has(self.keyRate) || has(self.keyMaxInFlight))
                   message: 'spec.settings: keyRate and keyMaxInFlight need fair: true'

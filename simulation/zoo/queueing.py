@@ -14,6 +14,7 @@ from dss.server.core.machine import Result
 from dss.server.core.queues import blocks, receives, settlements
 from dss.server.core.queues.blocks import Block
 from dss.server.core.queues.commands import Ack, Delivery, Nack, Release, Withdraw
+from dss.server.core.queues.endings import TTL_EXPIRED, Ending
 from dss.server.core.queues.index import MessageIndex, Span
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.queue import Queue
@@ -226,7 +227,7 @@ def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
     """Planted bug: a message that failed and then expires is deleted, not dead-lettered."""
 
     def broken(self: QueueMachine, queue: Queue, record: Record) -> None:
-        self._delete(queue, queue.messages.row(record.sequence))
+        self._end(queue, queue.messages.row(record.sequence), Ending(TTL_EXPIRED))
 
     with mock.patch.object(QueueMachine, "_expire_message", broken):
         yield

@@ -13,9 +13,9 @@ from celery import Celery
 from celery.exceptions import TaskRevokedError
 from console_page import HTML, TOKENS, expect
 
+from dss.base.task_formats import notice
 from dss.client.queues.queue import requests_of
 from dss.client.sync import Reject, TaskFailed, Worker
-from dss.client_common.celery_results import notice
 
 pytestmark = pytest.mark.ui
 

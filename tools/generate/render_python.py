@@ -38,7 +38,10 @@ CLIENT_SECTIONS: Final = {
         "Queue", "Consumer", "Message", "NewMessage", "PeekedMessage", "DeadLetter", "Result",
         "Rate",
     ),
-    "Workers": ("Worker", "Task", "TaskCall", "Retry", "Snooze", "Reject", "TaskFailed"),
+    "Workers": (
+        "Worker", "Task", "TaskCall", "TaskStatus", "report_progress", "Retry", "Snooze", "Reject",
+        "TaskFailed", "TaskGone",
+    ),
     "Caching": ("Cache", "Entry", "cached"),
 }  # fmt: skip
 """The exports of `dss.client` by topic. All other exports must be exceptions."""

@@ -15,9 +15,11 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from dss.base.task_formats import RESULTS_PREFIX
+
 SCHEDULES_PREFIX: Final = "dss/schedules/"
 
-_OTHER_PREFIXES: Final = ("django:", "dss/results/", "dss/django-tasks/")
+_OTHER_PREFIXES: Final = ("django:", RESULTS_PREFIX, "dss/django-tasks/")
 _CELERY: Final = re.compile(
     # Outside the default namespace, a `global_keyprefix` must end with punctuation. Otherwise a key
     # such as `hosts/heartbeat/eu/1` would match.

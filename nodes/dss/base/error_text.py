@@ -17,6 +17,8 @@ RAISE_ACK_ADVICE: Final = ": raise `ack`"
 
 The SDK replaces this text with its own advice.
 """
+TIMEOUT_REASON_START: Final = "it took longer than its timeout"
+"""The start of the reason with which a `Worker` reports a timeout. The nodes recognize it."""
 CREATE_QUEUE_ADVICE: Final = ": create it with PUT "
 """The part of a node's `unknown_queue` message that precedes the queue's URL path.
 

@@ -12,6 +12,7 @@ from dss.base.limits import (
     HEARTBEAT_CHARS_MAX,
     HEARTBEAT_ITEMS_MAX,
     KNOWN_TASKS_MAX,
+    PROGRESS_BYTES_MAX,
     RECENT_TASKS_MAX,
 )
 
@@ -75,6 +76,8 @@ class RunningAttempt(DeliveryId, frozen=True, omit_defaults=True):
     """Why the task cannot be cancelled. Absent if it can."""
     cancelling: bool = False
     """True if the task has been interrupted, and has not ended yet."""
+    progress_json: Annotated[str, Meta(max_length=PROGRESS_BYTES_MAX)] = ""
+    """What the task has last reported as its progress, as JSON text. Absent if it has not."""
 
 
 class FinishedAttempt(msgspec.Struct, forbid_unknown_fields=True, gc=False):

@@ -370,6 +370,8 @@ sends fail with `queue_full` above this size. From that level on, this limit doe
 """
 QUEUE_BYTES_MAX: Final = 2**53 - 1
 """The largest `max_bytes` of a queue: the largest integer that a JSON number represents exactly."""
+HISTORY_BYTES_DEFAULT: Final = 1_024 * MIB
+"""The default size limit of a queue's history, which holds about a million Celery tasks."""
 RECEIVE_BYTES_MAX: Final = 8 * MIB
 """The response to a receive, including headers and keys, must fit into one frame between nodes."""
 DELAY_MS_MAX: Final = 366 * 24 * 3_600_000
@@ -405,6 +407,9 @@ ranges. Fewer are cheaper to encode individually.
 """
 SWEEP_WAIT_MS: Final = 600_000
 """How long the CLI, and the SDK over HTTP, wait for a purge, redrive or drop of a whole queue."""
+TASK_SEARCH_MS: Final = 20_000
+"""How long a node searches a queue and its history for the id of a Celery, Dramatiq or Django task.
+"""
 HEADERS_MAX: Final = 32
 """Message headers are meant for metadata, such as trace ids and types. Data belongs in the body."""
 HEADER_CHARS_MAX: Final = 1_024
@@ -427,6 +432,8 @@ KNOWN_TASKS_MAX: Final = 2_000
 """How many of a worker's tasks its heartbeat identifies. A node keeps four bytes for each."""
 HEARTBEAT_CHARS_MAX: Final = 200
 """The length of a name, id or reason in a heartbeat, so that the largest one fits in a request."""
+PROGRESS_BYTES_MAX: Final = KIB
+"""The size of a task's progress as JSON, so that the largest heartbeat fits in a request."""
 RECENT_TASKS_MAX: Final = 10
 """How many successful attempts of a queue are listed, and how many others. It is not a history."""
 

@@ -1,11 +1,12 @@
 """Validation of lock names, queue names and cache keys.
 
 A name has 1 to NAME_BYTES_MAX bytes of UTF-8, and none of its slash-separated segments is empty,
-`.` or `..`. These functions only check names; each caller raises its own error.
+`.` or `..`. A check only reports a problem; each caller raises its own error.
 """
 
 from __future__ import annotations
 
+import hashlib
 from typing import Final
 
 from dss.base.limits import NAME_BYTES_MAX
@@ -16,6 +17,15 @@ RECORDS_QUEUE: Final = "dss.bindings"
 _DOT_SEGMENTS: Final = frozenset(("", ".", ".."))
 _CHARACTERS_SAFE: Final = NAME_BYTES_MAX // 4
 """A name this short cannot be longer than NAME_BYTES_MAX in UTF-8."""
+
+
+def fitting_key(key: str) -> str:
+    """Return a cache key, with its end replaced by a hash of the whole key if it is too long."""
+    data = key.encode()
+    if len(data) <= NAME_BYTES_MAX:
+        return key
+    digest = hashlib.sha256(data).hexdigest()
+    return f"{data[: NAME_BYTES_MAX - 1 - len(digest)].decode(errors='ignore')}#{digest}"
 
 
 def size_if_too_long(name: str) -> int:

@@ -27,7 +27,9 @@ from dss.base.limits import (
     LARGE_VALUE_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
+from dss.base.names import fitting_key
 from dss.base.redaction import scrubbed
+from dss.base.task_formats import CANCELLED_START
 from dss.celery import backports, ignored_options, worker
 from dss.celery.backlog import Backlog
 from dss.celery.chords import Chord
@@ -35,9 +37,7 @@ from dss.celery.outages import BACKOFF, in_main_loop, wait_out, waiter
 from dss.celery.settings import DRIVER, OUTAGE, app_cluster
 from dss.client import sync
 from dss.client.cache import large_values
-from dss.client.cache.values import fitting_key
 from dss.client.clock import clock_s
-from dss.client_common.celery_results import CANCELLED_START
 
 ON_INTERVAL_S: Final = 1.0
 """How often a wait for results calls `on_interval`, with which Celery checks for failed parents."""

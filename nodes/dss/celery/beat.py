@@ -21,8 +21,8 @@ from celery import beat
 from kombu.exceptions import OperationalError
 
 from dss.base.errors import DssError, TooLarge
+from dss.base.names import fitting_key
 from dss.celery.settings import BEAT_NAME, DRIVER, OUTAGE, app_cluster, name_process
-from dss.client.cache.values import fitting_key
 from dss.client.clock import clock_s
 from dss.client.errors import LockTimeout
 from dss.client.locks.held import LockLost

@@ -25,10 +25,9 @@ from celery.utils.nodenames import WORKER_DIRECT_EXCHANGE
 from kombu.transport.virtual.exchange import TopicExchange
 
 from dss.base.errors import Conflict, DssError, Forbidden, NotFound
-from dss.base.names import RECORDS_QUEUE, is_direct_queue
+from dss.base.names import RECORDS_QUEUE, fitting_key, is_direct_queue
 from dss.celery.binding_records import Records
 from dss.celery.settings import OUTAGE
-from dss.client.cache.values import fitting_key
 from dss.client.client import Client
 from dss.client.queues.queue import requests_of
 from dss.client.transport.older_nodes import OlderNode

@@ -1,6 +1,6 @@
 """Stores the results of cancelled tasks.
 
-A waiting task has a notice (client_common/celery_results.py).
+A waiting task has a notice (base/task_formats.py).
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from celery import states
 from celery.app.task import Context
 from celery.backends.rpc import RPCBackend
 
+from dss.base.task_formats import NOTICE_HEADER, REPLY_TO_HEADER
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import decode
 from dss.celery.final_results import task_backend
 from dss.celery.inbox import Outcome
 from dss.client.queues.messages import Message
-from dss.client_common.celery_results import NOTICE_HEADER, REPLY_TO_HEADER
 
 
 def record(notice: Message, settle: Callable[[Outcome], None]) -> None:

@@ -25,6 +25,7 @@ from kombu.transport import base
 from dss.base.errors import DssError, NotFound
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.base.names import is_direct_queue
+from dss.base.task_formats import NOTICE_HEADER
 from dss.celery import at_exit, cancellations, final_results, ignored_options
 from dss.celery.backlog import Backlog
 from dss.celery.bindings import Binding
@@ -38,7 +39,6 @@ from dss.celery.revocations import decode_command, revoked_by
 from dss.celery.settings import OUTAGE
 from dss.client.clock import clock_s
 from dss.client.queues.snooze import Snooze
-from dss.client_common.celery_results import NOTICE_HEADER
 
 if TYPE_CHECKING:
     from dss.celery.transport import Connection

@@ -16,6 +16,7 @@ from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from celery.exceptions import TaskRevokedError
 
+from dss.base import task_formats
 from dss.base.errors import DssError
 from dss.base.limits import HEADER_CHARS_MAX
 from dss.celery.backend import Backend
@@ -24,7 +25,6 @@ from dss.celery.envelope import Envelope
 from dss.celery.settings import Cluster
 from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.task_options import UniqueSend
-from dss.client_common import celery_results
 
 MERGED_REASON: Final = "merged into a waiting task with the same name and unique_id"
 QUEUED_MAX: Final = 1_000
@@ -45,19 +45,19 @@ def result_headers(task: Envelope, broker: Cluster) -> dict[str, str]:
     if (backend := _backend_of(task)) is None:
         return {}
     headers = _backend_headers(backend, task, broker)
-    return headers | {celery_results.WORKFLOW_HEADER: ""} if in_workflow else headers
+    return headers | {task_formats.WORKFLOW_HEADER: ""} if in_workflow else headers
 
 
 def _backend_headers(backend: Any, task: Envelope, broker: Cluster) -> dict[str, str]:
-    default = celery_results.default_prefix(broker.prefix)
+    default = task_formats.default_prefix(broker.prefix)
     if isinstance(backend, Backend) and backend._cluster.endpoints == broker.endpoints:
         prefix = backend._result_prefix
         if prefix == default:
             return {}
         if prefix.startswith(default):
-            return {celery_results.PREFIX_HEADER: prefix[:HEADER_CHARS_MAX]}
+            return {task_formats.PREFIX_HEADER: prefix[:HEADER_CHARS_MAX]}
     reply_to = task.properties.get("reply_to") if isinstance(backend, RPCBackend) else None
-    return {celery_results.REPLY_TO_HEADER: str(reply_to or "")[:HEADER_CHARS_MAX]}
+    return {task_formats.REPLY_TO_HEADER: str(reply_to or "")[:HEADER_CHARS_MAX]}
 
 
 def revoke_if_merged(channel: Any, task: Envelope, sent: UniqueSend) -> None:

@@ -31,6 +31,7 @@ from typing import Final, Literal
 
 from dss.base.client_identity import default_name
 from dss.base.errors import DssError
+from dss.base.task_formats import NOTICE_HEADER
 from dss.celery import activity
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import Envelope, decode, early_eta
@@ -46,7 +47,6 @@ from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription
 from dss.client.worker.reports import Reporter
-from dss.client_common.celery_results import NOTICE_HEADER
 
 READY_MAX: Final = 256
 """The most messages that wait for Celery's thread, whatever the prefetch limit."""

@@ -127,7 +127,7 @@ class LargeMessages:
 
         async def ack(message: Message, **options: bool) -> None:
             nonlocal is_gone
-            await subscription.queue.ack(message, **options)
+            await subscription.leases.ack(message, **options)
             is_gone = clock_s() < valid_until_s  # A retry also reports an expired lease as success.
 
         await subscription.leases.settle(ack, stub)

@@ -23,10 +23,10 @@ from kombu import serialization
 
 from dss.base.errors import Conflict
 from dss.base.limits import CACHE_TTL_MS_MAX
+from dss.base.names import fitting_key
 from dss.celery.envelope import Envelope
 from dss.celery.settings import OUTAGE
 from dss.client.cache.cache import Cache
-from dss.client.cache.values import fitting_key
 from dss.client.clock import clock_s
 from dss.client.queues.leases import OUTAGE_S
 

@@ -44,9 +44,11 @@ from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue
 from dss.client.queues.snooze import Snooze
+from dss.client.queues.task_status import TaskStatus
 from dss.client.rate import Rate
-from dss.client.worker.errors import Reject, Retry, TaskFailed
+from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
+from dss.client.worker.progress import report_progress
 from dss.client.worker.worker import Task, Worker
 
 __all__ = [
@@ -54,8 +56,9 @@ __all__ = [
     "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Guard", "Held", "Indeterminate",
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
     "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Rate", "Reject", "Result",
-    "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TooLarge",
-    "Unauthenticated", "Unavailable", "Worker", "WrongRole", "cached", "clock_s", "connect",
+    "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TaskGone",
+    "TaskStatus", "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "cached",
+    "clock_s", "connect", "report_progress",
 ]  # fmt: skip
 
 escapes.escape_client_logs()

@@ -67,9 +67,12 @@ class QueueKeywords(TypedDict, total=False):
     fair: bool
     key_max_in_flight: int | None
     key_rate: Rate | Mapping[str, int | None] | None
+    history: Duration | None
+    history_max_bytes: int | None
     visibility_ms: int
     dedup_window_ms: int
     expires_ms: int | None
+    history_ms: int | None
 
 
 class KeyLimitKeywords(TypedDict, total=False):
@@ -87,6 +90,18 @@ class DeadLetterKeywords(TypedDict, total=False):
     cause: str
     group: str
     source: str
+
+
+class HistoryKeywords(TypedDict, total=False):
+    """The conditions that select entries of a queue's history."""
+
+    id: str | None
+    name: str | None
+    search: str | None
+    key: str | None
+    state: str | None
+    since: datetime | float | None
+    until: datetime | float | None
 
 
 class WorkerKeywords(TypedDict, total=False):

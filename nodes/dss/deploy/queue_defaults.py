@@ -20,6 +20,8 @@ QUEUE_DEFAULTS: Final[dict[str, Any]] = {
     "key_max_in_flight": None,
     "key_rate": None,
     "managed": None,
+    "history_ms": None,
+    "history_max_bytes": None,
 }
 
 RATE_DEFAULTS: Final[dict[str, Any]] = {

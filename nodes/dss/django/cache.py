@@ -23,9 +23,9 @@ from django.utils.module_loading import import_string
 
 from dss.base.errors import Conflict, Invalid, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
+from dss.base.names import fitting_key
 from dss.base.redaction import conceal
 from dss.client.cache.requests import OUTAGE_ERRORS
-from dss.client.cache.values import fitting_key
 from dss.client.checks import Duration
 from dss.client.redis_errors import CONNECTION_ERRORS, add_redis_bases
 from dss.client.sync import Client, connect

@@ -15,16 +15,17 @@ from django.core.exceptions import ImproperlyConfigured
 
 from dss.base.errors import Invalid
 from dss.base.redaction import conceal, scrubbed
+from dss.base.task_formats import DJANGO_HEADER, worker_result_key
 from dss.client.checks import Duration
 from dss.client.queues.settings import check_queue_settings
 from dss.client.sync import Client, connect
 from dss.client.worker import sending
 from dss.client.worker.options import WorkerOptions
-from dss.client.worker.results import Outcome, dead_letter_outcome, result_key
+from dss.client.worker.results import Outcome, dead_letter_outcome
 from dss.client.worker.tasks import RetryPolicy
 from dss.django_tasks.discovery import check_discoverable, import_task_modules, imported_task
 from dss.django_tasks.framework import backends, base, exceptions, normalize_json, signals
-from dss.django_tasks.records import HEADER, Record, RecordStore, Submission
+from dss.django_tasks.records import Record, RecordStore, Submission
 
 CONNECT_OPTIONS: Final = ("endpoints", "token", "name", "headers", "ca_file")
 WORKER_OPTIONS: Final = tuple(name for name in WorkerOptions._fields if name != "queues")
@@ -130,7 +131,7 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
             **send_options(task),
             "at": run_after_s,
             "dedup_id": submission.id,  # it lets the SDK retry a send whose outcome is unknown
-            "headers": {HEADER: msgspec.json.encode(submission).decode()},
+            "headers": {DJANGO_HEADER: msgspec.json.encode(submission).decode()},
         }
         queue, client = task.queue_name, self.client
         settings = self._queue_settings.get(queue)
@@ -150,7 +151,7 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
         record = self._records.load(result_id, sorted(self.queues)) if is_valid else None
         if record is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
-        entry = cache.entry(result_key(record.queue, record.message_id), type=Outcome)
+        entry = cache.entry(worker_result_key(record.queue, record.message_id), type=Outcome)
         lookup = partial(dead_letter_outcome, record.queue, record.message_id)
         outcome = self.client.run(lookup) if entry is None else entry.value
         if outcome is not None and record.status != "FAILED":  # the task may have ended meanwhile

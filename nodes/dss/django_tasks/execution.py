@@ -15,6 +15,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 from dss.base.errors import DssError, Invalid
+from dss.base.task_formats import DJANGO_HEADER
 from dss.client.json_text import json_text
 from dss.client.queues.snooze import snooze_in
 from dss.client.sync import Reject, Task, Worker
@@ -24,7 +25,7 @@ from dss.client.worker.tracebacks import format_traceback
 from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, send_options
 from dss.django_tasks.discovery import import_task_modules, imported_tasks
 from dss.django_tasks.framework import base, normalize_json, signals, tasks
-from dss.django_tasks.records import HEADER, Record, Submission
+from dss.django_tasks.records import Record, Submission
 
 ERRORS_KEPT: Final = 10
 TRACEBACK_CHARS_MAX: Final = 8_192
@@ -120,7 +121,7 @@ class _Execution:
         assert attempt is not None
         message, now_s = attempt.message, time.time()
         try:
-            submission = msgspec.json.decode(message.headers[HEADER], type=Submission)
+            submission = msgspec.json.decode(message.headers[DJANGO_HEADER], type=Submission)
         except (KeyError, msgspec.DecodeError):  # a schedule or another program has sent it
             submission = Submission(secrets.token_hex(16), now_s, int(self._task.priority))
         record = Record(submission, attempt.name, args, kwargs, attempt.queue, message.id)

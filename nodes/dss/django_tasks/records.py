@@ -23,14 +23,12 @@ from django.conf import settings
 
 from dss.base.errors import DssError, Forbidden
 from dss.base.limits import CACHE_TTL_MS_MAX
-from dss.client.cache.values import fitting_key
+from dss.base.names import fitting_key
 from dss.client.sync import Client
 from dss.client.worker.results import Outcome
 from dss.django_tasks.framework import base
 
 PREFIX: Final = "dss/django-tasks/"
-HEADER: Final = "django-task"
-"""The message header that holds the `Submission`."""
 UNFINISHED_TTL_S: Final = 86_400.0
 """The least time for which the record of a waiting or running task is kept."""
 

@@ -14,9 +14,10 @@ from typing import Any, Final
 from dramatiq.middleware import Interrupt, SkipMessage, raise_thread_exception
 
 from dss.base.heartbeats import Outcome
+from dss.base.task_formats import CANCELLED_REASON
 from dss.client.clock import clock_s
 from dss.client.queues.consumer import reason_of
-from dss.client.queues.heartbeat import CANCELLED_REASON, Running
+from dss.client.queues.heartbeat import Running
 from dss.client.sync.concurrency import _gevent
 from dss.client_common.processes.tasks import Subprocesses
 from dss.dramatiq.consumer import Received

@@ -22,9 +22,9 @@ from dramatiq.worker import WorkerThread
 from dss.base.backoff import Backoff
 from dss.base.errors import Conflict, Indeterminate, TooLarge
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
+from dss.base.names import fitting_key
 from dss.client import sync
 from dss.client.cache import large_values
-from dss.client.cache.values import fitting_key
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.dramatiq.broker import prefix_of

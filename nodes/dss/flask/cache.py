@@ -20,8 +20,8 @@ from flask_caching.backends.base import BaseCache
 
 from dss.base.errors import Conflict, DssError, Invalid, TooLarge
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
+from dss.base.names import fitting_key
 from dss.base.redaction import conceal, scrubbed
-from dss.client.cache.values import fitting_key
 from dss.client.checks import Duration
 from dss.client.redis_errors import add_redis_bases
 from dss.client.sync.chunked_cache import ChunkedCache

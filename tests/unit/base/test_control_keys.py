@@ -3,7 +3,7 @@
 import pytest
 
 from dss.base.control_keys import is_control_key
-from dss.client.cache.values import fitting_key
+from dss.base.names import fitting_key
 
 
 @pytest.mark.parametrize("prefix", ["celery/", "celery/eu", "shop/", "shop/eu/", "shop/{eu}:"])

@@ -18,6 +18,7 @@ from kombu.utils import json
 
 from dss.base.errors import Conflict, DssError, Indeterminate, NotFound
 from dss.base.limits import MESSAGE_PRIORITY_MAX
+from dss.base.task_formats import NOTICE_HEADER
 from dss.celery.envelope import Envelope, decode, early_eta
 from dss.celery.transfer import outcomes
 from dss.celery.transfer.redis_broker import RedisBroker
@@ -26,7 +27,6 @@ from dss.celery.transfer.transit import Record, Transit
 from dss.client.cache import large_values
 from dss.client.queues.messages import DeadLetter, PeekedMessage, dead_letter_of, peeked_of
 from dss.client.queues.queue import requests_of
-from dss.client_common.celery_results import NOTICE_HEADER
 
 _PAGE_ITEMS: Final = 50
 _ARRIVALS_MAX: Final = 1_000

@@ -7,10 +7,12 @@ import json
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator
+from base64 import b64decode
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
+from dss.base import task_formats
 from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.base.errors import EXIT_FAILED, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_MAX
@@ -19,16 +21,9 @@ from dss.cli.common.http import CliError, Problem, query
 from dss.cli.common.output import BAD, Output, Styled, duration, escape_controls
 from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute
+from dss.cli.queues.notifications import notify
 from dss.cli.queues.peek import Item, read_page
-from dss.client_common import celery_results
 
-CANCELLED_TTL_MS: Final = 86_400_000
-"""How long a cancelled task's result is kept. Only its worker knows the task's `result_ttl`."""
-NOTIFY_S: Final = 15.0
-"""How long a cancellation retries storing that result. The message is gone by then, so the user
-could not retry the command.
-"""
-NOTIFY_BACKOFF_S: Final = 0.5
 OVERDUE_S: Final = 60.0
 """A schedule is overdue once its next run is this late."""
 _MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
@@ -40,8 +35,8 @@ _DRAMATIQ: Final = "Dramatiq is not notified, so a caller that waits for the res
 def cancel(args: argparse.Namespace) -> int:
     """Delete a waiting task, and store a final result for the callers that wait for it."""
     message = _find(args)
-    if celery_results.WORKFLOW_HEADER in (message.get("headers") or {}):
-        size = str(celery_results.NOTICE_MESSAGE_BYTES_MAX)
+    if task_formats.WORKFLOW_HEADER in (message.get("headers") or {}):
+        size = str(task_formats.NOTICE_MESSAGE_BYTES_MAX)
         page = read_page(args, "/messages", 1, None, id=message["id"], body_bytes_max=size)
         message = next(iter(page["items"]), message)
     client = QueueClient(args)
@@ -58,7 +53,7 @@ def cancel(args: argparse.Namespace) -> int:
     task = message.get("task")
     what = f"task {task['name']} (message {message['id']})" if task else f"message {message['id']}"
     Output(args.json).show({"id": message["id"], "task": task}, f"cancelled {what}")
-    for warning in filter(None, _notify_callers(args, message) if task else ()):
+    for warning in _notify_callers(args, message) if task else ():
         print(escape_controls(f"warning: {warning}"), file=sys.stderr)
     return 0
 
@@ -132,82 +127,24 @@ def _tasks_with_id(args: argparse.Namespace) -> list[Item]:
         cursor = page["next"]
 
 
-def _store_failure(args: argparse.Namespace, message: Item) -> None:
-    """Store the outcome of a `Worker` or Django task, unless it has one."""
-    from dss.client.worker.results import result_key
-
-    key = result_key(message.get("source", args.queue), message["id"])
-    outcome = json.dumps({"finished_s": time.time(), "error": "it was cancelled"}).encode()
-    _put(args, key, outcome, {"Content-Type": "application/json", "If-None-Match": "*"})
-
-
-def _store_revoked(args: argparse.Namespace, message: Item) -> None:
-    """Replace the state of a Celery task, such as RETRY, unless the task has succeeded."""
-    from dss.client.cache.values import fitting_key
-
-    task_id, queue = message["task"]["id"], message.get("source", args.queue)
-    headers = message.get("headers") or {}
-    key = fitting_key(celery_results.result_key(queue, headers, task_id))
-    if not celery_results.is_success(_get(args, key)):
-        result = celery_results.cancelled(task_id)
-        _put(args, key, result, {"Content-Type": "application/octet-stream"})
-
-
-def _get(args: argparse.Namespace, key: str) -> bytes:
-    try:
-        return http_client(args).request("cache", "GET", "/v1/cache:value" + query(key=key)).body
-    except Problem as problem:
-        if problem.status != 404:
-            raise
-        return b""
-
-
-def _put(args: argparse.Namespace, key: str, result: bytes, headers: dict[str, str]) -> None:
-    path = "/v1/cache:value" + query(key=key, ttl_ms=CANCELLED_TTL_MS)
-    http_client(args).request("cache", "PUT", path, raw=result, headers=headers)
-
-
-def _send_notice(args: argparse.Namespace, message: Item) -> None:
-    if notice := celery_results.notice(message):
-        client, queue = QueueClient(args), message.get("source", args.queue)
-        try:
-            client.request("POST", queue, "/messages", notice)
-        except Problem as problem:
-            if problem.status != Invalid.status:  # An ordered queue refuses priorities.
-                raise
-            client.request("POST", queue, "/messages", notice | {"priority": 0})
-
-
 def _notify_callers(args: argparse.Namespace, message: Item) -> Iterator[str]:
-    """Store the results for which callers wait, if DSS can. Yield each step's warning or ""."""
+    """Store the results for which callers wait, if DSS can. Yield the warnings."""
     task, headers = message["task"], message.get("headers") or {}
+    queue = message.get("source", args.queue)
     if task["framework"] == "dramatiq":
         yield _DRAMATIQ
     elif task["framework"] != "celery":
-        yield _retry(partial(_store_failure, args, message))
+        yield from notify(
+            args, task_formats.worker_notifications(queue, message["id"], time.time())
+        )
     elif "id" in task:
-        yield _retry(partial(_send_notice, args, message))
-        if celery_results.REPLY_TO_HEADER not in headers:
-            yield _retry(partial(_store_revoked, args, message))
-        if celery_results.WORKFLOW_HEADER in headers:
+        body = b64decode(message.get("body_base64", ""))
+        notifications = task_formats.celery_notifications(
+            queue, task["name"], task["id"], headers, body, time.time(), is_ordered=False
+        )
+        yield from notify(args, notifications)
+        if task_formats.WORKFLOW_HEADER in headers:
             yield _WORKFLOW_ENDS
-
-
-def _retry(notify: Callable[[], None]) -> str:
-    """Retry through a failover. Return a warning or ""."""
-    deadline_s = time.monotonic() + NOTIFY_S
-    while True:
-        try:
-            notify()
-        except CliError as error:
-            status = error.status if isinstance(error, Problem) else 503
-            if status == 412:
-                return ""
-            if (status < 500 and status != 429) or time.monotonic() >= deadline_s:
-                return f"a caller that waits for the result is not notified: {error}"
-            time.sleep(NOTIFY_BACKOFF_S)
-        else:
-            return ""
 
 
 def schedules(args: argparse.Namespace) -> int:

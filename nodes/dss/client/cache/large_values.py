@@ -17,15 +17,16 @@ from typing import Final
 
 from dss.base.errors import DssError, TooLarge
 from dss.base.limits import CACHE_TTL_MS_MAX, CHUNKED_VALUE_BYTES_MAX, KIB, LARGE_VALUE_BYTES_MAX
+from dss.base.names import fitting_key
+from dss.base.task_formats import LARGE_VALUE_START
 from dss.client.cache.cache import Cache
-from dss.client.cache.values import fitting_key
 
 CHUNK_BYTES: Final = 512 * KIB
 """Part of the stored format. One chunk is in flight at a time, so other requests can pass."""
 MARGIN_S: Final = 60.0
 """How much longer than their reference the chunks are kept, because they are written first."""
 
-_REFERENCE: Final = re.compile(rb"\0dss-large ([0-9a-f]{32}) ([0-9]{1,9})\n")
+_REFERENCE: Final = re.compile(LARGE_VALUE_START + rb"([0-9a-f]{32}) ([0-9]{1,9})\n")
 
 
 def is_reference(value: object) -> bool:
@@ -41,7 +42,7 @@ def new_reference(data: bytes, bytes_max: int = LARGE_VALUE_BYTES_MAX) -> bytes:
             "Compress it, or store it elsewhere and pass a reference",
             limit=bytes_max,
         )
-    return b"\0dss-large %b %d\n" % (os.urandom(16).hex().encode(), len(data))
+    return b"%b%b %d\n" % (LARGE_VALUE_START, os.urandom(16).hex().encode(), len(data))
 
 
 async def store(

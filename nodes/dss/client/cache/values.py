@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Collection
 from datetime import date, time, timedelta
@@ -14,7 +13,7 @@ from uuid import UUID
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
+from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN
 from dss.client.checks import Duration, seconds_of
 from dss.client.json_text import from_json, json_text
 from dss.client.pydantic_models import mentions_model, validate_plain
@@ -135,15 +134,6 @@ def check_ttl(ttl: Duration | None, option: str = "ttl") -> int | None:
     if ttl != 0 and not low <= ttl <= high:
         raise Invalid(f"{option} is {low:g} to {high:,.0f} seconds, 0 or None; not {ttl:g}")
     return round(1_000 * ttl)
-
-
-def fitting_key(key: str) -> str:
-    """Return the key, with its end replaced by a hash of the whole key if it is too long."""
-    data = key.encode()
-    if len(data) <= NAME_BYTES_MAX:
-        return key
-    digest = hashlib.sha256(data).hexdigest()
-    return f"{data[: NAME_BYTES_MAX - 1 - len(digest)].decode(errors='ignore')}#{digest}"
 
 
 def version_number(version: str | int, option: str = "if_version") -> int:

@@ -43,11 +43,14 @@ from dss.base.limits import (
 from dss.client.clock import clock_s
 from dss.client.errors import Closed
 from dss.client.queues import blocked_loops
-from dss.client.queues.leases import OLDER_NODE_S, Leases
+from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
+from dss.client.queues.requests import OLDER_NODE_S
 from dss.client.transport.older_nodes import OlderNode
 
 INTERVAL_S: Final = 1.0
+PROGRESS_INTERVAL_S: Final = 0.2
+"""The interval while a task's progress keeps changing."""
 REQUEST_S: Final = 3.0
 END_S: Final = 0.5
 """How long the last heartbeat may delay a shutdown."""
@@ -59,7 +62,6 @@ RECALL_MS: Final = 30_000
 """The delay of a prefetched message that is released so that a user can withdraw it."""
 CLOCK_ERROR_S: Final = REQUEST_S
 """How far the estimate of the nodes' clock can be behind, because its response took time."""
-CANCELLED_REASON: Final = "it was cancelled"
 _LEASE_LOST: Final = "its lease may have expired, so its result may belong to a later attempt"
 _BLOCKED: Final = "its worker's event loop is blocked. Wait for it, or kill the process"
 
@@ -78,6 +80,9 @@ class Running(NamedTuple):
     cancelling: bool = False
     pid: int = 0
     is_acknowledged: bool = False
+    progress_json: str = ""
+    request_stop: Callable[[], None] | None = None
+    """Tells a task that cannot be interrupted that it was cancelled."""
 
 
 class Sample(NamedTuple):
@@ -110,6 +115,8 @@ class Heartbeats:
         self._sent: tuple[object, Heartbeat] | None = None
         """The last heartbeat that a node has confirmed, and the connection that was in use."""
         self._sent_s = self._refused_s = -math.inf
+        self._is_hurried = False
+        self._sends_progress_from_s = 0.0
         self._clock_offset_s = math.inf
         """The nodes' Unix time minus `clock_s`, once a node has responded."""
 
@@ -127,6 +134,19 @@ class Heartbeats:
     ) -> None:
         """Count an attempt that has ended. Thread-safe."""
         self._finished.append((name, task_id, outcome, began_s, clock_s(), reason and _cut(reason)))
+
+    def hurry(self) -> None:
+        """Send the next heartbeat soon, because a task has reported progress. Thread-safe."""
+        if not self._is_hurried:
+            self._is_hurried = True
+            with suppress(RuntimeError):  # The loop has closed.
+                self._loop.call_soon_threadsafe(self._advance_timer, context=Context())
+
+    def _advance_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            delay_s = max(0.0, self._ticked_s + PROGRESS_INTERVAL_S - clock_s())
+            self._timer = self._loop.call_later(min(delay_s, INTERVAL_S), self._tick)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -158,10 +178,13 @@ class Heartbeats:
 
     def _tick(self) -> None:
         self._ticked_s = clock_s()
-        self._timer = self._loop.call_later(INTERVAL_S, self._tick)
+        is_busy = self._request is not None and not self._request.done()
+        self._is_hurried = self._is_hurried and is_busy
+        interval_s = min(PROGRESS_INTERVAL_S, INTERVAL_S) if self._is_hurried else INTERVAL_S
+        self._timer = self._loop.call_later(interval_s, self._tick)
         if self._is_refused():
             self._finished.clear()
-        elif self._request is None or self._request.done():
+        elif not is_busy:
             heartbeat = self._heartbeat()
             # A request to recall a prefetched message can arrive only in a response.
             is_due = heartbeat.prefetched or self._ticked_s >= self._sent_s + IDLE_INTERVAL_S
@@ -180,7 +203,10 @@ class Heartbeats:
                 heartbeat = self._heartbeat()
             self._sent, self._interrupted = (link, heartbeat), []
         except OlderNode:
-            self._refused_s = clock_s()
+            if any(attempt.progress_json for attempt in heartbeat.running):
+                self._sends_progress_from_s = clock_s() + OLDER_NODE_S
+            else:
+                self._refused_s = clock_s()
         except (DssError, TimeoutError) as error:
             self._sent = None
             _log.debug("queue %r: a heartbeat has failed: %s", self._queue.name, error)
@@ -212,18 +238,28 @@ class Heartbeats:
             delivery
             for one in (self._sample().running if requested else ())
             if (delivery := Interruption(one.message.id, one.message.deliveries)) in requested
-            and (
-                one.cancelling
-                or (not self._refusal(one) and callable(one.interrupt) and one.interrupt())
-            )
+            and (one.cancelling or self._stop(one))
         ]
+
+    def _stop(self, attempt: Running) -> bool:
+        """Interrupt an attempt, or tell it to stop. Return False if neither is possible."""
+        if callable(attempt.interrupt):
+            return not self._refusal(attempt) and attempt.interrupt()
+        if attempt.request_stop is None or not self._is_current(attempt):
+            return False
+        attempt.request_stop()
+        return True
+
+    def _is_current(self, attempt: Running) -> bool:
+        """Return True if no later attempt of the task can have started."""
+        is_leased = self._leases.is_certainly_leased(attempt.message, clock_s())
+        return is_leased or attempt.is_acknowledged
 
     def _refusal(self, attempt: Running, of_worker: str = "") -> str:
         """Return why an attempt cannot be interrupted now, or ""."""
         if isinstance(attempt.interrupt, str):
             return attempt.interrupt
-        is_leased = self._leases.is_certainly_leased(attempt.message, clock_s())
-        return of_worker or ("" if is_leased or attempt.is_acknowledged else _LEASE_LOST)
+        return of_worker or ("" if self._is_current(attempt) else _LEASE_LOST)
 
     def _send_if_blocked(self) -> bool:
         """Report from another thread while the loop is blocked. Return False after the end."""
@@ -244,6 +280,7 @@ class Heartbeats:
                 one.message.id, one.message.deliveries, max(0, int(1_000 * (now_s - one.began_s))),
                 _cut(one.name), _cut(one.task_id), one.pid or os.getpid(),
                 self._refusal(one, uninterruptible), one.cancelling,
+                one.progress_json if now_s >= self._sends_progress_from_s else "",
             )
             for one in nsmallest(HEARTBEAT_ITEMS_MAX, running, key=lambda one: one.began_s)
         ]  # fmt: skip

@@ -25,7 +25,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
-from dss.client.queues.requests import QueueRequests
+from dss.client.queues.requests import OLDER_NODE_S, Ending, QueueRequests
 from dss.client.transport.older_nodes import OlderNode
 
 LEASE_S: Final = 15.0
@@ -46,8 +46,6 @@ POSTPONED_MAX: Final = 5_000
 """The most messages that `release_later` may keep leased while they wait to be requeued. The limit
 is small enough that five batch requests can extend all their leases.
 """
-OLDER_NODE_S: Final = 60.0
-"""How long ordinary leases are requested, after an older node has refused a provisional one."""
 LATE_SHARE: Final = 0.05
 """A timer that is late by this share of a lease shows that a task has frozen the process."""
 CATCH_UP_S: Final = 1.0
@@ -112,6 +110,9 @@ class Leases:
         self.queue = queue
         self.unstarted: set[str] = set()
         """The receipts of the messages that have not started. Settling one refunds its token."""
+        self.usual_ending: Ending | None = None
+        """The outcome that an ack states, unless `end_as` has set another for its message."""
+        self._endings: dict[str, Ending] = {}
         self.start_mutex = RLock()
         """Keeps other threads from starting a message while it is being released."""
         self.throttled: set[str] = set()
@@ -303,6 +304,8 @@ class Leases:
                 self.unstarted.discard(receipt)
                 self.throttled.discard(receipt)
                 self._settling.pop(receipt, None)
+                if self._endings:
+                    self._endings.pop(receipt, None)
                 if receipt in self._postponed:
                     self._postponed.pop(receipt).cancel()
 
@@ -365,16 +368,31 @@ class Leases:
                 message, retry_during_outage(self.queue.name, partial(call, message))
             )
 
+    def end_as(self, message: Message, ending: Ending) -> None:
+        """Set the outcome that the message's ack will state. Call it on the event loop."""
+        if message.receipt in self._held:
+            self._endings[message.receipt] = ending
+
+    def ack(self, message: Message, **more: Any) -> Awaitable[list[Result]]:
+        """Acknowledge one message with its outcome. Pass this method to `settle`."""
+        ending = self._endings.get(message.receipt, self.usual_ending)
+        return self.queue.ack(message, ending=ending, **more)
+
     def mark_processed(self, messages: Iterable[Message]) -> None:
         """Record that messages wait for their ack, so that `end` does not requeue them."""
         receipts = [one.receipt for one in messages if one.receipt in self._held]
-        self._settling.update(dict.fromkeys(receipts, self.queue.ack))
+        self._settling.update(dict.fromkeys(receipts, self.ack))
 
     async def acknowledge(self, messages: Sequence[Message]) -> None:
         """Acknowledge messages in one request, and retry those that fail during an outage."""
         while held := {one.receipt: one for one in messages if one.receipt in self._held}:
-            self._settling.update(dict.fromkeys(held, self.queue.ack))
-            results = await self.queue.ack(*held.values(), check=False)
+            self._settling.update(dict.fromkeys(held, self.ack))
+            if self._endings:
+                results = await self._ack_by_ending(held.values())
+            else:
+                results = await self.queue.ack(
+                    *held.values(), check=False, ending=self.usual_ending
+                )
             self.drop(*[result.item for result in results if result.error is None])
             outage = None
             for result in results:
@@ -387,6 +405,17 @@ class Leases:
             if outage is None:
                 return
             await _wait_out(self.queue.name, outage)
+
+    async def _ack_by_ending(self, messages: Iterable[Message]) -> list[Result]:
+        """Send one request for each distinct outcome."""
+        groups: dict[Ending | None, list[Message]] = {}
+        for message in messages:
+            ending = self._endings.get(message.receipt, self.usual_ending)
+            groups.setdefault(ending, []).append(message)
+        acks = [self.queue.ack(*group, check=False, ending=one) for one, group in groups.items()]
+        if len(acks) == 1:  # A task would delay the request by one event-loop iteration.
+            return await acks[0]
+        return [result for results in await asyncio.gather(*acks) for result in results]
 
     def is_settling(self, message: Message) -> bool:
         """Return True if the node has yet to confirm the message's ack, nack or reject."""

@@ -15,10 +15,12 @@ from dss.base.limits import VISIBILITY_MS_DEFAULT
 from dss.client.checks import Duration
 from dss.client.keywords import (
     DeadLetterKeywords,
+    HistoryKeywords,
     KeyLimitKeywords,
     QueueKeywords,
     WireSendKeywords,
 )
+from dss.client.queues import task_lookups
 from dss.client.queues.batches import Result, checked, in_order, slices
 from dss.client.queues.consumer import Consumer
 from dss.client.queues.messages import (
@@ -39,6 +41,8 @@ from dss.client.queues.new_messages import (
 from dss.client.queues.requests import QueueRequests, given, id_or_receipt
 from dss.client.queues.settings import wire_settings
 from dss.client.queues.snooze import Delay
+from dss.client.queues.task_lookups import CANCEL_WAIT_S
+from dss.client.queues.task_status import TaskStatus
 from dss.client.transport.channel import Channel
 from dss.client.transport.older_nodes import OlderNode
 
@@ -58,8 +62,9 @@ class Queue:
         await queue.ack(*await queue.receive(10, wait=1))
     """
 
-    def __init__(self, channel: Channel, name: str) -> None:
+    def __init__(self, channel: Channel, name: str, notify: task_lookups.Notify) -> None:
         self.name = name
+        self._notify = notify
         self._channel = channel
         self._requests = QueueRequests(channel, name)
 
@@ -256,6 +261,8 @@ class Queue:
         * `rate`: a `Rate` that limits the deliveries, across all consumers.
         * `fair`: share the consumers, or the `rate`, equally between the keys.
         * `key_max_in_flight`, `key_rate`: the same limits for each key of a fair queue.
+        * `history`: seconds for which ended messages are kept, for `status` and `history`.
+        * `history_max_bytes`: the size of that history (default 1 GiB).
 
         None removes a limit.
         """
@@ -363,6 +370,60 @@ class Queue:
         except NotFound:
             return False
         return True
+
+    # --- single tasks ---------------------------------------------------------------------
+
+    async def status(self, id: str) -> TaskStatus:
+        """Return the state of a task, or of any other message.
+
+        Args:
+            id: the id that `send` returned, or that Celery, Dramatiq or Django has given to the
+                task. Only the latter needs a search of the queue and its history.
+        """
+        return await task_lookups.status(self._requests, id)
+
+    async def watch(self, id: str) -> AsyncIterator[TaskStatus]:
+        """Yield a task's status, and again after each change, until the task has ended.
+
+        The watcher polls up to ten times a second, so it can skip brief states. It waits during an
+        outage.
+        """
+        async for status in task_lookups.watch(self._requests, id, self.status):
+            yield status
+
+    async def cancel(self, id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
+        """Cancel a task, whether it waits or runs, and return its status afterwards.
+
+        Check the `state`: the task may have ended in another way first. A task that is still
+        `running` is not retried, unless Celery or Dramatiq sends it again as a new message.
+
+        Args:
+            wait: seconds to wait for a worker to give up the task. None waits without limit.
+        """
+        return await task_lookups.cancel(self._requests, id, wait, self._notify)
+
+    async def history(self, **match: Unpack[HistoryKeywords]) -> AsyncIterator[TaskStatus]:
+        """Yield the ended tasks that meet all given conditions, most recently sent first.
+
+        They are the queue's dead letters and, with the setting `history`, all other ended messages.
+
+        * `id`: the id of the message or of its task.
+        * `name`: the task's exact name.
+        * `search`: a text in the task's name, id, key or arguments, in any case.
+        * `key`: the message's key.
+        * `state`: how the task has ended, such as "failed".
+        * `since`, `until`: the range of the task's end, as datetimes or Unix seconds.
+        """
+        async for status in task_lookups.history(self._requests, match):
+            yield status
+
+    async def rerun(self, id: str) -> str:
+        """Send an entry of the history again, or redrive a dead letter. Return the message's id.
+
+        Raises:
+            Conflict: the task has not ended, or the queue no longer has its message.
+        """
+        return await task_lookups.rerun(self._requests, id)
 
     # --- dead letters ---------------------------------------------------------------------
 

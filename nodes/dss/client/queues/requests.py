@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError
 from dss.base.heartbeats import SNOOZED_REASON
@@ -39,6 +39,18 @@ _HINTS: Final = {
     "extend": ("draining",),
 }
 """The optional fields of each settlement that a node of an older release does not get."""
+OLDER_NODE_S: Final = 60.0
+"""How long a consumer does without a newer feature, after an older node has refused it."""
+
+
+class Ending(NamedTuple):
+    """How a consumer has ended its work on a message, for the task's status and the history."""
+
+    outcome: Literal["succeeded", "failed", "cancelled", "expired", "retried", "started"] | None
+    reason: str = ""
+    """The error of the attempt."""
+    report: tuple[tuple[str, Any], ...] = ()
+    """The items of a `report` as for a nack."""
 
 
 class QueueRequests:
@@ -47,6 +59,7 @@ class QueueRequests:
     def __init__(self, channel: Channel, name: str) -> None:
         self.name = name
         self.channel = channel
+        self._states_outcomes_from_s = 0.0
 
     async def call(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
@@ -92,8 +105,21 @@ class QueueRequests:
             await self.release(*receipts, unstarted=True)
 
     async def ack(
-        self, *messages: Message | str, unstarted: bool = False, check: bool = True
+        self,
+        *messages: Message | str,
+        unstarted: bool = False,
+        check: bool = True,
+        ending: Ending | None = None,
     ) -> list[Result]:
+        if ending is not None and clock_s() >= self._states_outcomes_from_s:
+            fields: dict[str, Any] = {"outcome": ending.outcome}
+            if ending.reason:
+                fields["reason"] = _sendable(ending.reason)
+            if ending.report:
+                fields["report"] = dict(ending.report)
+            with suppress(OlderNode):
+                return await self.settle("ack", messages, check, unstarted=unstarted, **fields)
+            self._states_outcomes_from_s = clock_s() + OLDER_NODE_S
         return await self.settle("ack", messages, check, unstarted=unstarted)
 
     async def nack(

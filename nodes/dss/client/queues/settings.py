@@ -19,7 +19,7 @@ from dss.client.checks import check_seconds
 from dss.client.keywords import QueueKeywords
 from dss.client.rate import Rate
 
-_IN_SECONDS: Final = ("visibility", "dedup_window", "expires")
+_IN_SECONDS: Final = ("visibility", "dedup_window", "expires", "history")
 """The settings that the SDK takes in seconds, and the nodes in milliseconds with the suffix `_ms`.
 """
 _RATES: Final = ("rate", "key_rate")

@@ -367,7 +367,7 @@ class Subscription:
         """Acknowledge a message that was skipped, such as an expired task, and refund its token."""
         if not self.limits:
             return self.ack(message)
-        return self.spawn(self.leases.settle(self.queue.ack, message))
+        return self.spawn(self.leases.settle(self.leases.ack, message))
 
     def fail(self, outcome: Literal["nack", "reject"], message: Message, **more: Any) -> Request:
         """Nack or reject a message, with the options of that method of `Queue`."""

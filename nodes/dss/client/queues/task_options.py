@@ -14,6 +14,7 @@ from uuid import UUID
 
 from dss.base.errors import DssError, Forbidden, Invalid, TooLarge
 from dss.base.limits import DEDUP_ID_CHARS_MAX
+from dss.base.task_formats import scoped_unique_id
 from dss.client.affinity import to_io_thread
 from dss.client.clock import clock_s
 from dss.client.queues.queue import Queue
@@ -85,7 +86,7 @@ class UniqueSend:
 
     def __init__(self, task: str, unique_id: str, *, may_be_resent: bool = False) -> None:
         self._task = task
-        self._id = _digest(f"{len(task)} {task}{unique_id}")
+        self._id = scoped_unique_id(task, unique_id)
         self.is_stored = False
         self.match: tuple[Queue, str] | None = None
         self.may_be_resent = may_be_resent

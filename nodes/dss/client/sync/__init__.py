@@ -47,22 +47,25 @@ from dss.client.queues.batches import Result
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.snooze import Snooze
+from dss.client.queues.task_status import TaskStatus
 from dss.client.rate import Rate
 from dss.client.sync.cache import Cache
 from dss.client.sync.locks import Election, Held, LockHandle, RwLock, Session
 from dss.client.sync.loop_thread import LoopThread
 from dss.client.sync.queues import Queue
 from dss.client.sync.worker import Consumer, Task, Worker
-from dss.client.worker.errors import Reject, Retry, TaskFailed
+from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
+from dss.client.worker.progress import report_progress
 
 __all__ = [
     "Cache", "Client", "Closed", "Conflict", "Consumer", "CorruptData", "DeadLetter",
     "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Held", "Indeterminate",
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
     "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Rate", "Reject", "Result",
-    "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TooLarge",
-    "Unauthenticated", "Unavailable", "Worker", "WrongRole", "connect",
+    "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TaskGone",
+    "TaskStatus", "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "connect",
+    "report_progress",
 ]  # fmt: skip
 
 T = TypeVar("T")

@@ -9,6 +9,7 @@ from typing import Any, Unpack
 from dss.client.checks import Duration
 from dss.client.keywords import (
     DeadLetterKeywords,
+    HistoryKeywords,
     KeyLimitKeywords,
     QueueKeywords,
     WireSendKeywords,
@@ -19,6 +20,8 @@ from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage, listed
 from dss.client.queues.queue import LEASE_S
 from dss.client.queues.snooze import Delay
+from dss.client.queues.task_lookups import CANCEL_WAIT_S
+from dss.client.queues.task_status import TaskStatus
 from dss.client.sync.loop_thread import Wrapper
 from dss.client.sync.worker import Consumer
 
@@ -199,6 +202,26 @@ class Queue(Wrapper[queues.Queue]):
     def delete(self) -> bool:
         """Delete the queue with all its messages. Return False if it did not exist."""
         return self._loop.run(self._inner.delete())
+
+    def status(self, id: str) -> TaskStatus:
+        """Return the state of a task, or of any other message."""
+        return self._loop.run(self._inner.status(id))
+
+    def watch(self, id: str) -> Iterator[TaskStatus]:
+        """Yield a task's status, and again after each change, until the task has ended."""
+        yield from self._loop.iterate(self._inner.watch(id))
+
+    def cancel(self, id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
+        """Cancel a task, whether it waits or runs, and return its status afterwards."""
+        return self._loop.run(self._inner.cancel(id, wait=wait))
+
+    def history(self, **match: Unpack[HistoryKeywords]) -> Iterator[TaskStatus]:
+        """Yield the ended tasks that meet all conditions in `match`, most recently sent first."""
+        yield from self._loop.iterate(self._inner.history(**match))
+
+    def rerun(self, id: str) -> str:
+        """Send an entry of the history again, or redrive a dead letter. Return the message's id."""
+        return self._loop.run(self._inner.rerun(id))
 
     def dead_letters(self, **match: Unpack[DeadLetterKeywords]) -> Iterator[DeadLetter]:
         """Yield all dead letters, or those that meet all conditions in `match`, page by page."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import closing, nullcontext
 from functools import partial
 from types import TracebackType
@@ -14,6 +14,8 @@ from dss.client.keywords import Scalar, TaskKeywords, TaskSendKeywords
 from dss.client.queues import consumer
 from dss.client.queues.messages import Message
 from dss.client.queues.snooze import Delay
+from dss.client.queues.task_lookups import CANCEL_WAIT_S
+from dss.client.queues.task_status import TaskStatus
 from dss.client.sync.loop_thread import LoopThread
 from dss.client.worker.base import WorkerBase, log_to_terminal
 from dss.client.worker.processes import Parent
@@ -123,6 +125,28 @@ class Task(SendableTask[P, R]):
     def result(self, message_id: str, *, wait: Duration | None = RESULT_WAIT_S) -> Any:
         """Wait for a call of the task to end, and return its value. The task needs `result_ttl`."""
         return self._worker.connected().run(partial(self._result, message_id, wait))
+
+    def status(self, message_id: str) -> TaskStatus:
+        """Return the state of a call of the task."""
+        return self._worker.connected().run(partial(self._status, message_id))
+
+    def watch(self, message_id: str) -> Iterator[TaskStatus]:
+        """Yield a call's status, and again after each change, until the call has ended."""
+        client = self._worker.connected()
+
+        async def start(inner: Client) -> AsyncIterator[TaskStatus]:
+            return self._watch(message_id, inner)
+
+        async def following(_: Client) -> TaskStatus | None:
+            return await anext(changes, None)
+
+        changes = client.run(start)
+        while (status := client.run(following)) is not None:
+            yield status
+
+    def cancel(self, message_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
+        """Cancel a call, whether it waits or runs, and return its status afterwards."""
+        return self._worker.connected().run(partial(self._cancel, message_id, wait))
 
     def with_options(self, **options: Unpack[TaskSendKeywords]) -> Self:
         """Return a copy of the task whose `send` uses these options of `Queue.send`."""

@@ -16,14 +16,15 @@ _FIELDS: Final = {
          "bodies_bytes", "max_bytes", "partitions", "state", "cause", "contains", "source", "match",
          "provisional", "started", "final_delivery", "delay_ms", "interrupted", "report",
          "max_in_flight", "rate", "fair", "key_max_in_flight", "key_rate", "unique_id",
-         "unstarted", "snoozed", "draining", "key")
+         "unstarted", "snoozed", "draining", "key", "outcome", "progress_json", "history_ms",
+         "history_max_bytes")
     ),
     "cache": frozenset(
         ("claim", "keep_control_state", "request_id", "tag_states", "tags", "ttl_from")
     ),
 }  # fmt: skip
 """Maps a node role ("queue" or "cache") to the request fields that were added in feature levels
-(protocol versions) 3 to 6. A node that rejects one of these fields as unknown runs an older
+(protocol versions) 3 to 7. A node that rejects one of these fields as unknown runs an older
 release.
 """
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from dss.base.limits import SWEEP_WAIT_MS
+from dss.base.limits import SWEEP_WAIT_MS, TASK_SEARCH_MS
 from dss.base.names import has_dot_segment
 from dss.base.overload import BACKLOG_OP
 from dss.client.transport import http_codecs
@@ -170,6 +170,20 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "queue.delete": Operation("DELETE", _QUEUE, idempotent=True, deletes=True),
     # Not idempotent: a retry would count the finished tasks twice.
     "heartbeat": Operation("POST", _QUEUE + "/heartbeat"),
+    "task.status": Operation(
+        "GET",
+        _QUEUE + "/tasks/status",
+        idempotent=True,
+        codec=http_codecs.QUERY,
+        wait_ms=TASK_SEARCH_MS,
+    ),
+    "task.cancel": Operation(
+        "POST", _QUEUE + "/tasks/cancel", idempotent=True, wait_ms=TASK_SEARCH_MS
+    ),
+    "task.rerun": Operation("POST", _QUEUE + "/tasks/rerun", wait_ms=TASK_SEARCH_MS),
+    "task.history": Operation(
+        "GET", _QUEUE + "/tasks/history", idempotent=True, codec=http_codecs.QUERY
+    ),
     "dead.list": Operation("GET", _QUEUE + "/dead", idempotent=True, codec=http_codecs.QUERY),
     "dead.redrive": Operation("POST", _QUEUE + "/dead/redrive", wait_ms=SWEEP_WAIT_MS),
     "dead.drop": Operation("POST", _QUEUE + "/dead/drop", wait_ms=SWEEP_WAIT_MS),

@@ -14,7 +14,8 @@ Defining a worker and its tasks:
 
 Sending tasks:
 
-* `sending.py`: sends a call, and waits for its result.
+* `sending.py`: sends a call, and looks it up.
+* `waiting.py`: waits for a call's result, or learns that none will come.
 * `thread_sends.py`: lets `def` tasks use the asyncio `Task.send` and `Task.result`.
 * `schedules.py`: enqueues each run of a periodic task once, however many workers there are.
 * `cron.py`: computes the run times of a cron expression.
@@ -29,6 +30,7 @@ Running tasks:
 Reporting:
 
 * `results.py`: stores the outcomes of tasks in the cache.
+* `progress.py`: publishes a running task's progress.
 * `activity.py`: describes the attempts in heartbeats, and interrupts a cancelled one.
 * `reports.py`: describes where an attempt has failed.
 * `tracebacks.py`: formats a traceback within a size limit.

@@ -9,30 +9,42 @@ from typing import Final
 
 import msgspec
 
+from dss.base.task_formats import DJANGO_HEADER
+from dss.base.tasks import TaskSet
 from dss.client.queues.heartbeat import Running
 from dss.client.queues.messages import Message
 from dss.client.worker.attempts import Attempt
 
 _IN_THREAD: Final = (
-    "it runs in a thread, which cannot be stopped. A worker with `processes` and a `concurrency` "
-    "of 1 can cancel such tasks"
+    "it runs in a thread, which stops only when it calls report_progress. A worker with "
+    "`processes` and a `concurrency` of 1 can interrupt any task"
 )
 
 
 def task_id_of(message: Message) -> str:
     """Return the id that the task's sender got."""
-    if "django-task" in message.headers:
+    if DJANGO_HEADER in message.headers:
         with suppress(msgspec.DecodeError, LookupError, TypeError, RecursionError):
-            return str(msgspec.json.decode(message.headers["django-task"])["id"])
+            return str(msgspec.json.decode(message.headers[DJANGO_HEADER])["id"])
     return message.id
 
 
-def describe(attempt: Attempt, job: asyncio.Task[None] | None, can_stop: bool) -> Running:
+def describe(
+    attempt: Attempt, job: asyncio.Task[None] | None, can_stop: bool, tasks: TaskSet
+) -> Running:
+    """Describe an attempt. A request to stop its thread runs in `tasks`."""
     message, task_id = attempt.message, task_id_of(attempt.message)
     return Running(
         message, attempt.began_s, partial(_interrupt, attempt, job) if can_stop else _IN_THREAD,
         attempt.name, "" if task_id == message.id else task_id, attempt.is_cancelled,
+        progress_json=attempt.progress_json, request_stop=partial(_request_stop, attempt, tasks),
     )  # fmt: skip
+
+
+def _request_stop(attempt: Attempt, tasks: TaskSet) -> None:
+    """Make a task's thread raise when it next reports progress or waits for a subprocess."""
+    attempt.is_cancelled = True
+    tasks.spawn(attempt.stop_subprocesses())
 
 
 def _interrupt(attempt: Attempt, job: asyncio.Task[None] | None) -> bool:

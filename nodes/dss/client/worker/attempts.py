@@ -41,12 +41,18 @@ it only while something, such as its running thread, refers to it.
 class Attempt:
     """One call of a task's function. Create it on the worker's event loop."""
 
-    def __init__(self, name: str, queue: str, message: Message) -> None:
+    def __init__(
+        self, name: str, queue: str, message: Message, on_progress: Callable[[], None]
+    ) -> None:
+        self.on_progress = on_progress
+        """Called from any thread when `progress_json` has changed."""
+        self.progress_json = ""
         self.name = name
         self.queue = queue
         self.message = message
         self.began_s = clock_s()
         self.loop = asyncio.get_running_loop()
+        self.loop_thread = threading.get_ident()
         self.pid = os.getpid()
         self.is_cancelled = False
         """True if a user has cancelled the task, so that it must not be retried."""

@@ -1,10 +1,11 @@
-"""The exceptions with which a task controls its retries, and the one that reports its failure."""
+"""The exceptions with which a task controls its retries, and those that report its end."""
 
 from __future__ import annotations
 
 from dss.base.errors import Invalid
 from dss.base.limits import DELAY_MS_MAX
 from dss.client.checks import Duration, check_seconds
+from dss.client.queues.task_status import TaskStatus
 
 
 class Retry(Exception):
@@ -42,7 +43,7 @@ class Reject(Exception):
 
 
 class TaskFailed(Exception):
-    """`Task.result` raises this if the task became a dead letter. The text includes the reason.
+    """`Task.result` raises this if the task has failed or was cancelled. The text has the reason.
 
     Example:
         async def total_or_none(task: Task, message_id: str) -> int | None:
@@ -51,3 +52,22 @@ class TaskFailed(Exception):
             except TaskFailed:
                 return None
     """
+
+
+class TaskGone(TimeoutError):
+    """`Task.result` raises this instead of waiting for a result that will never come.
+
+    The task has expired or was deleted, its result has expired, or its id is unknown.
+
+    Example:
+        async def describe(task: Task, message_id: str) -> str:
+            try:
+                return str(await task.result(message_id))
+            except TaskGone as gone:
+                return gone.status.state
+    """
+
+    def __init__(self, message: str, status: TaskStatus | None = None) -> None:
+        super().__init__(message)
+        self.status = status or TaskStatus(state="unknown")
+        """The task's last known state."""

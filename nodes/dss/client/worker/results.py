@@ -4,9 +4,9 @@ The id identifies the outcome, so a message needs no further field, and a send t
 deduplicated leads to the outcome of the original message.
 
 No worker stores the failure of a task that it does not know, or that a node has dead-lettered, for
-example at the end of its TTL. A reader that finds no outcome therefore looks for the dead letter.
+example at the end of its TTL. A reader that finds no outcome checks the queue (waiting.py).
 
-The console and `dss queue cancel` store a failure here too, after they have withdrawn a task.
+Whoever cancels a waiting task stores a failure here too (base/task_formats.py).
 """
 
 from __future__ import annotations
@@ -18,15 +18,14 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import DssError, Forbidden
+from dss.base.errors import Conflict, DssError, Forbidden
 from dss.base.limits import REASON_CHARS_MAX
+from dss.base.task_formats import RESULTS_PREFIX, worker_result_key
 from dss.client.cache.cache import Cache
-from dss.client.cache.values import fitting_key
 from dss.client.client import Client
 from dss.client.queues.queue import requests_of
 from dss.client.worker.thread_sends import with_plain_ids
 
-PREFIX: Final = "dss/results/"
 LOOKUP_S: Final = 1.0
 """How long a reader waits for the queue nodes. Reading a result must also work without them."""
 ACCESS_CHECK_S: Final = 2.0
@@ -42,11 +41,6 @@ class Outcome(msgspec.Struct, frozen=True):
     """The task's return value."""
     error: str | None = None
     """The reason of the dead letter, or None if the task has succeeded."""
-
-
-def result_key(queue: str, message_id: str) -> str:
-    """Return the cache key of a message's outcome."""
-    return fitting_key(f"{PREFIX}{queue}/{message_id}")
 
 
 async def dead_letter_outcome(queue: str, message_id: str, client: Client) -> Outcome | None:
@@ -71,11 +65,12 @@ async def check_may_store(cache: Cache, queue: str) -> None:
     """Raise Forbidden if the bearer token does not allow storing the queue's outcomes."""
     try:
         async with asyncio.timeout(ACCESS_CHECK_S):
-            await cache.touch(result_key(queue, "access-check"), None)  # no message has this id
+            # No message has this id.
+            await cache.touch(worker_result_key(queue, "access-check"), None)
     except Forbidden as error:
         raise Forbidden(
-            f"tasks with result_ttl need cache.write on {PREFIX}{queue}/ to store their results: "
-            f"{error.message}"
+            f"tasks with result_ttl need cache.write on {RESULTS_PREFIX}{queue}/ to store their "
+            f"results: {error.message}"
         ) from None
     except (DssError, TimeoutError):
         return
@@ -83,7 +78,7 @@ async def check_may_store(cache: Cache, queue: str) -> None:
 
 async def store_value(cache: Cache, queue: str, message_id: str, value: Any, ttl_s: float) -> None:
     """Store a task's return value. Raise TypeError or ValueError if it has no JSON form."""
-    key, outcome = result_key(queue, message_id), {"finished_s": time.time(), "value": value}
+    key, outcome = worker_result_key(queue, message_id), {"finished_s": time.time(), "value": value}
     try:
         await cache.set(key, outcome, ttl=ttl_s)
     except TypeError:  # searching every value for message ids would be slow
@@ -91,10 +86,15 @@ async def store_value(cache: Cache, queue: str, message_id: str, value: Any, ttl
 
 
 async def store_error(cache: Cache, queue: str, message_id: str, reason: str, ttl_s: float) -> None:
-    """Store why a task has failed, unless an earlier attempt has stored an outcome.
+    """Store why a task has failed, unless an earlier attempt has stored a value.
 
     That attempt may have succeeded, and then lost its worker before the acknowledgement.
     """
     text = reason[:REASON_CHARS_MAX].encode(errors="backslashreplace").decode()
     outcome = {"finished_s": time.time(), "error": text}
-    await cache.add(result_key(queue, message_id), outcome, ttl=ttl_s)
+    key = worker_result_key(queue, message_id)
+    if not await cache.add(key, outcome, ttl=ttl_s):
+        earlier = await cache.entry(key, type=Outcome)
+        if earlier is not None and earlier.value.error is not None:  # The task was redriven.
+            with suppress(Conflict):
+                await cache.set(key, outcome, ttl=ttl_s, if_version=earlier.version)

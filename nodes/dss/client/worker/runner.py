@@ -21,14 +21,17 @@ from typing import Any, Final, Literal, NamedTuple
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
 from dss.base.heartbeats import Outcome, unknown_task_reason
 from dss.base.limits import QUEUE_DELIVERIES_MAX
+from dss.base.task_formats import CANCELLED_REASON
+from dss.base.tasks import TaskSet
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
-from dss.client.queues.heartbeat import CANCELLED_REASON, Sample
+from dss.client.queues.heartbeat import Sample
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
+from dss.client.queues.requests import Ending
 from dss.client.queues.settings import apply_settings, create_queue, without_managed
 from dss.client.queues.snooze import snooze_in
 from dss.client.queues.subscription import Request, Subscription
@@ -141,6 +144,8 @@ class QueueRunner:
         self._unknown_retries = options.unknown_retries
         self._settings = options.settings_of(self._queue.name)
         self._leases = leases
+        leases.usual_ending = Ending("succeeded")
+        self._stops = TaskSet()
         self._subscription = Subscription(
             leases, self._capacity.slots, self._attempts_of, reads_limits=not only_queue
         )
@@ -386,7 +391,9 @@ class QueueRunner:
 
     async def _attempt(self, task: AnyTask, call: TaskCall) -> None:
         message = call.message
-        attempt = self._running[message.receipt] = Attempt(task.name, call.queue, message)
+        attempt = self._running[message.receipt] = Attempt(
+            task.name, call.queue, message, self._subscription.heartbeats.hurry
+        )
         current_attempt.set(attempt)
         try:
             if isinstance(self._leases, SharedLeases):
@@ -436,6 +443,7 @@ class QueueRunner:
                 await asyncio.sleep(THREAD_POLL_S)
         await attempt.stop_subprocesses()  # Its threads may have started further ones.
         self._end_attempt(message)
+        self._leases.end_as(message, Ending("cancelled"))
         await self._settle("ack", message)
 
     @contextmanager
@@ -605,7 +613,10 @@ class QueueRunner:
         jobs = {message.receipt: job for job, message in self._jobs.copy().items()}
         running = [
             describe(
-                one, jobs.get(receipt), self._has_own_process or self._tasks[one.name].is_async
+                one,
+                jobs.get(receipt),
+                self._has_own_process or self._tasks[one.name].is_async,
+                self._stops,
             )
             for receipt, one in self._running.copy().items()
         ]

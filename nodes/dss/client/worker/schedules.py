@@ -27,7 +27,8 @@ import msgspec
 from dss.base.backoff import Backoff
 from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
-from dss.client.cache.values import Entry, fitting_key
+from dss.base.names import fitting_key
+from dss.client.cache.values import Entry
 from dss.client.client import Client
 from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of

@@ -1,35 +1,41 @@
-"""The producer's side of a task: sending a call, and waiting for its result."""
+"""The producer's side of a task: sending a call, looking it up, and getting its result."""
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-from collections.abc import Callable, Mapping
-from itertools import count
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
 
-from dss.base.backoff import Backoff
 from dss.base.errors import Invalid, NotFound, TooLarge
 from dss.base.limits import BODY_BYTES_MAX
 from dss.client.checks import Duration, check_priority, check_wait, seconds_of
 from dss.client.client import Client
 from dss.client.json_text import json_text
+from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import create_queue
+from dss.client.queues.task_lookups import watch
+from dss.client.queues.task_status import TaskStatus
 from dss.client.worker.django_connections import django_has_databases
-from dss.client.worker.errors import TaskFailed
+from dss.client.worker.errors import TaskFailed, TaskGone
 from dss.client.worker.options import WorkerOptions
-from dss.client.worker.results import Outcome, dead_letter_outcome, result_key
 from dss.client.worker.tasks import P, R, RetryPolicy, TaskBase
 from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
+from dss.client.worker.waiting import wait_for_end, with_stored_outcome
 
 RESULT_WAIT_S: Final = 60.0
 """How long `Task.result` waits by default. There is a limit because a result may never arrive: it
 may have expired, or no worker may be running.
 """
-LOOKUP_BACKOFF: Final = Backoff(1.0, 10.0, factor=1.5, jitter=True)
-"""The intervals at which `Task.result` checks whether the task has become a dead letter."""
+_GONE: Final = {
+    "unknown": "DSS does not know it: the id is wrong, or the task has ended and its result has "
+    "expired",
+    "expired": "it has expired before it ran",
+    "deleted": "it was withdrawn or purged",
+    "failed": "it has failed, and its dead letter cannot be read",
+}
 
 
 class _HasQueue(Protocol):
@@ -90,6 +96,22 @@ class SendableTask(TaskBase[P, R]):
             )
         transaction.on_commit(lambda: send(msgspec.json.decode(text)))
 
+    async def _status(self, message_id: str, client: Client) -> TaskStatus:
+        status = await client.queue(self.queue).status(message_id)
+        if self.retry_policy.result_ttl is None:
+            return status
+        return await with_stored_outcome(client, self.queue, message_id, status)
+
+    def _watch(self, message_id: str, client: Client) -> AsyncIterator[TaskStatus]:
+        queue = requests_of(client.queue(self.queue))
+        return watch(queue, message_id, partial(self._status, client=client))
+
+    async def _cancel(self, message_id: str, wait: Duration | None, client: Client) -> TaskStatus:
+        status = await client.queue(self.queue).cancel(message_id, wait=wait)
+        if self.retry_policy.result_ttl is None:
+            return status
+        return await with_stored_outcome(client, self.queue, message_id, status)
+
     async def _result(self, message_id: str, wait: Duration | None, client: Client) -> Any:
         if self.retry_policy.result_ttl is None:
             raise Invalid(
@@ -98,37 +120,21 @@ class SendableTask(TaskBase[P, R]):
             )
         if not isinstance(message_id, str):
             raise Invalid(f"result takes the id that send returned, not {message_id!r:.60}")
-        outcome = await _wait_for_outcome(self.queue, message_id, wait, client)
+        outcome = await wait_for_end(client, self.queue, message_id, check_wait(wait))
+        if isinstance(outcome, TaskStatus):
+            cause = _GONE.get(outcome.state, "it has ended, and its result has expired")
+            raise TaskGone(
+                f"task {self.name!r}, message {message_id}, has no result: {cause}", outcome
+            )
         if outcome is None:
             raise TimeoutError(
                 f"task {self.name!r}, message {message_id}, has no result after "
-                f"{check_wait(wait):g} s: it has not ended yet, or its result has expired"
+                f"{check_wait(wait):g} s: it has not ended yet"
             )
         if outcome.error is not None:
             raise TaskFailed(f"task {self.name!r}, message {message_id}, failed: {outcome.error}")
         convert = self._converter.convert_result
         return convert(outcome.value) if self.retry_policy.convert else outcome.value
-
-
-async def _wait_for_outcome(
-    queue: str, message_id: str, wait: Duration | None, client: Client
-) -> Outcome | None:
-    """Return a task's stored outcome, or else that of its dead letter. Return None on timeout."""
-    key, failure = result_key(queue, message_id), None
-    stored = asyncio.create_task(client.cache.wait_for(key, wait=wait, type=Outcome))
-    try:
-        for lookups in count():
-            await asyncio.wait([stored], timeout=LOOKUP_BACKOFF.delay_s(lookups))
-            if stored.done() and stored.result() is not None:
-                break
-            failure = await dead_letter_outcome(queue, message_id, client)
-            if failure is not None or stored.done():
-                break
-        # An attempt may have stored a value, and then lost its worker before the ack.
-        entry = stored.result() if stored.done() else await client.cache.entry(key, type=Outcome)
-    finally:
-        stored.cancel()
-    return failure if entry is None else entry.value
 
 
 async def send_task(

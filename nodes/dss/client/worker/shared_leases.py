@@ -25,15 +25,16 @@ import msgspec
 
 from dss.base.errors import DssError
 from dss.base.limits import HEARTBEAT_CHARS_MAX
+from dss.base.task_formats import CANCELLED_REASON
 from dss.base.tasks import TaskSet
 from dss.client.checks import Duration
 from dss.client.client import Client
 from dss.client.clock import clock_s
-from dss.client.queues.heartbeat import CANCELLED_REASON, Heartbeats
+from dss.client.queues.heartbeat import Heartbeats
 from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import requests_of
-from dss.client.queues.requests import QueueRequests
+from dss.client.queues.requests import Ending, QueueRequests
 from dss.client.worker.reports import Reporter
 from dss.client.worker.results import store_error
 from dss.client.worker.tasks import RetryPolicy, timeout_reason
@@ -251,7 +252,7 @@ class LeaseKeeper:
         queue, receipt = self._queues[limit.receipt.queue], limit.receipt.text
         if limit.is_cancelled:
             # The ack comes first, because the lease would expire while the cache is unavailable.
-            await queue.ack(receipt, check=False)
+            await queue.ack(receipt, check=False, ending=Ending("cancelled"))
             if limit.result_ttl_s is not None:
                 failure = limit.message_id, CANCELLED_REASON, limit.result_ttl_s
                 await retry_during_outage(

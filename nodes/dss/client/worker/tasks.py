@@ -9,6 +9,7 @@ from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 import msgspec
 
 from dss.base.backoff import Backoff
+from dss.base.error_text import TIMEOUT_REASON_START
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
 from dss.client.checks import Duration, check_seconds, seconds_of
@@ -73,7 +74,7 @@ def _seconds(option: str, duration: Duration) -> float:
 
 def timeout_reason(timeout_s: float) -> str:
     """Return the failure reason to record for a task that exceeded its timeout."""
-    return f"it took longer than its timeout of {timeout_s:g} s"
+    return f"{TIMEOUT_REASON_START} of {timeout_s:g} s"
 
 
 class TaskBase(Generic[P, R]):

@@ -24,6 +24,8 @@ from dss.base.redaction import conceal
 from dss.client.checks import Duration
 from dss.client.client import Client, Connection, connect
 from dss.client.keywords import ConnectKeywords, Scalar, TaskKeywords, TaskSendKeywords
+from dss.client.queues.task_lookups import CANCEL_WAIT_S
+from dss.client.queues.task_status import TaskStatus
 from dss.client.worker.attempts import abandoned_threads_block_exit, stop_abandoned_subprocesses
 from dss.client.worker.base import RunOnClient, WorkerBase, log_to_terminal
 from dss.client.worker.processes import Parent
@@ -60,6 +62,8 @@ class Task(SendableTask[P, R]):
         self._worker = worker
         vars(self)["send"] = BlockingInThreads.of(self.send, worker._sending_loop, returns_id=True)
         vars(self)["result"] = BlockingInThreads.of(self.result, lambda: worker._loop)
+        for method in (self.status, self.cancel):
+            vars(self)[method.__name__] = BlockingInThreads.of(method, worker._sending_loop)
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Enqueue a call of the task, and return the message's id. Arguments are encoded as JSON.
@@ -123,10 +127,24 @@ class Task(SendableTask[P, R]):
             wait: seconds to wait. 0 checks once, and None waits without limit.
 
         Raises:
-            TaskFailed: the task became a dead letter.
-            TimeoutError: the task has not ended within `wait`, or its result has expired.
+            TaskFailed: the task became a dead letter, or was cancelled.
+            TimeoutError: the task has not ended within `wait`.
+            TaskGone: no result will come. This is a TimeoutError too.
         """
         return await self._result(message_id, wait, self._worker.connected())
+
+    async def status(self, message_id: str) -> TaskStatus:
+        """Do as `Queue.status` for a call. A stored result also shows how the call has ended."""
+        return await self._status(message_id, self._worker.connected())
+
+    async def watch(self, message_id: str) -> AsyncIterator[TaskStatus]:
+        """Yield a call's status, and again after each change, until the call has ended."""
+        async for status in self._watch(message_id, self._worker.connected()):
+            yield status
+
+    async def cancel(self, message_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
+        """Cancel a call, whether it waits or runs, and return its status. See `Queue.cancel`."""
+        return await self._cancel(message_id, wait, self._worker.connected())
 
     def with_options(self, **options: Unpack[TaskSendKeywords]) -> Self:
         """Return a copy of the task whose `send` uses these options of `Queue.send`.

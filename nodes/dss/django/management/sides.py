@@ -14,7 +14,7 @@ import redis
 from django.core.management.base import CommandError
 
 from dss.base.errors import Conflict, TooLarge
-from dss.client.cache.values import fitting_key
+from dss.base.names import fitting_key
 from dss.django.cache import DssCache
 from dss.django.key_patterns import escape
 from dss.django.management.key_forms import KeyForm, Name, Owner

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from dss.base.task_formats import PREFIX_HEADER, celery_notifications
 from dss.celery.envelope import Envelope, encode
 from dss.cli.main import main
 from dss.client import Client, Reject, Worker, connect
-from dss.client_common.celery_results import PREFIX_HEADER, result_key
 from helpers.clients.queue_stats import counts
 from helpers.in_process.queue_servers import Setting, run_with_queue_servers
 
@@ -43,7 +43,7 @@ def with_dss(
 def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dss.cli.queues.tasks.NOTIFY_S", 0)  # This cluster has no cache.
+    monkeypatch.setattr("dss.cli.queues.notifications.NOTIFY_S", 0)  # This cluster has no cache.
 
     async def scenario(dss: Dss, client: Client) -> None:
         queue = client.queue("celery")
@@ -68,7 +68,7 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
 @pytest.mark.smoke
 @pytest.mark.parametrize("by", ["task", "message"])
 def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys, monkeypatch, by):
-    monkeypatch.setattr("dss.cli.queues.tasks.NOTIFY_S", 0)
+    monkeypatch.setattr("dss.cli.queues.notifications.NOTIFY_S", 0)
     monkeypatch.setattr("dss.server.services.queues.admin.peek.SEARCH_MESSAGES_MAX", 2)
     monkeypatch.setattr("dss.server.services.queues.admin.peek.SEARCH_BATCH", 2)
     monkeypatch.setattr("dss.cli.queues.peek.SEARCH_REQUESTS_MAX", 1)
@@ -101,7 +101,8 @@ def test_task_id_that_looks_like_a_message_id__never_cancels_another_task(capsys
 
 @pytest.mark.parametrize(("prefix", "key"), [("shop/eu_", "shop/eu_task/1"), ("b/", "shop/task/1")])
 def test_celery_result_key__stays_in_the_queues_namespace(prefix, key):
-    assert result_key("shop/celery", {PREFIX_HEADER: prefix}, "1") == key
+    message = ("shop/celery", "export", "1", {PREFIX_HEADER: prefix}, b"", 0.0)
+    assert celery_notifications(*message, is_ordered=False).writes[0].key == key
 
 
 @pytest.mark.parametrize(

@@ -192,7 +192,7 @@ async def test_child_fills_its_last_slot__its_other_receives_end_first(processes
 
 @instant
 async def test_abandoned_attempt__its_queued_calls_never_start_but_its_cleanup_does():
-    attempt = attempts.Attempt("task", "jobs", None)
+    attempt = attempts.Attempt("task", "jobs", None, print)
     queued = attempt.tracked(pytest.fail)
     assert attempt.tracked(lambda: attempt.abandon() or attempts.abandoned_threads_block_exit())()
     assert not attempt.blocks_exit

@@ -27,7 +27,7 @@ def test_tasks_start_subprocesses_at_once__only_those_of_the_stopped_task_end(
         return process
 
     async def scenario():
-        stopped, other = Attempt("a", "jobs", None), Attempt("b", "jobs", None)
+        stopped, other = (Attempt(name, "jobs", None, print) for name in "ab")
         monkeypatch.setattr(sys, "platform", platform)
         calls = [stopped.tracked(start), other.tracked(start), start] * 5
         processes = await asyncio.gather(*map(asyncio.to_thread, calls))
@@ -42,7 +42,7 @@ def test_tasks_start_subprocesses_at_once__only_those_of_the_stopped_task_end(
 @pytest.mark.parametrize("is_older", [False, True])
 def test_untracked_child_of_the_tasks_thread__is_stopped_unless_it_is_older(is_older):
     async def create():
-        return Attempt("task", "jobs", None)
+        return Attempt("task", "jobs", None, print)
 
     def task():
         pid = os.posix_spawnp("sleep", ["sleep", "600"], os.environ)

@@ -364,7 +364,7 @@ def test_suspect_waits_for_a_task_that_it_has_sent__it_does_not_run_alone_for_ev
 def test_executor_calls__are_tracked_only_inside_a_task(new_loop: Any) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
-        attempt = attempts.Attempt("work", "tasks", None)
+        attempt = attempts.Attempt("work", "tasks", None, print)
         attempts.track_executor_calls(loop)
         wrapper = loop.run_in_executor
         attempts.track_executor_calls(loop)

@@ -50,6 +50,10 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     """Builds the status and the body from the arguments and the result of a cache operation's
     `execute`, or raises the result's error.
     """
+    redact: Callable[[Any, Any, str], Any] | None = None
+    """Takes the body from a queue operation's `execute`, the caller and the queue's name, and
+    returns the part of the body that the caller's scope allows.
+    """
     urgent: bool = False
     """True if overload must not delay or refuse a request, because it keeps or ends a lease, or is
     a probe by which a client tells a busy node from a faulty one.

@@ -66,7 +66,9 @@ _STALL_S: Final = 1.0
 """After a longer stall, the node gets this long to read the heads that have arrived meanwhile."""
 _SMALL_BYTES_MAX: Final = 16 * KIB
 """Reads and responses up to this size fit into the buffers that every TLS connection has."""
-_LASTING: Final = re.compile(r"(:(stream|events|claim|wait)|[/:]acquire|/upgrade|/receive)($|\?)")
+_LASTING: Final = re.compile(
+    r"(:(stream|events|claim|wait)|[/:]acquire|/upgrade|/receive|/tasks/cancel)($|\?)"
+)
 """Matches the URLs of the requests that can keep their connection for long."""
 _TOO_LONG: Final = "a line or a header of the request's head is longer than 8,190 bytes"
 _MALFORMED: Final = (

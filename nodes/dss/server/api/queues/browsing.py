@@ -41,9 +41,10 @@ from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.search import EVERYTHING, Filter
 from dss.server.services.queues.admin import peek
 from dss.server.services.queues.admin.dead_letters import Group
+from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.admin.management import Selection
-from dss.server.services.queues.admin.tasks import TaskView
 from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.task_views import TaskView
 
 SEARCH_CHARS_MAX: Final = 256
 """A search text is long enough for a task's name or id."""
@@ -51,18 +52,19 @@ SEARCH_CHARS_MAX: Final = 256
 Id = Annotated[str, msgspec.Meta(max_length=64)]
 Ids = Annotated[list[Id], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 PageSize = Annotated[int, msgspec.Meta(ge=1, le=LIST_ITEMS_MAX)]
+PositionsCursor = Annotated[str, msgspec.Meta(max_length=24 * PARTITIONS_MAX)]
 _BodyBytes = Annotated[int, msgspec.Meta(ge=0, le=BODY_BYTES_MAX)]
-_SearchText = Annotated[str, msgspec.Meta(max_length=SEARCH_CHARS_MAX)]
+SearchText = Annotated[str, msgspec.Meta(max_length=SEARCH_CHARS_MAX)]
 
 
 class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
     limit: PageSize = 10
     newest: bool = False
-    cursor: Annotated[str, msgspec.Meta(max_length=24 * PARTITIONS_MAX)] | None = None
+    cursor: PositionsCursor | None = None
     state: Literal["ready", "leased", "delayed", "behind"] | None = None
     id: Id | None = None
     body_bytes_max: _BodyBytes | None = None
-    search: _SearchText | None = None
+    search: SearchText | None = None
     key: Key | None = None
 
 
@@ -99,7 +101,7 @@ class DeadPageRequest(DeadMatch, forbid_unknown_fields=True):
     cursor: Id | None = None
     id: Id | None = None
     body_bytes_max: _BodyBytes | None = None
-    search: _SearchText | None = None
+    search: SearchText | None = None
     key: Key | None = None
 
 
@@ -280,7 +282,7 @@ async def _list_messages(
         queue,
         args.limit,
         newest=args.newest,
-        positions=_parse_positions(args.cursor) if args.cursor else {},
+        positions=parse_positions(args.cursor) if args.cursor else {},
         wanted=Filter(sequence, args.state, key=key_hash(args.key) or None),
         only=partition,
         body_bytes_max=args.body_bytes_max,
@@ -290,15 +292,18 @@ async def _list_messages(
     items = [_render_message(message, render_body) for message in messages]
     for item, fields in zip(items, await explain(service, queue, messages), strict=True):
         item |= fields
-    cursor = ".".join(message_id(*each) for each in sorted((positions or {}).items()))
-    return 200, {"items": items, "next": cursor or None}
+    return 200, {"items": items, "next": render_positions(positions)}
+
+
+def render_positions(positions: peek.Positions | None) -> str | None:
+    return ".".join(message_id(*each) for each in sorted((positions or {}).items())) or None
 
 
 def _parse_optional_id(text: str | None) -> tuple[int, int] | tuple[None, None]:
     return parse_id(text) if text else (None, None)
 
 
-def _parse_positions(cursor: str) -> peek.Positions:
+def parse_positions(cursor: str) -> peek.Positions:
     """Parse the cursor for messages, which lists the id that was read last in each partition."""
     try:
         return dict(map(parse_id, cursor.split(".")))
@@ -376,7 +381,7 @@ def _render_group(group: Group) -> DeadReason:
     return DeadReason(cause, shown, example, source, group.count, match, group.exhausted)
 
 
-def _render_message(message: peek.PeekedItem, render_body: BodyRenderer) -> dict[str, Any]:
+def _render_message(message: PeekedItem, render_body: BodyRenderer) -> dict[str, Any]:
     """Render a stored message with the fields of PeekedMessage or DeadLetter, omitting nulls."""
     view: dict[str, Any] = {
         "id": message_id(message.partition, message.sequence),

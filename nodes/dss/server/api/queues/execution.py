@@ -61,6 +61,8 @@ def run(
     """Return the pending result of an authorized request, which writes the audit line, if any."""
     assert operation.execute is not None
     work = operation.execute(service, queue, args, render_body)
+    if operation.redact is not None:
+        work = _redacted(work, operation.redact, caller, queue)
     if not operation.audit_event or not caller.is_audited(operation.audit_event):
         return work
     fields = {
@@ -69,6 +71,13 @@ def run(
         if value or name == "paused"
     }
     return caller.audit_outcome(operation.audit_event, work, queue=queue, **fields)
+
+
+async def _redacted(
+    work: Awaitable[Result], redact: Callable[[Any, Caller, str], Any], caller: Caller, queue: str
+) -> Result:
+    status, body = await work
+    return status, redact(body, caller, queue)
 
 
 async def serve(service: QueueService, route: Route, request: web.Request) -> web.Response:

@@ -14,6 +14,7 @@ from dss.server.api.queues import (
     settings,
     settlements,
     stats,
+    task_life,
     tasks,
     workers,
 )
@@ -26,6 +27,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *settlements.ROUTES,
     *controls.ROUTES,
     *browsing.DEAD_LETTER_ROUTES,
+    *task_life.ROUTES,
     *tasks.ROUTES,
     *workers.ROUTES,
     *restore.ROUTES,

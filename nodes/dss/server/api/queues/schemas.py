@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
 
@@ -131,16 +131,30 @@ class SettleRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The receipt of one received message. Null if `receipts` is set."""
 
 
-class AckRequest(SettleRequest, forbid_unknown_fields=True):
-    """Identifies the received messages to delete: either `receipts` or one `receipt`."""
-
+class _RefundingRequest(SettleRequest, forbid_unknown_fields=True):
     unstarted: bool = False
     """True if the work was never started, which refunds the delivery's tokens to the rate limits.
     It has no effect below feature level 6.
     """
 
 
-class ReleaseRequest(AckRequest, forbid_unknown_fields=True):
+class AckRequest(_RefundingRequest, forbid_unknown_fields=True):
+    """Identifies the received messages to end: either `receipts` or one `receipt`."""
+
+    outcome: Literal["succeeded", "failed", "cancelled", "expired", "retried", "started"] | None = (
+        None
+    )
+    """How the work has ended, for the task's status and the queue's history. `retried` means that
+    the task was sent again as a new message, and `started` that it runs after this ack. If null,
+    the state is `acknowledged`. It has no effect below feature level 7.
+    """
+    reason: Reason = ""
+    """The error of this attempt, which the queue's history keeps."""
+    report: FailureReport | None = None
+    """Where the attempt has failed. The history keeps it with the reason."""
+
+
+class ReleaseRequest(_RefundingRequest, forbid_unknown_fields=True):
     """Identifies the received messages to requeue: either `receipts` or one `receipt`."""
 
     delay_ms: LongDelayMs = 0
@@ -168,7 +182,7 @@ class NackRequest(SettleRequest, forbid_unknown_fields=True):
     """Where the attempt has failed. It is stored and listed with the reason."""
 
 
-class RejectRequest(AckRequest, forbid_unknown_fields=True):
+class RejectRequest(_RefundingRequest, forbid_unknown_fields=True):
     """Identifies the received messages to dead-letter: either `receipts` or one `receipt`."""
 
     reason: Reason = ""
@@ -312,6 +326,8 @@ class QueueDetail(msgspec.Struct, omit_defaults=True):
     version: int
     """A number that increases with every change of the settings."""
     managed: Managed | None = None
+    history_ms: int | None = None
+    history_max_bytes: int | None = None
 
 
 class QueueStats(msgspec.Struct, omit_defaults=True):
@@ -381,6 +397,10 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     """How many of the messages failed in queues that use this one as their dead-letter queue.
     Absent if there are none.
     """
+    history: int = 0
+    """The number of entries in the queue's history. Absent if there are none."""
+    history_bytes: int = 0
+    """The size that `history_max_bytes` limits. Absent if the history is empty."""
     leaderless_partitions: int = 0
     """How many of the queue's partitions have no reachable leader. Their counts may be stale or
     missing. Absent if there are none.

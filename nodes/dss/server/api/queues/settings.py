@@ -97,7 +97,8 @@ ROUTES: Final = (
         args=SettingsArgs, request=QueueSettings,
         status=201, response=QueueDetail, also={200: QueueDetail}, errors=WRITE_ERRORS,
         summary="Create a queue (201) or replace its settings; omitted ones get their "
-        "defaults, except `ordered`, `fair`, `partitions`, `paused` and managed ones",
+        "defaults, except `ordered`, `fair`, `partitions`, `paused`, those of the history and "
+        "managed ones",
     ),
     Route(
         name="queue.change", id="create_or_update_queue", method="PATCH", path=QUEUE_PATH,

@@ -29,13 +29,13 @@ from dss.server.api.queues.schemas import (
     render_settled,
 )
 from dss.server.config.scopes import QUEUE_RECEIVE
-from dss.server.services.queues.receive.consumers import Consumer
+from dss.server.services.queues.receive.consumers import Client, Consumer
 from dss.server.services.queues.receive.settlements import Settlements
 from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.types import Outcome
 
 _Settle = Callable[..., Awaitable[list[Outcome]]]
-_Options = Callable[[Any], tuple[Any, ...]]
+_Options = Callable[[Any, QueueService, str, Client], tuple[Any, ...]]
 
 
 class Settlement(Route, frozen=True, kw_only=True):
@@ -51,6 +51,19 @@ class Settlement(Route, frozen=True, kw_only=True):
     """
 
 
+def _fields(*names: str) -> _Options:
+    getter = attrgetter(*names)
+    return lambda args, service, queue, client: getter(args)
+
+
+def _ack_options(
+    args: AckRequest, service: QueueService, queue: str, client: Client
+) -> tuple[Any, ...]:
+    entry = service.known(queue)
+    ending = service.settlements.ending_of(entry, client, args.outcome, args.reason, args.report)
+    return args.unstarted, ending
+
+
 def note_settlement(consumer: Consumer, op: str, count: int, options: tuple[Any, ...]) -> None:
     """Record in the list of consumers that a client has settled or extended `count` messages."""
     if op == "extend":
@@ -62,8 +75,8 @@ def note_settlement(consumer: Consumer, op: str, count: int, options: tuple[Any,
 async def _settle(service: QueueService, route: Settlement, request: web.Request) -> web.Response:
     name = path_name(request)
     body = await read_json(request, route.request)
-    options = route.options(body)
     client = client_of(request)
+    options = route.options(body, service, name, client)
     outcomes = await route.settle(service.settlements, name, parse_receipts(body), *options)
     note_settlement(service.consumers.of(name, client), route.name, len(outcomes), options)
     return result_response(*render_settled(outcomes, body.receipt is not None))
@@ -94,29 +107,29 @@ def _settlement(
 ROUTES: Final = (
     _settlement(
         name="ack", id="ack_messages", request=AckRequest,
-        settle=Settlements.ack, options=lambda args: (args.unstarted,),
+        settle=Settlements.ack, options=_ack_options,
         summary="Acknowledge messages, which removes them from the queue",
     ),
     _settlement(
         name="nack", id="nack_messages", request=NackRequest,
-        settle=Settlements.nack, options=attrgetter("delay_ms", "reason", "report"),
+        settle=Settlements.nack, options=_fields("delay_ms", "reason", "report"),
         summary="Report a failed attempt, so that the messages are redelivered",
     ),
     _settlement(
         name="reject", id="reject_messages", request=RejectRequest,
-        settle=Settlements.reject, options=attrgetter("reason", "report", "unstarted"),
+        settle=Settlements.reject, options=_fields("reason", "report", "unstarted"),
         summary="Dead-letter messages now, even if they have attempts left",
     ),
     _settlement(
         name="release", id="release_messages", request=ReleaseRequest,
         settle=Settlements.release,
-        options=attrgetter("delay_ms", "interrupted", "unstarted", "snoozed", "reason"),
+        options=_fields("delay_ms", "interrupted", "unstarted", "snoozed", "reason"),
         summary="Requeue unprocessed messages without counting an attempt",
     ),
     _settlement(
         name="extend", id="extend_leases", request=ExtendRequest,
         settle=Settlements.extend,
-        options=attrgetter("visibility_ms", "started", "final_delivery", "draining"),
+        options=_fields("visibility_ms", "started", "final_delivery", "draining"),
         summary="Extend the visibility timeout of received messages",
     ),
 )  # fmt: skip

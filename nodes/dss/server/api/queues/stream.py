@@ -192,7 +192,8 @@ class QueueStream(StreamDispatcher):
 
     def _settle(self, op: str, request_id: int, args: Any, size: int) -> bool:
         request = _Request(request_id, parse_receipts(args), args.receipt is not None)
-        return self._add_to_batch((op, args.queue, SETTLEMENTS[op].options(args)), request)
+        options = SETTLEMENTS[op].options(args, self._service, args.queue, self._client)
+        return self._add_to_batch((op, args.queue, options), request)
 
     def _heartbeat(self, request_id: int, args: HeartbeatArgs, size: int) -> bool:
         async def store() -> Result:
@@ -276,10 +277,12 @@ class QueueStream(StreamDispatcher):
         """Start executing the request batches collected from one incoming WebSocket message."""
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
-            self._hint_leader(key[1])
-            if key[0] == "ack" and not any(key[2]) and _is_followed_by_poll(batches):
+            op, queue, options = key
+            self._hint_leader(queue)
+            if op == "ack" and not options[0] and _is_followed_by_poll(batches):
                 (request,) = batch.requests
-                self.spawn([request.request_id], self._run_piggybacked_ack(key[1], request))
+                work = self._run_piggybacked_ack(queue, options, request)
+                self.spawn([request.request_id], work)
             else:
                 self._start_batch(key, batch.requests)
 
@@ -322,9 +325,10 @@ class QueueStream(StreamDispatcher):
         for request, own in _split_outcomes(requests, outcomes):
             self.finish(request.request_id, *self._render_settled(own, request.single))
 
-    async def _run_piggybacked_ack(self, queue: str, request: _Request) -> None:
+    async def _run_piggybacked_ack(self, queue: str, options: _Options, request: _Request) -> None:
         """Execute an ack, which may wait briefly to be written to the Raft log with other work."""
-        outcomes = await self._service.settlements.ack(queue, request.items, immediate=False)
+        ack = self._service.settlements.ack
+        outcomes = await ack(queue, request.items, *options, immediate=False)
         self._service.consumers.of(queue, self._client).settle(len(outcomes))
         self.finish(request.request_id, *self._render_settled(outcomes, request.single))
 

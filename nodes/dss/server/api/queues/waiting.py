@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from time import monotonic
 from typing import Any, Final
 
 import msgspec
@@ -10,12 +11,14 @@ import msgspec
 from dss.base.heartbeats import SNOOZED_HEADER
 from dss.server.api.queues.workers import running_task, worker_view
 from dss.server.core.queues.receipts import message_id
-from dss.server.services.queues.admin.peek import PeekedItem
+from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.receive.workers import WorkerRecord, WorkerRecords
 from dss.server.services.queues.service import QueueService
 
 TIMEOUT_MS: Final = 400
 """How long a peek waits for a node's workers, so that a frozen node delays it little."""
+SHARED_S: Final = 0.25
+"""How long the status of a task reuses the explanation of its queue's backlog."""
 _DETAILS: Final = {
     "delay": "it was sent with a delay",
     "retry": "it waits for its retry",
@@ -69,6 +72,26 @@ async def explain(
     ]
 
 
+async def reason_of(service: QueueService, queue: str, message: PeekedItem) -> Waiting:
+    """Return why one message that is not leased waits."""
+    if own := _own_reason(message, (await service.get(queue)).settings.paused):
+        return own
+    # Many callers may watch the tasks of one backlog, and its explanation needs all nodes.
+    expires_s, reason = service.shared_reasons.get(queue, (0.0, None))
+    if reason is None or monotonic() >= expires_s:
+        service.shared_reasons[queue] = monotonic() + SHARED_S, reason
+        workers = await service.workers.collect([queue], TIMEOUT_MS)
+        reason = await _shared_reason(service, queue, workers)
+        service.shared_reasons[queue] = monotonic() + SHARED_S, reason
+    assert isinstance(reason, Waiting)
+    return reason
+
+
+def prefetched_by(process: str | None) -> Waiting:
+    worker = f"worker {process}" if process else "a worker"
+    return Waiting("prefetched", f"{worker} holds it, and has not started it")
+
+
 def _because(reason: str) -> Waiting:
     return Waiting(reason, _DETAILS.get(reason, reason))
 
@@ -118,7 +141,7 @@ def _leases(workers: list[WorkerRecord], ids: set[str]) -> dict[tuple[str, int],
         holder = {"leased_by": worker.process}
         for partition, sequence, deliveries in worker.received:
             found.setdefault((message_id(partition, sequence), deliveries), holder)
-        waiting = Waiting("prefetched", f"worker {worker.process} holds it, and has not started it")
+        waiting = prefetched_by(worker.process)
         for one in worker.heartbeat.prefetched if worker.heartbeat else ():
             if one.id in ids:
                 found[one.id, one.deliveries] = holder | {"waiting": waiting}

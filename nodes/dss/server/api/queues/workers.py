@@ -96,8 +96,7 @@ def worker_view(one: WorkerRecord) -> WorkerView:
 def running_task(worker: WorkerRecord, attempt: RunningAttempt) -> RunningTask:
     fields = msgspec.structs.asdict(attempt)
     fields["running_ms"] += worker.silent_ms
-    host = worker.process.rpartition(":")[0] or worker.process
-    process = f"{host}:{attempt.pid}" if attempt.pid else worker.process
+    process = worker.process_of(attempt)
     return RunningTask(**fields, queue=worker.queue, worker=worker.id, process=process)
 
 

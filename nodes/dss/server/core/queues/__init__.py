@@ -16,9 +16,11 @@ The other modules hold and read the state:
   `dedup.py` and `unique.py`. `invariants.py` checks it.
 * Messages: `index.py` stores the rows of `records.py` in the blocks of `blocks.py`. `failures.py`
   stores the failure details of `reports.py`. `receipts.py` formats message ids and receipts.
+* Ended messages: `endings.py` names the outcomes, and remembers the latest ones. `history.py` keeps
+  the messages, with the times of `unix_clock.py`.
 * Order: `keys.py` for ordered queues; `fairness.py`, `turns.py` and `fair_index.py` for fair ones.
 * Limits: `flow.py`, with the token buckets of `buckets.py`, the refunds of `refunds.py`, and the
   settings of single keys in `overrides.py`.
-* Reads: `views.py`, `search.py`, `ready_clock.py` and `sizes.py`.
+* Reads: `views.py`, `search.py`, `whereabouts.py`, `ready_clock.py` and `sizes.py`.
 * Snapshots: `snapshots.py`, and `legacy_snapshots.py` for the formats of older releases.
 """

@@ -27,9 +27,9 @@ else:
 
 (
     SEQUENCE, SENT, SIZE, METADATA_SIZE, DUE, RECEIPT, TRIES, PRIORITY, NOT_BEFORE, EXPIRES, KEY,
-    FAILURE, UNCOUNTED, VISIBLE_AT, LEASE_KIND, LOST_LEASES, INTERRUPTIONS,
-) = range(17)  # fmt: skip
-TYPECODES: Final = "qqIIqQIBqqQQqqBBB"
+    FAILURE, UNCOUNTED, VISIBLE_AT, LEASE_KIND, LOST_LEASES, INTERRUPTIONS, STARTED_AT, OUTCOME,
+) = range(19)  # fmt: skip
+TYPECODES: Final = "qqIIqQIBqqQQqqBBBqB"
 """The `array` type of each column. The columns are the leading fields of `Record`."""
 
 READY_CODE: Final = 8

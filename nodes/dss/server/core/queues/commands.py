@@ -16,6 +16,7 @@ import msgspec
 
 from dss.base.levels import (
     FLOW_CONTROL_LEVEL,
+    HISTORY_LEVEL,
     KEY_CONTROL_LEVEL,
     MANAGED_LEVEL,
     PROVISIONAL_LEVEL,
@@ -48,6 +49,7 @@ from dss.base.limits import (
     VISIBILITY_MS_MAX,
 )
 from dss.server.core.machine import CommandCodec
+from dss.server.core.queues.endings import Ending
 from dss.server.core.queues.reports import FailureReport
 
 DEAD_LETTER_HEADERS_ADDED: Final = 4
@@ -124,6 +126,8 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "key_max_in_flight": FLOW_CONTROL_LEVEL,
         "key_rate": FLOW_CONTROL_LEVEL,
         "managed": MANAGED_LEVEL,
+        "history_ms": HISTORY_LEVEL,
+        "history_max_bytes": HISTORY_LEVEL,
     }
     """The cluster feature level that each newer setting requires. A command that uses the setting
     is refused until all nodes support that level.
@@ -184,6 +188,14 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     managed: Managed | None = None
     """The settings that keep their values in every request that omits this field, or null for none.
     Such a request still succeeds, so that a worker with other settings can start.
+    """
+    history_ms: Annotated[int, msgspec.Meta(ge=1_000, le=DELAY_MS_MAX)] | None = None
+    """How long the history keeps a message that has ended, with its outcome, in ms. If null, the
+    queue has no history, and an existing one is deleted.
+    """
+    history_max_bytes: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_BYTES_MAX)] | None = None
+    """The size in bytes beyond which the oldest entries of the history are deleted. Null means
+    1 GiB. The history does not count towards `max_bytes`.
     """
 
     @property
@@ -377,6 +389,35 @@ class Withdraw(msgspec.Struct, frozen=True, omit_defaults=True):
     sequences: Sequences
 
 
+class Cancel(msgspec.Struct, frozen=True, omit_defaults=True):
+    """End a message as cancelled. The result is that of a `Withdraw` of the message.
+
+    A partition cannot know whether a consumer is running a leased message. With `leased`, such a
+    message stays leased, and is never delivered again: it ends as cancelled when its lease ends,
+    unless the consumer acknowledges or rejects it.
+    """
+
+    since_level: ClassVar[int] = HISTORY_LEVEL
+
+    queue: Name
+    sequence: Counter
+    leased: bool = False
+
+
+class TrimHistory(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Delete up to SWEEP_ITEMS_MAX entries of a queue's history, in the order of their ends.
+
+    The command deletes those that have ended by the Unix time `until_ms`, and further ones until it
+    has freed `size` bytes. The result's `until` is the part of `size` that is yet to be freed.
+    """
+
+    since_level: ClassVar[int] = HISTORY_LEVEL
+
+    queue: Name
+    until_ms: Counter = 0
+    size: Counter = 0
+
+
 class Purge(msgspec.Struct, frozen=True, omit_defaults=True):
     """Delete messages that are not leased, up to sequence number `through`.
 
@@ -427,9 +468,12 @@ Deliveries = Annotated[tuple[Delivery, ...], msgspec.Meta(min_length=1, max_leng
 
 
 class Ack(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Acknowledge deliveries, which deletes their messages."""
+    """Acknowledge deliveries, which deletes their messages or moves them to the history."""
 
-    field_levels: ClassVar[dict[str, int]] = {"unstarted": KEY_CONTROL_LEVEL}
+    field_levels: ClassVar[dict[str, int]] = {
+        "unstarted": KEY_CONTROL_LEVEL,
+        "ending": HISTORY_LEVEL,
+    }
 
     queue: Name
     deliveries: Deliveries
@@ -437,6 +481,7 @@ class Ack(msgspec.Struct, frozen=True, omit_defaults=True):
     """If True, refund the deliveries' tokens (refunds.py). Like the other fields of feature level 6
     in settlements, it is ignored below that level, because an older leader does not refuse it.
     """
+    ending: Ending | None = None
 
 
 class AckRanges(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -471,12 +516,14 @@ class AckReceiptRanges(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     since_level: ClassVar[int] = 4
+    field_levels: ClassVar[dict[str, int]] = {"ending": HISTORY_LEVEL}
 
     queue: Name
     ranges: Annotated[
         tuple[tuple[Counter, BatchSize, Counter], ...],
         msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX),
     ]
+    ending: Ending | None = None
 
     def __post_init__(self) -> None:
         if sum(count for _, count, _ in self.ranges) > BATCH_ITEMS_MAX:
@@ -487,7 +534,7 @@ class AckReceiptRanges(msgspec.Struct, frozen=True, omit_defaults=True):
         deliveries = (
             (first + at, number) for first, count, number in self.ranges for at in range(count)
         )
-        return Ack(self.queue, tuple(deliveries))
+        return Ack(self.queue, tuple(deliveries), ending=self.ending)
 
 
 class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -698,6 +745,8 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "resume": Resume,
     "change_key": ChangeKey,
     "promote": Promote,
+    "cancel": Cancel,
+    "trim_history": TrimHistory,
 }
 
 

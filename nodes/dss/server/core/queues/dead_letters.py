@@ -21,6 +21,7 @@ from dss.server.common.internal_limits import SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.queues.blocks import DUE, FAILURE
 from dss.server.core.queues.commands import BulkResult, DropDead, Redrive
+from dss.server.core.queues.endings import FAILED, MOVED, TTL_EXPIRED, Ending
 from dss.server.core.queues.flow import limited_target
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
@@ -61,6 +62,7 @@ class DeadLetters(Partition):
         queue.counters.dead_lettered += 1
         self.effort += ROW_EFFORT
         self._dequeue(queue, queue.messages.row(record.sequence))
+        record.outcome = 0  # It has failed before its cancellation took effect.
         now_ms, failure = self._log_ms, record.failure
         if self.level < QUEUES_LEVEL:
             now_ms, cause, reason = 0, 0, ""
@@ -74,6 +76,7 @@ class DeadLetters(Partition):
             incarnation = _ordered_incarnation(queue)
             moved = Failure(moved=True, headers=headers, incarnation=incarnation, report=report)
             self._enqueue_letter(target, record, moved)
+            self._note_departure(queue, record, FAILED)
             return
         record.state, record.due_ms = DEAD, now_ms or UNKNOWN_MS
         record.not_before_ms = record.expires_ms = record.visible_at_ms = 0
@@ -91,7 +94,13 @@ class DeadLetters(Partition):
             self._dead_letter(queue, record, TTL, TTL_REASON)
         else:
             queue.counters.lapsed += 1
-            self._delete(queue, queue.messages.row(record.sequence))
+            self._end(queue, queue.messages.row(record.sequence), Ending(TTL_EXPIRED))
+
+    def _note_departure(self, queue: Queue, record: Record, outcome: int, to: str = "") -> None:
+        """Remember that a message has left `queue` for another one."""
+        self.recent_endings.add(
+            queue.name, queue.incarnation, (record.sequence,), outcome, self._log_ms, to
+        )
 
     def _enqueue_letter(self, queue: Queue, record: Record, failure: Failure) -> None:
         """Add a failed message to `queue` as an ordinary one, with its attempt count reset."""
@@ -118,7 +127,9 @@ class DeadLetters(Partition):
             )
         if target is not None and target is not queue and target.flow is not None:
             return problem(409, "limited_target", limited_target(target.name))
-        letters, result = self._take_letters(queue, command)
+        letters, result = self._select_letters(queue, command)
+        for letter in letters:
+            queue.dead.remove(queue.dead.row(letter.sequence))
         slots_left = max(0, SWEEP_ITEMS_MAX - len(letters))
         moved = list(islice(self._redrivable_records(queue, command, target), slots_left + 1))
         more = result.more or len(moved) > slots_left
@@ -133,6 +144,9 @@ class DeadLetters(Partition):
             if to is queue:
                 failure = replace(failure, cause=0, reason="", report=None)
             else:
+                self._note_departure(queue, letter, MOVED, to.name)
+                if origin is not None and origin is not to:
+                    self._note_departure(origin, letter, MOVED, to.name)
                 was_moved = DEAD_QUEUE in dict(failure.headers or ())
                 failure = Failure(headers=() if was_moved else failure.headers)
             self._enqueue_letter(to, letter, failure)
@@ -169,15 +183,18 @@ class DeadLetters(Partition):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        letters, result = self._take_letters(queue, command)
-        self.payloads.drop([letter.sequence for letter in letters])
+        letters, result = self._select_letters(queue, command)
+        for letter in letters:
+            row = queue.dead.row(letter.sequence)
+            self._retire(queue, queue.dead, row, Ending(FAILED), letter.died_ms)
+            queue.dead.remove(row)
         queue.counters.dropped += len(letters)
         return 200, result
 
-    def _take_letters(
+    def _select_letters(
         self, queue: Queue, command: Redrive | DropDead
     ) -> tuple[list[Record], BulkResult]:
-        """Remove the dead letters that `command` selects. Return them and the command's result."""
+        """Return the dead letters that `command` selects, and the command's result."""
         if command.sequences:
             letters = _select(queue.dead, command.sequences)
             result = BulkResult(len(letters))
@@ -186,8 +203,6 @@ class DeadLetters(Partition):
             found = list(islice(_died_by(queue.dead, until_ms), SWEEP_ITEMS_MAX + 1))
             letters = found[:SWEEP_ITEMS_MAX]
             result = BulkResult(len(letters), len(found) > len(letters), until_ms)
-        for letter in letters:
-            queue.dead.remove(queue.dead.row(letter.sequence))
         self.effort += ROW_EFFORT * len(letters)
         return letters, result
 

@@ -1,4 +1,4 @@
-"""The index of a queue's messages, or of its dead letters: one row per message, in blocks."""
+"""The index of a queue's messages, dead letters or history: one row per message, in blocks."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class MessageIndex:
     Args:
         queue: the name of the queue.
         partition: the totals of the whole partition, which include this index.
-        timers: None for dead letters, which have no timers.
+        timers: None for dead letters and the history, which have no timers.
         track_arrival: remember the order in which rows were added. Below feature level 4, some
             commands process messages in that order.
 
@@ -326,6 +326,21 @@ class MessageIndex:
             self._move_rows(block, max(position, self.block_rows // 2), following)
             self._add_block(number + 1, following)
 
+    def insert(self, states: bytes, values: Mapping[int, Sequence[int]]) -> None:
+        """Do as `append` for rows that have consecutive sequence numbers, but may be older."""
+        first = values[SEQUENCE][0]
+        if not self.blocks or first > self.blocks[-1].columns[SEQUENCE][-1]:
+            self.append(states, values)
+            return
+        number = max(0, bisect_right(self._firsts, first) - 1)
+        block = self.blocks[number]
+        self._insert(number, block.position(first), states, values)
+        while len(block) > self.block_rows:
+            following = Block()
+            start = max(len(block) - self.block_rows, self.block_rows * 7 // 8)
+            self._move_rows(block, start, following)
+            self._add_block(number + 1, following)
+
     def _insert(
         self, number: int, position: int, states: bytes, values: Mapping[int, Sequence[int]]
     ) -> None:
@@ -378,6 +393,11 @@ class MessageIndex:
         if self.fair is not None:
             self.fair.change(record.key, record.sequence, span.block.states[span.start], code)
         self._set_states(span, code, record.due_ms)
+
+    def set_column(self, sequence: int, column: int, value: int) -> None:
+        """Set a value of a row that `update` does not store."""
+        span = self.row(sequence)
+        span.block.set(column, span.start, value)
 
     def set_failure(self, sequence: int, failure: Failure) -> None:
         """Replace the failure of a row."""

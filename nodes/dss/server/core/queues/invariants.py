@@ -9,6 +9,7 @@ from itertools import pairwise, product
 from dss.server.core.payloads import PayloadBuffer
 from dss.server.core.queues.blocks import CODES, DUE, SEQUENCE, VISIBLE_AT, state_code
 from dss.server.core.queues.commands import decode_payload
+from dss.server.core.queues.endings import CANCELLED
 from dss.server.core.queues.fair_index import BLOCK_FACTOR
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.queue import Queue
@@ -16,6 +17,7 @@ from dss.server.core.queues.records import (
     BEHIND,
     DEAD,
     DELAYED,
+    ENDED,
     LEASED,
     NO_FAILURE,
     READY,
@@ -34,16 +36,23 @@ def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
     """
     context = f"queue {queue.name!r}, incarnation {queue.incarnation}"
     buffered = 0
-    for index in (queue.messages, queue.dead):
+    for index in queue.indexes:
         for record in _checked_rows(index, context):
             assert 0 < record.sequence <= newest, (context, record)
             assert 0 <= record.tries <= record.deliveries, (context, record)
             assert (record.state == LEASED) == (record.receipt_number > 0), (context, record)
             assert (record.state == DEAD) == (index is queue.dead), (context, record)
             assert not record.visible_at_ms or record.state in (DELAYED, BEHIND), (context, record)
-            if index is queue.dead:
-                assert queue.messages.find(record.sequence) is None, (context, record)
+            assert (record.state == ENDED) == (index is queue.history), (context, record)
+            if index is not queue.messages:
+                others = (each for each in queue.indexes if each is not index)
+                assert not any(each.find(record.sequence) for each in others), (context, record)
+            if index is queue.history:
+                assert record.due_ms > 0, (context, record)
             else:
+                is_cancelling = (record.state, record.outcome) == (LEASED, CANCELLED)
+                assert is_cancelling or not record.outcome, (context, record)
+            if index is queue.messages:
                 is_hidden = record.state in (LEASED, DELAYED) and not record.visible_at_ms
                 has_timer = record.expires_ms > 0 or is_hidden
                 assert (record.due_ms > 0) == has_timer, (context, record)

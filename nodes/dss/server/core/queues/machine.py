@@ -27,17 +27,25 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import INSTALLATION_LEVEL, KEY_CONTROL_LEVEL, PAYLOAD_FILES_LEVEL, QUEUES_LEVEL
+from dss.base.levels import (
+    HISTORY_LEVEL,
+    INSTALLATION_LEVEL,
+    KEY_CONTROL_LEVEL,
+    PAYLOAD_FILES_LEVEL,
+    QUEUES_LEVEL,
+)
 from dss.base.limits import KIB, MIB, QUEUES_MAX
-from dss.server.common.internal_limits import EXPIRY_RETRY_MS
+from dss.server.common.internal_limits import EXPIRY_RETRY_MS, SWEEP_ITEMS_MAX
 from dss.server.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.server.core.payloads import LivePayloads, PayloadBuffer, Payloads
 from dss.server.core.queues import legacy_snapshots, sizes, snapshots, views
-from dss.server.core.queues.blocks import ROW_OVERHEAD_BYTES, SENT, SEQUENCE, Deadline
+from dss.server.core.queues.blocks import OUTCOME, ROW_OVERHEAD_BYTES, SENT, SEQUENCE, Deadline
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
+    BulkResult,
+    Cancel,
     ChangeKey,
     Configure,
     Drop,
@@ -60,6 +68,7 @@ from dss.server.core.queues.commands import (
     SendUnique,
     SendWithOptions,
     SetClock,
+    TrimHistory,
     Withdraw,
     queue_codec,
 )
@@ -75,6 +84,7 @@ from dss.server.core.queues.sends import DEDUP_SWEEP_IDS
 from dss.server.core.queues.settlements import Settlements
 from dss.server.core.queues.timers import NEVER_MS
 from dss.server.core.queues.unique import unique_hash
+from dss.server.core.queues.unix_clock import UnixClock
 
 SNAPSHOT_BUFFER_BYTES: Final = MIB
 """About the most buffered payloads that a snapshot holds, because a spill precedes it."""
@@ -83,6 +93,7 @@ _REPLACED: Final = (
     "level", "payloads", "_sequence", "_token", "_queues", "_in_use", "_totals", "_timers",
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
     "_has_wall_clock", "_log_ms", "_refills_ms", "_refill_ms", "drops", "_dropped",
+    "history_totals", "recent_endings", "unix_clock", "_cancelling",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
@@ -126,6 +137,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             Pause: self._pause,
             Resume: self._resume,
             ChangeKey: self._change_key,
+            Cancel: self._cancel,
+            TrimHistory: self._trim_history,
         }
 
     # --- Machine ---
@@ -162,6 +175,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
                 # Older dead letters have no timestamp, and a restored replica has them in sequence
                 # order. Sort them so that all replicas agree.
                 queue.dead.arrival = dict.fromkeys(sorted(queue.dead.arrival))
+        if self.level < HISTORY_LEVEL <= level and self._wall_offset_ms:
+            self.unix_clock.record(log_ms, log_ms + self._wall_offset_ms)
         self.level = level
 
     def next_due_ms(self) -> int | None:
@@ -205,7 +220,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         """Estimate the cost of a snapshot: one unit per message, id, bucket and KiB of payload."""
         fair = filter(None, [self._queues[name].messages.fair for name in self._refills_ms])
         buckets = sum([len(keys.buckets) for keys in fair])
-        return self._totals.messages + self._totals.dedup_ids + buckets + self.payloads.size // KIB
+        rows = self._totals.messages + self.history_totals.messages
+        return rows + self._totals.dedup_ids + buckets + self.payloads.size // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
         """Encode a snapshot incrementally. See core.machine.PiecewiseMachine."""
@@ -213,7 +229,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         state = (self._sequence, queues, self.level, self._token, self.payloads, self._log_ms)
         if self.can_spill:
             wall_clock = self._wall_offset_ms, self._has_wall_clock
-            return snapshots.state_pieces(*state, wall_clock, (self.drops, self._dropped))
+            drops = self.drops, self._dropped
+            return snapshots.state_pieces(*state, wall_clock, drops, self.unix_clock.offsets)
         return legacy_snapshots.state_pieces(*state)
 
     def restore(self, data: SnapshotData) -> None:
@@ -242,6 +259,11 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
                 queue.counters = saved.counters
             if isinstance(saved, snapshots.QueueState):
                 snapshots.load_queue(queue, saved)
+                if saved.history is not None:
+                    snapshots.load_index(self._history_of(queue), saved.history)
+                marked = [block for block in queue.messages.blocks if block.has(OUTCOME)]
+                for record in queue.messages.matching(OUTCOME, bool, marked):
+                    self._cancelling[record.sequence] = queue.name
                 if saved.flow is not None:
                     self._log_ms = saved.flow.log_ms
                 self._schedule_refill(queue.name)
@@ -255,6 +277,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             spilled, payloads = state.spilled, snapshots.load_payloads(state)
             self._wall_offset_ms, self._has_wall_clock = state.wall_clock
             self.drops, self._dropped = state.drops
+            self.unix_clock = UnixClock(state.clock_offsets)
         else:
             spilled, payloads = 0, {each: payloads[each] for each in sorted(payloads)}
         self.payloads = PayloadBuffer(spilled, state.sequence, payloads)
@@ -267,16 +290,18 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
 
     @property
     def payload_bytes(self) -> int:
-        totals = self._totals
-        return totals.bytes + totals.metadata_bytes + totals.messages * ROW_OVERHEAD_BYTES
+        return _disk_bytes(self._totals) + _disk_bytes(self.history_totals)
+
+    @property
+    def history_bytes(self) -> int:
+        """The part of `payload_bytes` that belongs to the queues' histories."""
+        return _disk_bytes(self.history_totals)
 
     def live_payloads(self, snapshot: SnapshotData | None = None) -> LivePayloads:
         if snapshot is not None:
             return snapshots.LiveBlocks.of_snapshot(snapshot)
         spilled = self.payloads.spilled
-        indexes = [
-            index for queue in self._queues.values() for index in (queue.messages, queue.dead)
-        ]
+        indexes = [index for queue in self._queues.values() for index in queue.indexes]
         blocks = (block for index in indexes for block in index.blocks if block.first <= spilled)
         return snapshots.LiveBlocks(spilled, (block.pack() for block in blocks))
 
@@ -326,6 +351,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         assert totals.overhead == sum(queue.overhead for queue in queues), context
         for queue in queues:
             assert queue.is_allocated or (queue.is_empty and queue.counters == _UNUSED), context
+        histories = [queue.history.totals for queue in queues]
+        assert self.history_totals.messages == sum(one.messages for one in histories), context
+        assert self.history_totals.memory == sum(one.memory for one in histories), context
         assert totals.dedup_ids == sum(len(queue.dedup_ids) for queue in queues), context
 
     # --- reads: may be stale, except on the leader after a ReadIndex round ---
@@ -370,8 +398,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
 
     @property
     def is_empty(self) -> bool:
-        """True if no queue has a message, a dead letter or a dedup id."""
-        return not self._totals.memory
+        """True if no queue has a message, a dead letter, a history or a dedup id."""
+        return not (self._totals.memory or self.history_totals.memory)
 
     @property
     def bytes_held(self) -> int:
@@ -380,13 +408,13 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
 
     @property
     def memory_bytes(self) -> int:
-        """The estimated memory of the index, the dedup ids and the buffered payloads."""
-        return self._totals.memory + self.payloads.memory
+        """The estimated memory of the indexes, the dedup ids and the buffered payloads."""
+        return self._totals.memory + self.history_totals.memory + self.payloads.memory
 
     @property
     def overhead_bytes(self) -> int:
         """The estimated memory of the queues themselves, which `memory_bytes` omits."""
-        return self._totals.overhead
+        return self._totals.overhead + self.recent_endings.memory
 
     @property
     def copy_bytes(self) -> int:
@@ -394,8 +422,10 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         if not self.can_spill:
             return self.memory_bytes
         # The copy's rows are compressed. Its keys, failures and dedup ids are not.
-        saved = self._totals.messages * (sizes.ROW_BYTES - sizes.SNAPSHOT_ROW_BYTES)
-        return self._totals.memory - saved + min(self.payloads.memory, SNAPSHOT_BUFFER_BYTES)
+        rows = self._totals.messages + self.history_totals.messages
+        memory = self._totals.memory + self.history_totals.memory
+        saved = rows * (sizes.ROW_BYTES - sizes.SNAPSHOT_ROW_BYTES)
+        return memory - saved + min(self.payloads.memory, SNAPSHOT_BUFFER_BYTES)
 
     def memory_of(self, queue: str) -> int:
         """Return the part of `memory_bytes` that `queue` needs for as long as its messages wait."""
@@ -446,6 +476,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         for queue in self._in_use.values():
             queue.shrink()
         self._in_use = {name: queue for name, queue in self._in_use.items() if not queue.is_empty}
+        if self._cancelling:
+            self._cancelling = {record.sequence: name for name, record in self.cancelling()}
 
     def length(self, queue: str) -> int:
         """Return the number of messages of `queue` in this partition, excluding dead letters."""
@@ -459,6 +491,11 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
             (dedup_id and self._find_duplicate(found, dedup_id))
             or (unique_id and self._find_waiting(found, unique_hash(unique_id)))
         )
+
+    def waiting_with(self, queue: str, unique_id: str) -> int | None:
+        """Return the sequence number of the waiting message that has `unique_id`, or None."""
+        found = self._queues.get(queue)
+        return None if found is None else self._find_waiting(found, unique_hash(unique_id))
 
     def dead(self, queue: str) -> int:
         """Return the number of dead letters of `queue` in this partition."""
@@ -493,7 +530,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         """Return True if any statistic of `queue` in this partition is not 0."""
         found = self._queues.get(queue)
         return found is not None and bool(
-            found.held or found.paused_until_ms or found.counters != _UNUSED
+            found.held or found.history or found.paused_until_ms or found.counters != _UNUSED
         )
 
     def counts(self, queue: str) -> dict[str, int]:
@@ -518,6 +555,20 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
     def occupied_queues(self) -> list[Queue]:
         """Return the queues that hold any message or dead letter, for reading only."""
         return [queue for queue in self._in_use.values() if queue.held]
+
+    def queues_with_history(self) -> list[Queue]:
+        """Return the queues whose history has entries, for reading only."""
+        if not self.history_totals.messages:
+            return []
+        return [queue for queue in self._in_use.values() if queue.history]
+
+    def cancelling(self) -> Iterator[tuple[str, Record]]:
+        """Yield the queue and the row of each leased message that was cancelled."""
+        for sequence, name in self._cancelling.items():
+            queue = self._queues.get(name)
+            record = None if queue is None else queue.messages.get(sequence)
+            if record is not None and record.outcome:
+                yield name, record
 
     def letters(self, queue: str, after: int = 0) -> Iterator[Record]:
         """Iterate over the dead letters of `queue` above sequence number `after`, in that order."""
@@ -594,6 +645,17 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         queue.configure_flow(is_home, self._log_ms)
         self._schedule_refill(queue.name)
 
+    def _trim_history(self, command: TrimHistory) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        history = queue.history
+        sequences, freed, more = history.oldest(command.until_ms, command.size, SWEEP_ITEMS_MAX)
+        history.remove_all(sequences)
+        self.payloads.drop(sequences)
+        self.effort += len(history.blocks) + len(sequences)
+        return 200, BulkResult(len(sequences), more, max(0, command.size - freed))
+
     def _drop(self, command: Drop) -> Result:
         if self.level >= INSTALLATION_LEVEL:
             self.drops, self._dropped = self.drops + 1, max(self._dropped, command.incarnation)
@@ -603,7 +665,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         return DONE
 
     def _delete_queue(self, queue: Queue) -> None:
-        for index in (queue.messages, queue.dead):
+        for index in queue.indexes:
             for block in index.blocks_after(self.payloads.spilled):
                 self.payloads.drop(block.columns[SEQUENCE])
         queue.clear()
@@ -612,3 +674,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         self._schedule_refill(queue.name)
         self._in_use.pop(queue.name, None)
         self._became_ready.pop(queue.name, None)
+
+
+def _disk_bytes(totals: sizes.Totals) -> int:
+    return totals.bytes + totals.metadata_bytes + totals.messages * ROW_OVERHEAD_BYTES

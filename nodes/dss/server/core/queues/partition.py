@@ -14,12 +14,15 @@ from dss.server.core.machine import Result
 from dss.server.core.payloads import PayloadBuffer
 from dss.server.core.queues.blocks import KEY, SEQUENCE
 from dss.server.core.queues.commands import Delivered, QueueSettings, Settled
+from dss.server.core.queues.endings import Ending, RecentEndings
 from dss.server.core.queues.fair_index import FairIndex
-from dss.server.core.queues.index import Span
-from dss.server.core.queues.queue import Queue
+from dss.server.core.queues.history import History
+from dss.server.core.queues.index import MessageIndex, Span
+from dss.server.core.queues.queue import NO_HISTORY, Queue
 from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
 from dss.server.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
 from dss.server.core.queues.timers import NEVER_MS, Timers
+from dss.server.core.queues.unix_clock import UnixClock
 
 FAIR_INDEX_ROWS_MAX: Final = 2_000
 """How many messages one log entry adds to the keys of queues that have just become fair."""
@@ -60,6 +63,14 @@ class Partition:
         Every partition has every queue, so periodic work visits only these. Not replicated.
         """
         self._totals = Totals()
+        self.history_totals = Totals()
+        """The totals of the queues' histories, which `_totals` omits."""
+        self.recent_endings = RecentEndings()
+        self.unix_clock = UnixClock()
+        self._cancelling: dict[int, str] = {}
+        """The queue of each leased message that was cancelled, by sequence number. It is derived
+        from the rows, and may still list messages that have ended.
+        """
         self._timers = Timers.empty()
         self._dedup_sweep_ms = NEVER_MS
         """When expired deduplication ids are next removed, on the leader's clock as recorded in the
@@ -252,7 +263,26 @@ class Partition:
                 self._activate(queue, record)
                 queue.messages.update(record)
 
-    def _delete(self, queue: Queue, span: Span) -> None:
-        """Permanently delete messages that are all in the same state."""
-        self.payloads.drop(span.values(SEQUENCE))
+    def _end(self, queue: Queue, span: Span, ending: Ending) -> None:
+        """End messages that are all in the same state: delete them, or move them to the history."""
+        self._retire(queue, queue.messages, span, ending, self._log_ms)
         self._dequeue(queue, span)
+
+    def _retire(
+        self, queue: Queue, index: MessageIndex, span: Span, ending: Ending, ended_ms: int
+    ) -> None:
+        """Record the end of rows at log time `ended_ms`. The caller removes them from `index`."""
+        sequences = span.values(SEQUENCE)
+        self.recent_endings.add(queue.name, queue.incarnation, sequences, ending.outcome, ended_ms)
+        if queue.settings.history_ms is None:
+            self.payloads.drop(sequences)
+            return
+        clock = self.unix_clock
+        self._history_of(queue).keep(index, span, ending, clock.unix_ms(ended_ms), clock)
+        self.effort += ROW_EFFORT + len(sequences)
+
+    def _history_of(self, queue: Queue) -> History:
+        """Return a queue's history for writing."""
+        if queue.history is NO_HISTORY:
+            queue.history = History(queue.name, self.history_totals)
+        return queue.history

@@ -18,6 +18,7 @@ from dss.server.core.queues.dedup import DedupIds
 from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.fairness import FairKeys
 from dss.server.core.queues.flow import Flow
+from dss.server.core.queues.history import History
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.keys import KeyOrder
 from dss.server.core.queues.ready_clock import ReadyClock
@@ -30,6 +31,7 @@ from dss.server.core.queues.unique import UniqueIds
 _NO_TOTALS: Final = Totals()
 _NO_COUNTERS: Final = Counters()
 _NO_MESSAGES: Final = MessageIndex("", _NO_TOTALS, None, track_arrival=False)
+NO_HISTORY: Final = History("", _NO_TOTALS)
 _NO_KEYS: Final = KeyOrder(_NO_TOTALS)
 _NO_DEDUP_IDS: Final = DedupIds(_NO_TOTALS)
 _NO_UNIQUE_IDS: Final = UniqueIds(_NO_TOTALS)
@@ -51,6 +53,8 @@ class Queue:
     Attributes:
         keys: the per-key order, or None if the queue is not ordered.
         flow: the limits, or None if the queue is neither fair nor limited.
+        history: NO_HISTORY until its first entry. Apart from `is_empty`, the counts and sizes here
+            omit it, because it must not make the queue refuse a send.
         paused_until_ms: the end of a timed pause, or 0. A timer resets it.
         restores: the position that each recent restore has reached, oldest first (restores.py).
     """
@@ -60,6 +64,7 @@ class Queue:
         "dead",
         "dedup_ids",
         "flow",
+        "history",
         "incarnation",
         "keys",
         "messages",
@@ -77,6 +82,7 @@ class Queue:
         self.define(name, incarnation, version, settings)
         self.counters, self.restores = _NO_COUNTERS, _NO_RESTORES
         self.messages = self.dead = _NO_MESSAGES
+        self.history = NO_HISTORY
         self.keys = _NO_KEYS if settings.ordered else None
         self.dedup_ids, self.unique_ids = _NO_DEDUP_IDS, _NO_UNIQUE_IDS
         self.ready_clock, self.refunds = _NO_READY_CLOCK, _NO_REFUNDS
@@ -126,9 +132,15 @@ class Queue:
 
     @property
     def is_empty(self) -> bool:
-        """True if the queue has no message, dead letter, dedup id, key bucket or override."""
+        """True if the queue has no message, dead letter, history, dedup id or state of a key."""
         fair = self.messages.fair
-        return not (self.held or self.dedup_ids or (fair and (fair.buckets or fair.overrides)))
+        has_keys = fair and (fair.buckets or fair.overrides)
+        return not (self.held or self.history or self.dedup_ids or has_keys)
+
+    @property
+    def indexes(self) -> tuple[MessageIndex, ...]:
+        """The indexes whose rows have payloads."""
+        return self.messages, self.dead, self.history
 
     @property
     def held(self) -> int:
@@ -172,8 +184,10 @@ class Queue:
         """Remove everything, and subtract it from the partition's totals."""
         for part in (self.messages, self.dead, *self._tables()) if self.is_allocated else ():
             part.clear()
+        if self.history:
+            self.history.clear()
 
     def shrink(self) -> None:
         """Free memory that is not needed at the moment. Replicated state is unchanged."""
-        for part in (self.messages, self.dead, *self._tables()):
+        for part in (*self.indexes, *self._tables()):
             part.shrink()

@@ -14,6 +14,8 @@ READY: Final = 0
 LEASED: Final = 1
 DELAYED: Final = 2
 DEAD: Final = 3
+ENDED: Final = 4
+"""The state of every entry of a queue's history."""
 BEHIND: Final = 5
 """In an ordered queue, the message is blocked behind an earlier message with the same key."""
 STATES: Final = {
@@ -116,7 +118,7 @@ class Record(msgspec.Struct, gc=False):
     """A copy of one message's row in a `MessageIndex`. Changing the copy does not change the row.
 
     Times are on the leader's clock as recorded in the Raft log, and 0 means none. Each field up to
-    `interruptions` is a column of blocks.py, so the order of the fields is part of the disk format.
+    `outcome` is a column of blocks.py, so the order of the fields is part of the disk format.
     """
 
     sequence: int
@@ -162,6 +164,12 @@ class Record(msgspec.Struct, gc=False):
     interruptions: int = 0
     """The attempts since the last nack that ended without an outcome, up to INTERRUPTIONS_MAX. Each
     may have crashed its consumer. They are counted from feature level 5.
+    """
+    started_at_ms: int = 0
+    """The Unix time at which the last attempt has started. Only a queue with a history sets it."""
+    outcome: int = 0
+    """How an entry of the history has ended (endings.py). A leased message has CANCELLED here if it
+    must end with its lease.
     """
     state: int = READY
     failure: Failure = NO_FAILURE

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from itertools import compress, islice
 from typing import Final
 
 import msgspec
 
-from dss.server.core.queues.blocks import CODES, FAILURE, KEY, READY_CODE, Block
+from dss.server.core.queues.blocks import CODES, FAILURE, KEY, OUTCOME, READY_CODE, Block
 from dss.server.core.queues.failures import Failures
 from dss.server.core.queues.index import MessageIndex
 from dss.server.core.queues.queue import Queue
@@ -44,6 +44,10 @@ class Filter(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `key_hash` of the messages. A node of an older release ignores it."""
     unknown_tasks: frozenset[int] | None = None
     """Selects the delayed messages that were released as one of these tasks. It is used alone."""
+    between: tuple[int, int, int] | None = None
+    """A column, and the lowest and the highest value of the rows in it. Never sent to a peer."""
+    outcomes: frozenset[int] | None = None
+    """Selects entries of the history by their outcome. Never sent to a peer."""
 
     @property
     def reads_failures(self) -> bool:
@@ -66,6 +70,8 @@ class Filter(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 EVERYTHING: Final = Filter()
+Source = tuple[MessageIndex, Filter]
+"""An index, and the rows that a search wants from it."""
 
 
 def index_of(queue: Queue, dead: bool, wanted: Filter) -> MessageIndex:
@@ -104,6 +110,18 @@ def search_step(
     return found, None
 
 
+def search_newest(
+    sources: Iterable[Source], after: int, limit: int
+) -> tuple[list[Record], int | None]:
+    """Do as `search_step` with `reverse`, in several indexes of one partition at once."""
+    steps = [search_step(*source, after, limit, reverse=True) for source in sources]
+    # Below the highest position of any index, another index may have rows that were not reached.
+    position = max([reached for _, reached in steps if reached is not None], default=None)
+    found = [one for records, _ in steps for one in records if one.sequence >= (position or 0)]
+    found = sorted(found, key=lambda one: -one.sequence)[:limit]
+    return found, found[-1].sequence if len(found) == limit else position
+
+
 def _find_one(
     index: MessageIndex, wanted: Filter, sequence: int, after: int, reverse: bool
 ) -> list[Record]:
@@ -122,6 +140,13 @@ def _matching(failures: Failures, block: Block, wanted: Filter) -> tuple[Sequenc
         hashes = enumerate(map(failures.unknown_tasks.get, block.transient_column(FAILURE)))
         delayed = [at for at, task in hashes if task in tasks and block.states[at] == DELAYED]
         return delayed, UNPACK_EFFORT
+    if wanted.between is not None:
+        number, low, high = wanted.between
+        others = msgspec.structs.replace(wanted, between=None)
+        return _narrowed(failures, block, others, number, range(low, high + 1))
+    if wanted.outcomes is not None:
+        others = msgspec.structs.replace(wanted, outcomes=None)
+        return _narrowed(failures, block, others, OUTCOME, wanted.outcomes)
     if wanted.key is not None:
         if not block.has(KEY):
             return (), 1
@@ -139,6 +164,16 @@ def _matching(failures: Failures, block: Block, wanted: Filter) -> tuple[Sequenc
     accepted = {each for each in distinct if wanted.accepts(failures, each)}
     rows = compress(range(len(block)), map(accepted.__contains__, column)) if accepted else ()
     return list(rows), UNPACK_EFFORT + len(distinct)
+
+
+def _narrowed(
+    failures: Failures, block: Block, others: Filter, number: int, values: Container[int]
+) -> tuple[Sequence[int], int]:
+    """Do as `_matching` for the rows that have one of `values` in column `number`."""
+    column = block.transient_column(number) or bytes(len(block))
+    accepted = set(filter(values.__contains__, dict.fromkeys(column)))
+    positions, effort = _matching(failures, block, others) if accepted else ((), 0)
+    return [at for at in positions if column[at] in accepted], effort + UNPACK_EFFORT
 
 
 def _beyond(block: Block, positions: Sequence[int], after: int, reverse: bool) -> Iterable[int]:

@@ -28,6 +28,7 @@ from dss.server.core.queues.commands import (
     Withdrawn,
     encode_payloads,
 )
+from dss.server.core.queues.endings import DELETED, Ending
 from dss.server.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.records import (
@@ -48,6 +49,7 @@ DEDUP_SWEEP_IDS: Final = 5_000
 """About how many expired deduplication ids one log entry removes."""
 
 _Columns = dict[int, Sequence[int]]
+_DELETED: Final = Ending(DELETED)
 _DEAD_HEADERS: Final = frozenset(DEAD_HEADERS)
 
 
@@ -308,7 +310,7 @@ class Sends(Partition):
             elif span.block.states[span.start] == LEASED:
                 leased.append(position)
             else:
-                self._delete(queue, span)
+                self._end(queue, span, _DELETED)
         queue.counters.withdrawn += len(command.sequences) - len(missing) - len(leased)
         self.effort += ROW_EFFORT * len(command.sequences)
         return 200, Withdrawn(tuple(missing), tuple(leased))
@@ -331,7 +333,7 @@ class Sends(Partition):
         while span := queue.messages.next_not_leased(start, through, SWEEP_ITEMS_MAX - count or 1):
             if count == SWEEP_ITEMS_MAX:
                 return count, True
-            self._delete(queue, span)
+            self._end(queue, span, _DELETED)
             rows = span.end - span.start
             count += rows
             self.effort += ROW_EFFORT * (rows if queue.keys else 1) + rows
@@ -343,6 +345,6 @@ class Sends(Partition):
         older = filter(through.__ge__, index.arrival or ())
         found = list(islice((at for at in older if index[at].state != LEASED), SWEEP_ITEMS_MAX + 1))
         for sequence in found[:SWEEP_ITEMS_MAX]:
-            self._delete(queue, index.row(sequence))
+            self._end(queue, index.row(sequence), _DELETED)
         self.effort += ROW_EFFORT * len(found)
         return min(len(found), SWEEP_ITEMS_MAX), len(found) > SWEEP_ITEMS_MAX

@@ -1,7 +1,8 @@
 """The commands that end or extend a message's lease, and the timers of a partition.
 
-Ack deletes a message, nack records a failed attempt, reject dead-letters the message, and release
-requeues it without counting an attempt. The timers end leases, delivery delays and TTLs.
+Ack ends a message, nack records a failed attempt, reject dead-letters the message, and release
+requeues it without counting an attempt. The timers end leases, delivery delays and TTLs. A message
+that is cancelled while it is leased ends instead of being requeued.
 
 A partition cannot see whether a consumer has started a leased message: the message may be
 prefetched, or the response may have been lost. A consumer can therefore take a provisional lease,
@@ -16,6 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dss.base.levels import (
+    HISTORY_LEVEL,
     INSTALLATION_LEVEL,
     KEY_CONTROL_LEVEL,
     PAYLOAD_FILES_LEVEL,
@@ -26,12 +28,13 @@ from dss.base.levels import (
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.machine import Result
-from dss.server.core.queues.blocks import RECEIPT, SEQUENCE
+from dss.server.core.queues.blocks import OUTCOME, RECEIPT, SEQUENCE, STARTED_AT
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
     BulkResult,
+    Cancel,
     Delivery,
     Expire,
     Extend,
@@ -42,8 +45,10 @@ from dss.server.core.queues.commands import (
     Release,
     SetClock,
     Settled,
+    Withdrawn,
 )
 from dss.server.core.queues.dead_letters import DeadLetters
+from dss.server.core.queues.endings import CANCELLED, Ending
 from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.index import Span
 from dss.server.core.queues.partition import DONE, ROW_EFFORT, unknown_queue
@@ -86,6 +91,7 @@ INTERRUPTED_REASON: Final = "interrupted too many times"
 AnyAck = Ack | AckRanges | AckReceiptRanges
 _Range = tuple[int, list[int]]
 """Deliveries of consecutive messages: (first sequence number, each one's receipt number)."""
+_NO_OUTCOME: Final = Ending()
 
 
 def first_sequence(wall_ms: int) -> int:
@@ -107,7 +113,8 @@ class Settlements(DeadLetters):
             return unknown_queue(command.queue)
         if queue.flow is not None and isinstance(command, Ack) and command.unstarted:
             self._refund(queue, self._leased_records(queue, command.deliveries)[0])
-        if queue.settings.fair and self._ack_scattered(queue, command):
+        ending = (None if isinstance(command, AckRanges) else command.ending) or _NO_OUTCOME
+        if queue.settings.fair and self._ack_scattered(queue, command, ending):
             return DONE
         stale = []
         position = 0
@@ -117,7 +124,7 @@ class Settlements(DeadLetters):
                 if span is None:
                     stale.append(position)
                 else:
-                    self._delete(queue, span)
+                    self._end(queue, span, ending)
                 done = 1 if span is None else span.end - span.start
                 del numbers[:done]
                 first += done
@@ -126,14 +133,17 @@ class Settlements(DeadLetters):
         queue.counters.acked += position - len(stale)
         return (200, Settled(tuple(stale))) if stale else DONE
 
-    def _ack_scattered(self, queue: Queue, command: AnyAck) -> bool:
+    def _ack_scattered(self, queue: Queue, command: AnyAck, ending: Ending) -> bool:
         """Try to acknowledge a fair queue's deliveries at once, because they seldom form ranges."""
         assert isinstance(queue.messages, FairIndex)
-        if queue.settings.ordered or not isinstance(command, Ack):
+        if queue.settings.ordered or queue.settings.history_ms or not isinstance(command, Ack):
             return False
         if (removed := queue.messages.remove_leased(command.deliveries)) is None:
             return False
         self.payloads.drop(removed)
+        self.recent_endings.add(
+            queue.name, queue.incarnation, removed, ending.outcome, self._log_ms
+        )
         if queue.refunds.leases:
             queue.refunds.forget(removed)
         self._became_ready[queue.name] = None
@@ -231,10 +241,35 @@ class Settlements(DeadLetters):
             record.due_ms = self._log_ms + command.visibility_ms
             if (command.started or draining) and record.lease_kind == PROVISIONAL:
                 record.lease_kind = FINAL_DELIVERY if command.final_delivery else COUNTED
+                if queue.settings.history_ms:
+                    started_ms = self.unix_clock.unix_ms(self._log_ms)
+                    queue.messages.set_column(record.sequence, STARTED_AT, started_ms)
             if draining:
                 record.lease_kind |= DRAINING
             queue.messages.update(record)
         return 200, Settled(stale)
+
+    def _cancel(self, command: Cancel) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        self.effort += ROW_EFFORT
+        record = queue.messages.get(command.sequence)
+        if record is None:
+            return 200, Withdrawn(missing=(0,))
+        if record.state != LEASED:
+            self._end_cancelled(queue, record)
+            return 200, Withdrawn()
+        if command.leased:
+            queue.messages.set_column(record.sequence, OUTCOME, CANCELLED)
+            self._cancelling[record.sequence] = queue.name
+        return 200, Withdrawn(leased=(0,))
+
+    def _end_cancelled(
+        self, queue: Queue, record: Record, reason: str = "", report: FailureReport | None = None
+    ) -> None:
+        queue.counters.withdrawn += 1
+        self._end(queue, queue.messages.row(record.sequence), Ending(CANCELLED, reason, report))
 
     def _promote(self, command: Promote) -> Result:
         queue = self._queues.get(command.queue)
@@ -256,6 +291,8 @@ class Settlements(DeadLetters):
     def _set_clock(self, command: SetClock) -> Result:
         if self.level >= UNIQUE_IDS_LEVEL:
             self._skip_ids(command.wall_ms or command.own_ms)
+        if self.level >= HISTORY_LEVEL and (unix_ms := command.wall_ms or command.own_ms):
+            self.unix_clock.record(self._log_ms, unix_ms)
         self._has_wall_clock = command.wall_ms is not None
         if command.wall_ms is not None:
             self._wall_offset_ms = command.wall_ms - self._log_ms
@@ -350,6 +387,9 @@ class Settlements(DeadLetters):
         report: FailureReport | None = None,
     ) -> None:
         """Requeue a message, or dead-letter it if it has used all its delivery attempts."""
+        if record.outcome == CANCELLED:
+            self._end_cancelled(queue, record, reason, report)
+            return
         if record.tries == queue.settings.max_deliveries and record.lease_kind & FINAL_DELIVERY:
             delay_ms = 0
         elif record.tries >= queue.settings.max_deliveries:
@@ -378,6 +418,9 @@ class Settlements(DeadLetters):
             queue.messages.set_failure(record.sequence, failure)
 
     def _redeliver(self, queue: Queue, record: Record, delay_ms: int) -> None:
+        if record.outcome == CANCELLED:
+            self._end_cancelled(queue, record)
+            return
         if record.sequence in queue.refunds.leases:
             queue.refunds.pop(record.sequence)
         if delay_ms:

@@ -35,6 +35,7 @@ from dss.server.core.queues.records import Counters, Failure
 from dss.server.core.queues.refunds import SavedCredit
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.turns import SavedTurn, Turns
+from dss.server.core.queues.unix_clock import Offsets
 
 FORMAT: Final = 4
 """The newest snapshot format. All formats from 1 up to this one can be read."""
@@ -94,6 +95,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     flow: FlowState | None = None
     restores: dict[str, int] = {}
     paused_until_ms: int = 0
+    history: IndexState | None = None
 
     @property
     def needs_tables(self) -> bool:
@@ -101,7 +103,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
         contents = self.messages.blocks or self.dead.blocks or self.ids or self.restores
         has_key_meter = self.flow is not None and self.flow.key_meter is not None
         was_used = self.ids_expired_ms >= 0 or self.counters != Counters()
-        return bool(contents) or has_key_meter or was_used
+        return bool(contents or self.history) or has_key_meter or was_used
 
 
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
@@ -120,6 +122,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """Unix time minus log time, and whether new delays use it. Omitted below feature level 5."""
     drops: tuple[int, int] = (0, 0)
     """The number of `Drop`s, and their highest incarnation. Omitted if there were none."""
+    clock_offsets: Offsets = []
+    """See `UnixClock`. Omitted below feature level 7."""
 
 
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
@@ -139,12 +143,14 @@ def state_pieces(
     log_ms: int,
     wall_clock: tuple[int, bool],
     drops: tuple[int, int],
+    clock_offsets: Offsets,
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
     # Read the buffer's state now: a spill may end while the thread runs.
     spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
     tail = [msgspec.msgpack.encode(wall_clock)] if level >= TIMERS_LEVEL else []
-    tail += [msgspec.msgpack.encode(drops)] if any(drops) else []
+    tail += [msgspec.msgpack.encode(drops)] if any(drops) or clock_offsets else []
+    tail += [msgspec.msgpack.encode(clock_offsets)] if clock_offsets else []
 
     def pieces() -> Iterator[bytes]:
         yield begin_array((FORMAT, sequence, level, token, spilled), 2 + len(tail))
@@ -154,6 +160,7 @@ def state_pieces(
             has_ids = bool(queue.unique_ids.sequences)
             optional = 3 if queue.restores else 2 if queue.flow else int(has_ids)
             optional = 4 if queue.paused_until_ms else optional
+            optional = 5 if queue.history else optional
             yield begin_array((*head, queue.dedup_ids.expired_ms), 3 + optional)
             yield from _index_pieces(queue.messages)
             yield from _index_pieces(queue.dead)
@@ -164,6 +171,8 @@ def state_pieces(
                 yield from _flow_pieces(queue, log_ms, level)
                 last = (queue.restores, queue.paused_until_ms)
                 yield from map(msgspec.msgpack.encode, last[: optional - 2])
+            if queue.history:
+                yield from _index_pieces(queue.history)
         yield from buffered
         yield from tail
 
@@ -243,15 +252,8 @@ def load_queue(queue: Queue, saved: QueueState) -> None:
         _load_buckets(queue, saved.flow)
     if not queue.is_allocated:
         return
-    for index, state in ((queue.messages, saved.messages), (queue.dead, saved.dead)):
-        reports: list[FailureReport] = []
-        for one in map(_decode_failure, state.failures):
-            if isinstance(one.report, FailureReport):
-                reports.append(one.report)
-            report = reports[one.report] if isinstance(one.report, int) else one.report
-            index.failures.add(msgspec.structs.replace(one.failure, report=report), 1, one.messages)
-        for block in state.blocks:
-            index.load(block)
+    load_index(queue.messages, saved.messages)
+    load_index(queue.dead, saved.dead)
     queue.restores = saved.restores
     queue.dedup_ids.expired_ms = saved.ids_expired_ms
     for chunk in saved.ids:
@@ -265,6 +267,18 @@ def load_queue(queue: Queue, saved: QueueState) -> None:
             for turn in chain.from_iterable(map(_decode_turns, saved.flow.turns)):
                 fair.turns.load(turn, fair.keys[turn[2]].rank_number)
             fair.count_memory()
+
+
+def load_index(index: MessageIndex, saved: IndexState) -> None:
+    """Fill an empty index from a snapshot."""
+    reports: list[FailureReport] = []
+    for one in map(_decode_failure, saved.failures):
+        if isinstance(one.report, FailureReport):
+            reports.append(one.report)
+        report = reports[one.report] if isinstance(one.report, int) else one.report
+        index.failures.add(msgspec.structs.replace(one.failure, report=report), 1, one.messages)
+    for block in saved.blocks:
+        index.load(block)
 
 
 def _load_buckets(queue: Queue, saved: FlowState) -> None:
@@ -298,7 +312,8 @@ class LiveBlocks:
         if _format_of(data) != FORMAT:
             return cls(0, ())
         state = _decode(data)
-        indexes = (index for queue in state.queues for index in (queue.messages, queue.dead))
+        parts = ((queue.messages, queue.dead, queue.history) for queue in state.queues)
+        indexes = filter(None, chain.from_iterable(parts))
         return cls(state.spilled, (block for index in indexes for block in index.blocks))
 
     def sequences(self, after: int, through: int) -> list[int]:

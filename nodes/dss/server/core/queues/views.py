@@ -50,6 +50,8 @@ def stats(queue: Queue) -> dict[str, int]:
     counters = queue.counters
     found = {field: getattr(counters, field) for field in Counters.__struct_fields__}
     found.update(counts(queue), bytes=queue.bytes)
+    if queue.history:
+        found.update(history=len(queue.history), history_bytes=queue.history.size)
     oldest = next(queue.messages.in_order(), None)
     if oldest is not None:
         found["oldest_ms"] = oldest.sent_ms

@@ -41,10 +41,12 @@ from dss.server.transport.rpc import Method
 
 CATCH_UP: Final = Method[int, None]("queue.catch_up", round(CATCH_UP_S * 1_000))
 """The RPC that returns once a queue node's copy of the metadata has reached the given version."""
-PRESERVED_SETTINGS: Final = ("ordered", "fair", "partitions", "paused", "managed")
+PRESERVED_SETTINGS: Final = (
+    "ordered", "fair", "partitions", "paused", "managed", "history_ms", "history_max_bytes",
+)  # fmt: skip
 """The settings that `put` preserves unless the caller sets them explicitly. `ordered` and
 `partitions` cannot change, and an application that declares its queue at startup must not resume a
-paused queue or key.
+paused queue or key, or delete its history.
 """
 
 _log = logging.getLogger("dss.queues")

@@ -23,10 +23,11 @@ from dss.server.services.queues.admin.busiest_keys import BusiestKeys
 from dss.server.services.queues.admin.dead_letters import Group, Letters
 from dss.server.services.queues.admin.finished import Finished
 from dss.server.services.queues.admin.history import History, QueueSample
+from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.admin.key_stats import KeyReader
 from dss.server.services.queues.admin.maintenance import Maintenance
 from dss.server.services.queues.admin.management import Management
-from dss.server.services.queues.admin.peek import PeekedItem, Peeker, PeekRequest, Positions
+from dss.server.services.queues.admin.peek import Peeker, PeekRequest, Positions
 from dss.server.services.queues.admin.restore import Restorer
 from dss.server.services.queues.admin.statistics import Statistics, Stats
 from dss.server.services.queues.capacity import Capacity
@@ -49,6 +50,11 @@ from dss.server.services.queues.send.admission import Admission
 from dss.server.services.queues.send.queue_limits import QueueLimits
 from dss.server.services.queues.send.request_limits import limit_requests
 from dss.server.services.queues.send.sender import Sender
+from dss.server.services.queues.send.unique_tasks import UniqueTasks
+from dss.server.services.queues.tasks.actions import Actions
+from dss.server.services.queues.tasks.lookups import Lookups
+from dss.server.services.queues.tasks.situations import Situations
+from dss.server.services.queues.tasks.upkeep import Upkeep
 from dss.server.services.queues.types import AnyMessage, Counts, Leased, Outcome, count_succeeded
 from dss.server.transport.ports import Transport
 
@@ -137,9 +143,24 @@ class QueueService:
         )
         self._limits = QueueLimits(transport, partitions)
         self._sender = Sender(
-            partitions, self._registry, self._scheduler, requests.writes, self._limits
+            partitions,
+            self._registry,
+            self._scheduler,
+            requests.writes,
+            self._limits,
+            UniqueTasks(partitions, self.payloads),
         )
         self._peeker = Peeker(transport, self.partitions, self.payloads)
+        self._lookups = Lookups(
+            transport, view, partitions, self.payloads, self._peeker, self.workers, self.finished
+        )
+        self.situations = Situations(self._lookups, lambda: partitions.count, self.unix_ms)
+        self.task_actions = Actions(
+            partitions, self.situations, self.workers, self.finished, self.management, self.send
+        )
+        self._upkeep = Upkeep(partitions, self.capacity, self.workers)
+        self.shared_reasons: dict[str, tuple[float, Any]] = {}
+        """When each queue's last explanation of its backlog expires, and that explanation."""
         self.busiest_keys = BusiestKeys(transport, partitions, self.payloads)
         self.keys = KeyReader(transport, partitions)
         self.moves = Moves(
@@ -152,6 +173,8 @@ class QueueService:
         self._registry.start()
         self._receiver.start()
         self._peeker.start()
+        self._lookups.start()
+        self._upkeep.start()
         self._letters.start()
         self.busiest_keys.start()
         self.keys.start()
@@ -174,6 +197,7 @@ class QueueService:
         """Stop the background tasks, and end all long polls."""
         self.capacity.stop()
         self._maintenance.stop()
+        self._upkeep.stop()
         self._reconciler.stop()
         self._leaders.stop()
         self.polls.stop()
@@ -255,6 +279,10 @@ class QueueService:
     async def get(self, name: str) -> QueueEntry:
         """Return the queue's definition. Raises the same errors as `Registry.get`."""
         return await self._registry.get(name)
+
+    def known(self, name: str) -> QueueEntry | None:
+        """Return the queue's definition if this node has it, without a request."""
+        return self._view.queues.get(name)
 
     async def list_queues(self) -> list[QueueEntry]:
         """Return all queue definitions, sorted by name.
@@ -411,3 +439,4 @@ class QueueService:
     def _forget_counts(self) -> None:
         for name in [name for name in self.counts if name not in self._view.queues]:
             del self.counts[name]
+        self.shared_reasons.clear()

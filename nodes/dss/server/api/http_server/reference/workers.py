@@ -24,7 +24,39 @@ _RECENT: Final = {
     "ago_ms": 3_000, "reason": "TimeoutError",
 }  # fmt: skip
 
+_STATUS: Final = {
+    "id": "7-1042", "task": {"framework": "worker", "name": "export", "args": "[42]"},
+    "attempts": 1, "sent_at_ms": 1_790_000_000_000, "started_at_ms": 1_790_000_000_020,
+    "worker": "mail-2:4711",
+}  # fmt: skip
+_ENDED: Final = {**_STATUS, "ended_at_ms": 1_790_000_004_000}
+
 OPERATIONS: Final = {
+    "GET /v1/queues/{name}/tasks/status": OperationDoc(
+        "Without a history, a queue remembers only the state and the time of its latest ends. A "
+        "token without `queue.peek` gets no arguments, progress or errors.",
+        {200: Reply("The task's state.", {"state": "running", **_STATUS, "progress": 0.4})},
+    ),
+    "POST /v1/queues/{name}/tasks/cancel": OperationDoc(
+        "A waiting task ends at once. A running one is interrupted, and is not retried. Check "
+        "`state` in the response, because the task may have ended first, or may still be running. "
+        "Then execute any `notifications`. The request is safe to retry.",
+        {200: Reply("The task's state after the cancellation.", {"state": "cancelled", **_ENDED})},
+        request={"id": "7-1042"},
+        errors={409: "`leased`: a worker has the task, and the request's `leased` is false."},
+    ),
+    "POST /v1/queues/{name}/tasks/rerun": OperationDoc(
+        "An entry of the history is sent as a new message, with the same body, headers, key and "
+        "priority. A dead letter is redriven.",
+        {200: Reply("The task is in the queue again.", {"id": "7-1077"})},
+        request={"id": "7-1042"},
+        errors={409: "`not_ended`, `not_stored`, or `moved` to a dead-letter queue."},
+    ),
+    "GET /v1/queues/{name}/tasks/history": OperationDoc(
+        "The result has the entries of the queue's history, which needs the setting `history_ms`, "
+        "and its dead letters. The conditions apply together.",
+        {200: Reply("A page.", {"items": [{"state": "succeeded", **_ENDED}], "next": None})},
+    ),
     "GET /v1/queues:workers": OperationDoc(
         "A worker is listed until it stops or its connection closes, however busy it is.",
         {200: Reply("The workers.", {"items": [_WORKER], "total": 1, "missing_nodes": []})},

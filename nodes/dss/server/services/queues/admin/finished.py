@@ -12,13 +12,15 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from dss.base.heartbeats import FinishedAttempt, Heartbeat
-from dss.base.limits import LIST_ITEMS_MAX, RECENT_TASKS_MAX
+from dss.base.limits import HEARTBEAT_CHARS_MAX, LIST_ITEMS_MAX, RECENT_TASKS_MAX
 from dss.server.services.metadata.view import MetadataView
 from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
 
 TASK_TOTALS_MAX: Final = 5_000
 """How many (queue, task name) pairs one node counts. It forgets the least recently used."""
+LAST_ATTEMPTS_MAX: Final = 5_000
+"""For how many task ids one node remembers the last reported attempt."""
 
 
 class TaskTotals(msgspec.Struct, gc=False):
@@ -63,7 +65,7 @@ class FinishedTask(FinishedAttempt, forbid_unknown_fields=False):
     queue: str
     """The queue's name."""
     process: str
-    """The `host:pid` of the worker."""
+    """The `host:pid` of the worker. It is empty if the task was cancelled before it started."""
 
 
 class FinishedTasks(msgspec.Struct):
@@ -92,6 +94,8 @@ class Finished:
             lambda: deque(maxlen=RECENT_TASKS_MAX)
         )
         """The attempts and their end times, by queue and success, so that failures stay listed."""
+        self._last = OrderedDict[tuple[str, str], tuple[float, FinishedTask]]()
+        """Each task's last attempt and its end time, by (queue, task id), oldest first."""
 
     def start(self) -> None:
         LIST.serve(self._transport, lambda _, queues: self._local(set(queues)))
@@ -108,14 +112,38 @@ class Finished:
         for attempt in heartbeat.recent:
             # mypy cannot count the fields that `astuple` returns.
             task = FinishedTask(*astuple(attempt), queue, process)  # type: ignore[call-arg]
-            ended_s = monotonic() - task.ago_ms / 1_000
-            self._recent[queue, task.outcome == "succeeded"].append((ended_s, task))
+            self._remember(task)
+
+    def record_cancelled(self, queue: str, name: str, task_id: str) -> None:
+        """List a task that was cancelled before any worker had started it."""
+        name, task_id = name[:HEARTBEAT_CHARS_MAX], task_id[:HEARTBEAT_CHARS_MAX]
+        self._remember(FinishedTask(name, task_id, "cancelled", 0, 0, "", queue, ""))
+
+    def _remember(self, task: FinishedTask) -> None:
+        ended_s = monotonic() - task.ago_ms / 1_000
+        self._recent[task.queue, task.outcome == "succeeded"].append((ended_s, task))
+        key = task.queue, task.task_id
+        # A heartbeat lists its successes before its failures, whatever their order was.
+        if key not in self._last or self._last[key][0] <= ended_s:
+            self._last[key] = ended_s, task
+            self._last.move_to_end(key)
+        if len(self._last) > LAST_ATTEMPTS_MAX:
+            self._last.popitem(last=False)
+
+    def last_attempt(self, queue: str, task_id: str) -> FinishedTask | None:
+        """Return the task's last attempt that was reported to this node, if it is remembered."""
+        if (found := self._last.get((queue, task_id))) is None:
+            return None
+        ended_s, task = found
+        return replace(task, ago_ms=min(int(1_000 * (monotonic() - ended_s)), 2**40))
 
     def _forget_deleted_queues(self) -> None:
         for name in [key for key in self._totals if key[0] not in self._view.queues]:
             del self._totals[name]
         for kind in [key for key in self._recent if key[0] not in self._view.queues]:
             del self._recent[kind]
+        for task in [key for key in self._last if key[0] not in self._view.queues]:
+            del self._last[task]
 
     def _local(self, queues: Collection[str]) -> FinishedTasks:
         now_s = monotonic()

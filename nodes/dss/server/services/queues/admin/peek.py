@@ -7,10 +7,12 @@ Every partition has its own clock, so times are reported as ages instead of time
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 import time
 from bisect import bisect_right
 from collections.abc import Container, Iterable
+from heapq import merge
 from itertools import accumulate
 from typing import Final
 
@@ -21,22 +23,13 @@ from dss.base.errors import Unavailable
 from dss.base.limits import MIB, RECEIVE_BYTES_MAX
 from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 from dss.server.core.metadata.commands import QueueEntry
-from dss.server.core.queues.commands import Message, decode_payload
-from dss.server.core.queues.failures import moved_death
-from dss.server.core.queues.machine import QueueMachine
-from dss.server.core.queues.receipts import message_id
 from dss.server.core.queues.records import (
-    CAUSES,
-    DEAD,
-    READY,
-    STATES,
     Record,
-    with_dead_headers,
 )
-from dss.server.core.queues.reports import FailureReport
-from dss.server.core.queues.search import EVERYTHING, Filter, index_of, search_step
+from dss.server.core.queues.search import EVERYTHING, Filter, index_of, search_newest, search_step
 from dss.server.core.queues.sizes import text_bytes
-from dss.server.services.queues.admin.tasks import TaskView, task_of
+from dss.server.core.queues.whereabouts import TaskFilter, find_message, task_sources
+from dss.server.services.queues.admin.items import PeekedItem, item_of, with_task
 from dss.server.services.queues.payloads import PayloadLoader
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.transport.ports import Transport
@@ -52,11 +45,9 @@ needs more returns a cursor, even if it has found nothing yet.
 """
 SEARCH_BATCH: Final = 200
 """How many payloads a search for a text reads at once."""
+_VERBATIM: Final = re.compile(r"[\w.:-]+", re.ASCII)
 DECODE_STEP_S: Final = 0.002
 """How long a node decodes tasks before it yields to the event loop."""
-
-_UNREADABLE: Final = Message(b"", base64=True, headers={"dss-unreadable": "true"})
-"""What a peek shows in place of a payload of which no replica has an intact copy."""
 
 Positions = dict[int, int]
 """The cursor for messages: the sequence number that was read last in each partition."""
@@ -83,51 +74,24 @@ class PeekRequest(msgspec.Struct, frozen=True, array_like=True):
     """Longer bodies are cut to this length."""
     text: str = ""
     """Selects the messages whose task, or else whose body, contains this text."""
+    tasks: TaskFilter | None = None
+    """Selects messages that have ended. It needs `newest`."""
+
+    @property
+    def reads_payloads(self) -> bool:
+        """True if only a message's payload shows whether the request selects it."""
+        return bool(self.text or (self.tasks and (self.tasks.name or self.tasks.task_id)))
 
     @property
     def is_plain(self) -> bool:
         """True if a node of an older release can serve the request."""
-        return not self.positions and self.wanted == EVERYTHING and not self.text
+        return not self.positions and self.wanted == EVERYTHING and not (self.text or self.tasks)
 
     def start(self, partition: int) -> int | None:
         """Return the sequence number after which to read a partition, or None to skip it."""
         if self.only not in (None, partition) or partition < self.after[0]:
             return None
         return self.after[1] if partition == self.after[0] else self.positions.get(partition, 0)
-
-
-class PeekedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message or dead letter with its current state, as returned by a peek."""
-
-    partition: int
-    sequence: int
-    state: str
-    deliveries: int
-    tries: int
-    age_ms: int
-    """The time since the message was sent."""
-    body: bytes
-    base64: bool = False
-    headers: dict[str, str] | None = None
-    key: str | None = None
-    priority: int = 0
-    due_ms: int | None = None
-    """The time until the message's lease or delay ends, or None if it has neither."""
-    dead_ms: int | None = None
-    """The time since the message was dead-lettered, or None if that is unknown."""
-    cause: str | None = None
-    reason: str | None = None
-    source: str | None = None
-    """The queue in which the message failed, if it was moved to this dead-letter queue."""
-    body_size: int | None = None
-    """The length of the whole body, if `body` is only its beginning."""
-    task: TaskView | None = None
-    report: FailureReport | None = None
-    retried: tuple[str, str] | None = None
-    """The cause and reason of the last failed attempt of a message that is being retried."""
-    throttled_by: str | None = None
-    released: str | None = None
-    """The reason that a consumer gave when it released the message."""
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True):
@@ -141,6 +105,8 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
     """False from an older node, which ignores the request's `text`."""
     knows_keys: bool = False
     """False from an older node, which ignores `Filter.key`."""
+    knows_history: bool = False
+    """False from an older node, which ignores the request's `tasks`."""
 
     def end(self, start: int) -> int:
         """Return where the partition's next page starts, given where this one did."""
@@ -173,7 +139,9 @@ class Search:
         *,
         dead: bool,
         newest: bool = False,
+        tasks: TaskFilter | None = None,
     ) -> None:
+        self._tasks = tasks
         self._partitions = partitions
         self._queue = queue
         self._wanted = wanted
@@ -188,10 +156,17 @@ class Search:
             # The partition can move, and the queue can be deleted, between two steps.
             machine = self._partitions.machines.get(partition)
             queue = machine.queue(self._queue) if machine is not None else None
-            if queue is None or not queue.held:
+            if machine is None or queue is None or not (queue.held or self._tasks):
                 return records, None
-            index, missing = index_of(queue, self._dead, self._wanted), limit - len(records)
-            found, position = search_step(index, self._wanted, after, missing, reverse=self._newest)
+            missing = limit - len(records)
+            if self._tasks is not None:
+                sources = task_sources(machine, queue, self._tasks, self._wanted)
+                found, position = search_newest(sources, after, missing)
+            else:
+                index = index_of(queue, self._dead, self._wanted)
+                found, position = search_step(
+                    index, self._wanted, after, missing, reverse=self._newest
+                )
             records += found
             await asyncio.sleep(0)
             if position is None or len(records) == limit or not self._steps_left:
@@ -219,9 +194,15 @@ class Peeker:
     ) -> tuple[list[PeekedItem], Positions | None]:
         """Return the oldest or the newest messages, sorted oldest first, and the cursor or None."""
         pages = await self._pages(entry, request)
-        items = [one for page in pages.values() for one in page.items]
-        items.sort(key=lambda one: (-one.age_ms, one.partition, one.sequence))
-        kept = await _within_bytes((items[::-1] if request.newest else items)[: request.limit])
+        if request.tasks is None:
+            items = [one for page in pages.values() for one in page.items]
+            items.sort(key=lambda one: (-one.age_ms, one.partition, one.sequence))
+            items = items[::-1] if request.newest else items
+        else:
+            # The cursor needs each partition's own order, which a change of the clock can upset.
+            parts = [page.items for page in pages.values()]
+            items = list(merge(*parts, key=lambda one: -one.life.sent_at_ms))
+        kept = await _within_bytes(items[: request.limit])
         positions = request.positions | {one.partition: one.sequence for one in kept}
         more = len(kept) < len(items)
         for partition, page in pages.items():
@@ -261,6 +242,8 @@ class Peeker:
             pages = {partition: page for partition, page in pages.items() if page.searched}
         if request.wanted.key is not None:
             pages = {partition: page for partition, page in pages.items() if page.knows_keys}
+        if request.tasks is not None:
+            pages = {partition: page for partition, page in pages.items() if page.knows_history}
         if request.is_plain:
             older, _ = await PEEK.call_each(self._transport, refused, request)
             for part in older.values():
@@ -291,6 +274,7 @@ class Peeker:
             request.wanted,
             dead=request.dead,
             newest=request.newest,
+            tasks=request.tasks,
         )
         pages: dict[int, Page] = {}
         budget = _Budget(request)
@@ -300,7 +284,7 @@ class Peeker:
                 continue
             page = await self._read_page(request, search, partition, start, budget)
             if page is not None:
-                pages[partition] = replace(page, searched=True, knows_keys=True)
+                pages[partition] = replace(page, searched=True, knows_keys=True, knows_history=True)
         return pages
 
     async def _read_page(
@@ -308,7 +292,7 @@ class Peeker:
     ) -> Page | None:
         """Read one partition from `position` on. Return None if it has moved meanwhile."""
         items: list[PeekedItem] = []
-        count = SEARCH_BATCH if request.text else request.limit
+        count = SEARCH_BATCH if request.reads_payloads else request.limit
         # All ages of a page need the same clock reading. Otherwise sorting by age could reorder the
         # partition's messages, and the cursor would repeat or skip some.
         log_ms: int | None = None
@@ -326,8 +310,9 @@ class Peeker:
             position = read[-1].sequence if read else position
             if len(read) == len(records):
                 # A finished search keeps its position, or each later page would repeat its work.
-                return Page(items, end is not None, end or (position if request.text else 0))
-            if not (request.text and read) or len(items) == request.limit:
+                kept_position = position if request.reads_payloads else 0
+                return Page(items, end is not None, end or kept_position)
+            if not (request.reads_payloads and read) or len(items) == request.limit:
                 return Page(items, True, position)
 
     async def _items(
@@ -340,19 +325,21 @@ class Peeker:
         queue = machine.queue(request.queue)
         payloads = await self._payloads.read(partition, [record.sequence for record in records])
         await asyncio.sleep(0)
-        index = index_of(queue, request.dead, request.wanted) if queue is not None else None
+        if request.tasks and (needle := _needle(request.tasks)):
+            records = [one for one in records if _may_have(payloads.get(one.sequence), needle)]
+        clock = self._partitions.unix_clock(machine)
         items = [
-            _item(machine, request.queue, one, payloads.get(one.sequence), log_ms)
+            item_of(machine, request.queue, one, payloads.get(one.sequence), log_ms, clock)
             for one in records
-            if one.sequence in payloads or (index is not None and index.find(one.sequence))
+            if one.sequence in payloads or (queue and find_message(machine, queue, one.sequence))
         ]
-        if not request.text and request.body_bytes_max is None:
+        if not request.reads_payloads and request.body_bytes_max is None:
             return items  # The serving node decodes the few that it returns.
         text = request.text.casefold()
         return [
             _shortened(one, request.body_bytes_max)
             for one in await _with_tasks(items)
-            if not text or _has_text(one, text)
+            if (not text or _has_text(one, text)) and _is_selected_task(one, request.tasks)
         ]
 
 
@@ -360,8 +347,8 @@ class _Budget:
     """What a node may still read and return for one request. The first message always fits."""
 
     def __init__(self, request: PeekRequest) -> None:
-        self._messages = SEARCH_MESSAGES_MAX if request.text else sys.maxsize
-        self._read_bytes = SEARCH_BYTES_MAX if request.text else RECEIVE_BYTES_MAX
+        self._messages = SEARCH_MESSAGES_MAX if request.reads_payloads else sys.maxsize
+        self._read_bytes = SEARCH_BYTES_MAX if request.reads_payloads else RECEIVE_BYTES_MAX
         self._returned_bytes = RECEIVE_BYTES_MAX
         self._has_read = self._has_returned = False
 
@@ -406,11 +393,7 @@ async def _with_tasks(items: list[PeekedItem]) -> list[PeekedItem]:
     """Add the task to each item that has its whole body, and yield to the event loop meanwhile."""
     decoded, yield_at_s = [], time.perf_counter() + DECODE_STEP_S
     for one in items:
-        task = None
-        if one.task is None and one.body_size is None:
-            own_id = message_id(one.partition, one.sequence)
-            task = task_of(one.body, one.base64, one.headers or {}, own_id)
-        decoded.append(one if task is None else replace(one, task=task))
+        decoded.append(with_task(one))
         if time.perf_counter() >= yield_at_s:
             await asyncio.sleep(0)
             yield_at_s = time.perf_counter() + DECODE_STEP_S
@@ -422,46 +405,28 @@ def _has_text(item: PeekedItem, text: str) -> bool:
     texts = (
         item.task.texts if item.task else [item.body[:TASK_TEXT_CHARS_MAX].decode(errors="ignore")]
     )
-    is_id = text == message_id(item.partition, item.sequence)
-    return is_id or any(text in one.casefold() for one in (*texts, item.key or ""))
+    return text == item.id or any(text in one.casefold() for one in (*texts, item.key or ""))
+
+
+def _is_selected_task(item: PeekedItem, tasks: TaskFilter | None) -> bool:
+    if tasks is None or not (tasks.name or tasks.task_id):
+        return True
+    task = item.task
+    return task is not None and tasks.name in (None, task.name) and tasks.task_id in (None, task.id)
+
+
+def _needle(tasks: TaskFilter) -> bytes:
+    """Return bytes that each selected payload contains, unless a producer may have escaped them."""
+    text = tasks.task_id or tasks.name or ""
+    return text.encode() if _VERBATIM.fullmatch(text) else b""
+
+
+def _may_have(payload: bytes | None, needle: bytes) -> bool:
+    """Rule out most payloads without decoding them, which makes a search ten times as fast."""
+    return payload is not None and (needle in payload or b'"compression": "' in payload)
 
 
 def _shortened(item: PeekedItem, bytes_max: int | None) -> PeekedItem:
     if bytes_max is None or len(item.body) <= bytes_max:
         return item
     return replace(item, body=item.body[:bytes_max], body_size=len(item.body))
-
-
-def _item(
-    machine: QueueMachine, queue: str, record: Record, payload: bytes | None, log_ms: int
-) -> PeekedItem:
-    message, failure = _UNREADABLE, record.failure
-    if payload is not None:
-        message = with_dead_headers(decode_payload(payload), failure.headers)
-    is_dead = record.state == DEAD
-    moved = None if is_dead else moved_death(failure)
-    cause = CAUSES[failure.cause]
-    retried = (cause, failure.reason) if cause and not is_dead else None
-    until_ms = machine.hidden_until_ms(record)
-    return PeekedItem(
-        machine.partition,
-        record.sequence,
-        STATES[record.state],
-        record.deliveries,
-        record.tries,
-        max(0, log_ms - record.sent_ms),
-        message.body,
-        message.base64,
-        message.headers,
-        message.key,
-        record.priority,
-        due_ms=None if until_ms is None else max(0, until_ms - log_ms),
-        dead_ms=max(0, log_ms - record.died_ms) if is_dead and record.died_ms else None,
-        cause=moved.cause if moved else None if retried else cause,
-        reason=(moved.reason if moved else failure.reason if is_dead else "") or None,
-        source=moved.source if moved else None,
-        report=failure.report,
-        retried=retried,
-        released=None if cause or is_dead or moved else failure.reason or None,
-        throttled_by=machine.throttled_by(queue, record.key) if record.state == READY else None,
-    )

@@ -21,7 +21,10 @@ _ByPartition = dict[int, dict[str, Stats]]
 _Figures = dict[int, dict[str, int]]
 """One statistic, by partition and queue. A queue without messages is omitted."""
 
-_SUMMED: Final = (*STATES, "bytes", "throttled", "dead_from_others", *Counters.__struct_fields__)
+_SUMMED: Final = (
+    *STATES, "bytes", "throttled", "dead_from_others", "history", "history_bytes",
+    *Counters.__struct_fields__,
+)  # fmt: skip
 _AGES: Final = ("oldest_age_ms", "oldest_ready_age_ms")
 STATS: Final = Method[Sequence[str], _ByPartition]("queue.stats")
 FIGURES: Final = Method[str, _Figures]("queue.figures")

@@ -8,10 +8,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
-from dss.base.limits import COMPACT_BATCH_ITEMS_MIN, VISIBILITY_MS_MAX
+from msgspec.structs import replace
+
+from dss.base.levels import HISTORY_LEVEL
+from dss.base.limits import COMPACT_BATCH_ITEMS_MIN, NAME_BYTES_MAX, VISIBILITY_MS_MAX
+from dss.server.common.internal_limits import CONSUMERS_MAX
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import (
@@ -24,8 +28,12 @@ from dss.server.core.queues.commands import (
     Reject,
     Settled,
 )
+from dss.server.core.queues.endings import ACK_OUTCOMES, ACKNOWLEDGED, Ending
 from dss.server.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
 from dss.server.core.queues.reports import FailureReport
+from dss.server.core.queues.settlements import AnyAck
+from dss.server.engine.levels import is_too_new
+from dss.server.services.queues.receive.consumers import Client
 from dss.server.services.queues.registry import Registry
 from dss.server.services.queues.replicas.partitions import Partitions, gather_results
 from dss.server.services.queues.scheduler import Scheduler
@@ -53,6 +61,15 @@ _STALE: Final = Outcome(
         "the one returned by receive. The message may have been redelivered with a new receipt",
     },
 )
+
+
+@lru_cache(maxsize=CONSUMERS_MAX)
+def _identity(name: str, process: str, address: str) -> FailureReport:
+    """Describe a consumer, given the `host:pid` that it has sent, if any."""
+    host, _, pid = process.rpartition(":")
+    if not (host and pid.isascii() and pid.isdigit() and len(pid) < 10):
+        host, pid = process or address, "0"
+    return FailureReport(worker=name[:NAME_BYTES_MAX], host=host[:NAME_BYTES_MAX], pid=int(pid))
 
 
 class Settlements:
@@ -88,21 +105,26 @@ class Settlements:
         queue: str,
         receipts: Sequence[str],
         unstarted: bool = False,
+        ending: Ending | None = None,
         *,
         immediate: bool = True,
     ) -> list[Outcome]:
-        """Acknowledge messages, which deletes them.
+        """Acknowledge messages, which deletes them or moves them to the queue's history.
 
         Args:
+            ending: from `ending_of`. A partition below feature level 7 does not get it.
             immediate: False if the consumer does not wait for the response. The ack may then be
                 delayed briefly, to share the next log write. A queue that is ordered or has a
                 concurrency limit never delays an ack, because other messages wait for it.
         """
         if unstarted:
-            outcomes = await self._submit(queue, receipts, partial(Ack, queue), unstarted=True)
+            outcomes = await self._settle(
+                queue, receipts, partial(self._ack_unstarted, queue, ending)
+            )
             self._counts[queue].acked += count_succeeded(outcomes)
             return outcomes
-        submit, settings = self._scheduler.propose_ack, (await self._registry.get(queue)).settings
+        submit = self._scheduler.propose_ack if ending is None else partial(self._ack_as, ending)
+        settings = (await self._registry.get(queue)).settings
         slots = len(receipts) if settings.limits_concurrency else 0
         piggyback = not (immediate or settings.ordered or slots)
         ranged = self._range_ack(queue, receipts)
@@ -115,6 +137,44 @@ class Settlements:
         )
         self._counts[queue].acked += count_succeeded(outcomes)
         return outcomes
+
+    def _ack_as(
+        self, ending: Ending, partition: int, plain: AnyAck, slots: int
+    ) -> Awaitable[Result]:
+        """Propose an ack with its `ending`, or without it below feature level 7."""
+        partitions = self._partitions
+        if isinstance(plain, AckRanges) or not partitions.may_have_level(partition, HISTORY_LEVEL):
+            return self._scheduler.propose_ack(partition, plain, slots)
+        command = replace(plain, ending=ending)
+        if partition in partitions.machines:
+            return self._scheduler.propose_ack(partition, command, slots)
+        return partitions.submit_with_fallback(partition, command, plain)
+
+    async def _ack_unstarted(
+        self, queue: str, ending: Ending | None, partition: int, deliveries: Deliveries
+    ) -> Result:
+        partitions = self._partitions
+        if ending is not None and partitions.may_have_level(partition, HISTORY_LEVEL):
+            result = await partitions.submit(partition, Ack(queue, deliveries, True, ending))
+            if not is_too_new(*result):
+                return result
+        return await partitions.submit_with_hints(partition, Ack(queue, deliveries), unstarted=True)
+
+    def ending_of(
+        self,
+        entry: QueueEntry | None,
+        client: Client,
+        outcome: str | None,
+        reason: str,
+        report: FailureReport | None,
+    ) -> Ending | None:
+        """Return what an ack stores about its attempts. Only a history keeps the details."""
+        code = ACK_OUTCOMES[outcome] if outcome else ACKNOWLEDGED
+        if entry is None or entry.settings.history_ms is None:
+            return Ending(code) if code else None
+        if reason or report:
+            reason, report = self._limit_failure(reason, report)
+        return Ending(code, reason, report or _identity(client.name, client.process, client.host))
 
     def _range_ack(
         self, queue: str, receipts: Sequence[str]
@@ -233,7 +293,7 @@ class Settlements:
         self,
         queue: str,
         receipts: Sequence[str],
-        command: Callable[[Deliveries], Ack | Extend | Reject],
+        command: Callable[[Deliveries], Extend | Reject],
         **hints: bool,
     ) -> list[Outcome]:
         submit = self._partitions.submit_with_hints

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections import OrderedDict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from time import monotonic
 from typing import Final, NamedTuple
@@ -41,7 +41,11 @@ UNRESPONSIVE_S: Final = 300.0
 OLDEST_KEPT: Final = 8
 """How many of a worker's attempts are kept once half of HEARTBEATS_BYTES_MAX is in use."""
 INTERRUPT_S: Final = 5.0
-"""How long a cancellation waits for the worker's confirmation."""
+"""How long an interruption waits for the worker's confirmation."""
+ANNOUNCED_S: Final = 10.0
+"""How long a node passes a cancellation on to any worker that reports the delivery."""
+ANNOUNCED_MAX: Final = 10_000
+"""How many cancellations a node keeps. It forgets the oldest, which the leaders repeat."""
 
 
 class WorkerRecord(msgspec.Struct, array_like=True):
@@ -65,6 +69,11 @@ class WorkerRecord(msgspec.Struct, array_like=True):
     @property
     def running(self) -> list[RunningAttempt]:
         return self.heartbeat.running if self.heartbeat else []
+
+    def process_of(self, attempt: RunningAttempt) -> str:
+        """Return the `host:pid` of the process that runs an attempt, which may be a child."""
+        host = self.process.rpartition(":")[0] or self.process
+        return f"{host}:{attempt.pid}" if attempt.pid else self.process
 
 
 class WorkerRecords(NamedTuple):
@@ -92,6 +101,7 @@ class _Entry(NamedTuple):
 
 LIST: Final = Method[list[str], list[WorkerRecord]]("queue.workers", 1_500)
 INTERRUPT: Final = Method[tuple[str, str, Interruption], bool | None]("queue.interrupt", 8_000)
+CANCELLED: Final = Method[list[tuple[str, DeliveryId]], None]("queue.cancelled", 1_500)
 
 
 class Workers:
@@ -105,10 +115,13 @@ class Workers:
         """The heartbeats by (queue, worker), oldest first."""
         self._bytes = 0
         self._interrupts: dict[asyncio.Future[bool], tuple[str, str, Interruption]] = {}
+        self._cancelled = OrderedDict[tuple[str, str, int], float]()
+        """When each cancellation expires, by (queue, message id, delivery), oldest first."""
 
     def start(self) -> None:
         LIST.serve(self._transport, lambda _, queues: list(self._local(set(queues))))
         INTERRUPT.serve(self._transport, lambda _, request: self._interrupt_local(request))
+        CANCELLED.serve(self._transport, lambda _, deliveries: self._note_cancelled(deliveries))
 
     def record(self, queue: str, client: Client, heartbeat: Heartbeat) -> list[Interruption]:
         """Store a heartbeat, and return the attempts that its worker is to interrupt."""
@@ -136,7 +149,58 @@ class Workers:
             kept, size = replace(kept, running=[], prefetched=[]), 0
         entries[key] = _Entry(kept, consumer, now_s, size)
         self._bytes += size
-        return list(set(self._pending_interrupts(queue, heartbeat)))
+        cancelled = self._cancelled_in(queue, heartbeat) if self._cancelled else ()
+        return list({*self._pending_interrupts(queue, heartbeat), *cancelled})
+
+    async def announce_cancelled(self, deliveries: list[tuple[str, DeliveryId]]) -> None:
+        """Have workers give up deliveries, given as (queue, delivery), whether started or not.
+
+        All nodes need to know, because a worker's next heartbeat may reach any. Delivery 0 stands
+        for any delivery of a message that has left its queue.
+        """
+        self._note_cancelled(deliveries)
+        await CANCELLED.call_each(self._transport, self._view.queue_nodes, deliveries)
+
+    def _note_cancelled(self, deliveries: list[tuple[str, DeliveryId]]) -> None:
+        until_s = monotonic() + ANNOUNCED_S
+        for queue, delivery in deliveries:
+            key = queue, delivery.id, delivery.deliveries
+            self._cancelled[key] = until_s
+            self._cancelled.move_to_end(key)
+        while len(self._cancelled) > ANNOUNCED_MAX:
+            self._cancelled.popitem(last=False)
+
+    def is_cancelled(self, queue: str, delivery: DeliveryId) -> bool:
+        keys = [(queue, delivery.id, number) for number in (0, delivery.deliveries)]
+        return any(self._cancelled.get(key, 0.0) > monotonic() for key in keys)
+
+    def _cancelled_in(self, queue: str, heartbeat: Heartbeat) -> Iterator[Interruption]:
+        while self._cancelled and next(iter(self._cancelled.values())) <= monotonic():
+            self._cancelled.popitem(last=False)
+        running = [one for one in heartbeat.running if not one.cancelling]
+        for deliveries, is_prefetched in ((running, False), (heartbeat.prefetched, True)):
+            for one in deliveries:
+                request = Interruption(one.id, one.deliveries, is_prefetched)
+                # A worker responds at once to each request that it executes, so none may repeat.
+                if self.is_cancelled(queue, one) and request not in heartbeat.interrupted:
+                    yield request
+
+    def holders(self, queue: str, message_id: str, task_id: str) -> list[WorkerRecord]:
+        """Return this node's workers of a queue, each with only its deliveries of one task."""
+        records = []
+        for one in self._local((queue,)):
+            heartbeat = one.heartbeat
+            if heartbeat is not None:
+                running = [
+                    attempt
+                    for attempt in heartbeat.running
+                    if attempt.id == message_id or (task_id and attempt.task_id == task_id)
+                ]
+                prefetched = [each for each in heartbeat.prefetched if each.id == message_id]
+                heartbeat = replace(heartbeat, running=running, prefetched=prefetched)
+            received = [each for each in one.received if f"{each[0]}-{each[1]}" == message_id]
+            records.append(replace(one, heartbeat=heartbeat, received=received))
+        return records
 
     def _pending_interrupts(self, queue: str, heartbeat: Heartbeat) -> Iterator[Interruption]:
         for confirmed, (*worker, delivery) in self._interrupts.items():
@@ -172,13 +236,7 @@ class Workers:
         nodes = self._view.queue_nodes
         responses, _ = await LIST.call_each(self._transport, nodes, queues, timeout_ms)
         records = [one for part in (self._local(set(queues)), *responses.values()) for one in part]
-        newest: dict[tuple[str, str], WorkerRecord] = {}
-        for one in sorted(records, key=lambda one: one.silent_ms):
-            newest.setdefault((one.queue, one.id), one)
-        return WorkerRecords(
-            [one for one in newest.values() if one.state != "ended"],
-            [node for node in nodes if node not in responses],
-        )
+        return WorkerRecords(current(records), [node for node in nodes if node not in responses])
 
     async def interrupt(self, queue: str, delivery: Interruption) -> None:
         """Have a worker cancel an attempt or release a prefetched message, and wait for that."""
@@ -237,6 +295,14 @@ class Workers:
             return None
         finally:
             del self._interrupts[confirmed]
+
+
+def current(records: Iterable[WorkerRecord]) -> list[WorkerRecord]:
+    """Return the newest record of each worker and queue, unless the worker has ended."""
+    newest: dict[tuple[str, str], WorkerRecord] = {}
+    for one in sorted(records, key=lambda one: one.silent_ms):
+        newest.setdefault((one.queue, one.id), one)
+    return [one for one in newest.values() if one.state != "ended"]
 
 
 def _attempt_of(heartbeat: Heartbeat | None, delivery: Interruption) -> DeliveryId | None:

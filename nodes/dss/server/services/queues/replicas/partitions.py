@@ -23,6 +23,7 @@ from dss.server.core.queues.commands import (
     Release,
 )
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.unix_clock import UnixClock
 from dss.server.core.queues.views import STATES
 from dss.server.core.raft.messages import Configuration
 from dss.server.engine.levels import is_too_new
@@ -294,6 +295,12 @@ class Partitions:
         if offset_ms is None or partition in self.led:
             return self._consensus.log_ms(partition_group(partition))
         return self._now_ms() + offset_ms
+
+    def unix_clock(self, machine: QueueMachine) -> UnixClock:
+        """Return a replica's clock. Below feature level 7, it knows no outages."""
+        if machine.unix_clock.offsets:
+            return machine.unix_clock
+        return UnixClock([(0, self._consensus.unix_ms() - self.log_ms(machine.partition))])
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1_000)

@@ -39,6 +39,7 @@ from dss.server.services.queues.replicas.partitions import Partitions, gather_re
 from dss.server.services.queues.replicas.reconcile import submit_configure
 from dss.server.services.queues.scheduler import AnySend, Scheduler
 from dss.server.services.queues.send.queue_limits import QueueLimits
+from dss.server.services.queues.send.unique_tasks import UniqueTasks
 from dss.server.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
 
 STICKY_MESSAGES: Final = 100
@@ -110,7 +111,9 @@ class Sender:
         scheduler: Scheduler,
         window: WriteWindow,
         limits: QueueLimits,
+        unique_tasks: UniqueTasks,
     ) -> None:
+        self._unique_tasks = unique_tasks
         self._limits = limits
         self._window = window
         self._partitions = partitions
@@ -125,8 +128,10 @@ class Sender:
         message on disk.
         """
         _check_order(entry, messages)
-        if len(entry.layout) != 1 and _has_unique_id(messages):
-            raise Invalid(needs_one_partition(entry.name, "unique messages"), field="unique_id")
+        if _has_unique_id(messages):
+            if len(entry.layout) != 1:
+                raise Invalid(needs_one_partition(entry.name, "unique messages"), field="unique_id")
+            messages = await self._unique_tasks.scoped(entry, messages)
         size = messages_memory(messages)
         await self._window.acquire(entry.name, size)
         try:

@@ -14,14 +14,13 @@ import msgspec
 from msgspec import Raw
 
 from dss.base.limits import KIB
+from dss.base.task_formats import DJANGO_HEADER, LARGE_VALUE_START
 from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 
 TASK_DECODE_BYTES_MAX: Final = 64 * KIB
 """A listing decompresses or parses this much of a task's arguments, which takes about 1 ms."""
 _MALFORMED: Final = (ValueError, msgspec.DecodeError, RecursionError, zlib.error)
 _ABSENT: Final = Raw(b"null")
-_CELERY_STUB: Final = b"\0dss-large "
-"""Begins a message whose envelope is in the cache. The stub's second line is the task's id."""
 
 
 class TaskView(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -120,12 +119,19 @@ def task_of(
     return _task_in_headers(body, headers) if is_binary else None
 
 
+def worker_task_name(body: bytes) -> str | None:
+    """Return the name in the JSON body of a `Worker` or Django task, or None for another body."""
+    with suppress(*_MALFORMED):
+        return msgspec.json.decode(body, type=_WorkerBody).task
+    return None
+
+
 def _worker_task(body: bytes, headers: dict[str, str], message_id: str) -> TaskView | None:
     call = msgspec.json.decode(body, type=_WorkerBody)
     if (bytes(call.args)[:1], bytes(call.kwargs)[:1]) != (b"[", b"{"):
         return None
     with suppress(KeyError, *_MALFORMED):
-        result_id = msgspec.json.decode(headers["django-task"], type=_DjangoHeader).id
+        result_id = msgspec.json.decode(headers[DJANGO_HEADER], type=_DjangoHeader).id
         return _view("django", call.task, result_id, call.args, call.kwargs)
     return _view("worker", call.task, message_id, call.args, call.kwargs)
 
@@ -168,7 +174,8 @@ def _celery_json(head: _CeleryHead, body: bytes) -> bytes:
 
 def _task_in_headers(body: bytes, headers: dict[str, str]) -> TaskView | None:
     """Return what the message's own headers say about a task whose body cannot be parsed."""
-    if "task" in headers and body.startswith(_CELERY_STUB):
+    if "task" in headers and body.startswith(LARGE_VALUE_START):
+        # The envelope is in the cache, and the stub's second line is the task's id.
         task_id = body.partition(b"\n")[2][: TASK_TEXT_CHARS_MAX + 1].decode(errors="replace")
         return _view("celery", headers["task"], task_id or None)
     if "task" in headers and body.startswith(b'["application/'):

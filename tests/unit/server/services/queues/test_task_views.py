@@ -12,7 +12,7 @@ import pytest
 
 from dss.celery.envelope import Envelope, encode
 from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
-from dss.server.services.queues.admin.tasks import TaskView, task_of
+from dss.server.services.queues.task_views import TaskView, task_of
 
 JSON, PICKLE = "application/json", "application/x-python-serialize"
 V2 = {"task": "shop.pay", "id": "c1"}

@@ -1,0 +1,157 @@
+"""The formats of tasks that the nodes, the SDK and the `dss` command all need to know.
+
+A queue node cannot write to the cache, and a task's caller waits there for its result. Whoever
+cancels a waiting task therefore executes its `Notifications`, with their own token. Only a Celery
+worker can reach a result backend outside the queue's namespace, or decode a workflow. For such a
+task, the notifications queue a *notice*, from which a worker stores the results.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from hashlib import sha256
+from typing import Any, Final
+
+import msgspec
+
+from dss.base.limits import MESSAGE_PRIORITY_MAX
+from dss.base.names import fitting_key
+
+RESULTS_PREFIX: Final = "dss/results/"
+"""Begins the cache keys of the outcomes of `Worker` and Django tasks."""
+DJANGO_HEADER: Final = "django-task"
+"""The message header with a Django task's result id and options, as JSON."""
+LARGE_VALUE_START: Final = b"\0dss-large "
+"""Begins a reference to data in the cache, such as the stub of a large Celery message."""
+CANCELLED_REASON: Final = "it was cancelled"
+CANCELLED_TTL_MS: Final = 86_400_000
+"""How long a cancelled task's result is kept. Only its worker knows the task's `result_ttl`."""
+
+PREFIX_HEADER: Final = "dss-result-prefix"
+"""The message header with the start of a Celery result's cache key, if that is not the default."""
+REPLY_TO_HEADER: Final = "dss-reply-to"
+"""Marks a task whose result only a worker can store. The value is its `rpc://` queue, if any."""
+WORKFLOW_HEADER: Final = "dss-workflow"
+"""Marks a task that may have successors."""
+NOTICE_MESSAGE_BYTES_MAX: Final = 700_000
+"""The largest cancelled message that a notice includes. In Base64, it still fits into a queue."""
+NOTICE_TTL_MS: Final = 7 * 86_400_000
+"""How long workers retry a notice whose results they cannot store."""
+NOTICE_HEADER: Final = "dss-cancelled-task"
+"""The header of a notice that has the cancelled task's id."""
+CANCELLED_START: Final = b'{"dss_cancelled":'
+"""Begins a cancelled Celery task's result, which is JSON whatever the `result_serializer` is."""
+_CELERY_SUCCESS: Final = r"^(\x00|[\s\S]{0,33}SUCCESS)"
+"""Matches a large or successful result. Celery serializes the status first."""
+
+
+class ResultWrite(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A conditional write that stores the result of a cancelled task in the cache."""
+
+    key: str
+    """The cache key."""
+    value: str
+    """The value, to be stored as UTF-8."""
+    content_type: str
+    """The value's content type."""
+    ttl_ms: int
+    """The value's TTL in ms."""
+    keep_pattern: str | None = None
+    """A regular expression. An existing value is kept if its start, read as Latin-1, matches, and
+    is otherwise replaced with a compare-and-swap. Absent if any existing value is kept.
+    """
+
+
+class Notice(msgspec.Struct, frozen=True):
+    """A message from which a worker stores the results of a cancelled task."""
+
+    queue: str
+    """The queue to send it to."""
+    message: dict[str, Any]
+    """The body of the HTTP request that sends it."""
+
+
+class Notifications(msgspec.Struct, frozen=True):
+    """The requests that notify the callers of a cancelled task. Each is safe to retry."""
+
+    writes: list[ResultWrite] = []
+    """The results to store."""
+    notices: list[Notice] = []
+    """The messages to send."""
+
+
+def scoped_unique_id(task: str, unique_id: str) -> str:
+    """Combine a `unique_id` with a task's name, so that different tasks are never merged."""
+    return sha256(f"{len(task)} {task}{unique_id}".encode(errors="surrogatepass")).hexdigest()
+
+
+def worker_result_key(queue: str, message_id: str) -> str:
+    """Return the cache key of the outcome of a `Worker` or Django task."""
+    return fitting_key(f"{RESULTS_PREFIX}{queue}/{message_id}")
+
+
+def default_prefix(queue: str) -> str:
+    """Return the first segment of a Celery queue's name, which is usually the whole namespace."""
+    return f"{queue.partition('/')[0]}/"
+
+
+def worker_notifications(queue: str, message_id: str, now_s: float) -> Notifications:
+    """Return the notifications for a cancelled `Worker` or Django task."""
+    outcome = json.dumps({"finished_s": now_s, "error": CANCELLED_REASON})
+    key = worker_result_key(queue, message_id)
+    return Notifications([ResultWrite(key, outcome, "application/json", CANCELLED_TTL_MS)])
+
+
+def celery_notifications(
+    queue: str,
+    name: str,
+    task_id: str,
+    headers: Mapping[str, str],
+    body: bytes,
+    now_s: float,
+    *,
+    is_ordered: bool,
+) -> Notifications:
+    """Return the notifications for a cancelled Celery task, given its message.
+
+    Args:
+        is_ordered: the queue's setting. An ordered queue refuses a notice with a priority.
+    """
+    writes, notices = [], []
+    if REPLY_TO_HEADER not in headers:
+        key = _celery_result_key(queue, headers, task_id)
+        value = _celery_result(task_id, now_s)
+        content_type = "application/octet-stream"
+        writes.append(ResultWrite(key, value, content_type, CANCELLED_TTL_MS, _CELERY_SUCCESS))
+    if REPLY_TO_HEADER in headers or WORKFLOW_HEADER in headers:
+        is_needed = WORKFLOW_HEADER in headers and len(body) <= NOTICE_MESSAGE_BYTES_MAX
+        message = {
+            "body": {"cancelled": name, "message": b64encode(body).decode() if is_needed else ""},
+            "headers": {NOTICE_HEADER: task_id, REPLY_TO_HEADER: headers.get(REPLY_TO_HEADER, "")},
+            "priority": 0 if is_ordered else MESSAGE_PRIORITY_MAX,
+            "ttl_ms": NOTICE_TTL_MS,
+        }
+        notices.append(Notice(queue, message))
+    return Notifications(writes, notices)
+
+
+def _celery_result_key(queue: str, headers: Mapping[str, str], task_id: str) -> str:
+    default, prefix = default_prefix(queue), headers.get(PREFIX_HEADER, "")
+    # A producer must not be able to direct an administrator's write to another namespace.
+    return fitting_key(f"{prefix if prefix.startswith(default) else default}task/{task_id}")
+
+
+def _celery_result(task_id: str, now_s: float) -> str:
+    error = {
+        "exc_type": "TaskRevokedError", "exc_module": "celery.exceptions",
+        "exc_message": ["cancelled"],
+    }  # fmt: skip
+    meta = {
+        "dss_cancelled": True, "status": "REVOKED", "result": error, "traceback": None,
+        "children": [], "date_done": datetime.fromtimestamp(now_s, UTC).isoformat(),
+        "task_id": task_id,
+    }  # fmt: skip
+    return json.dumps(meta)

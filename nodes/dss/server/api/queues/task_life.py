@@ -1,0 +1,244 @@
+"""The operations that look up a task by its id, cancel it, run it again, and search the history."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from dss.base.errors import Invalid
+from dss.base.limits import LIST_ITEMS_DEFAULT, WAIT_MS_MAX
+from dss.server.api.common.audit import TASK_CANCELLED
+from dss.server.api.common.callers import Caller
+from dss.server.api.common.routes import Route
+from dss.server.api.queues.browsing import (
+    PageSize,
+    PositionsCursor,
+    SearchText,
+    parse_positions,
+    render_positions,
+)
+from dss.server.api.queues.execution import (
+    QUEUE_PATH,
+    READ_ERRORS,
+    WRITE_ERRORS,
+    BodyRenderer,
+    on_queue,
+    serve,
+)
+from dss.server.api.queues.task_status import (
+    TaskStatus,
+    describe,
+    describe_known,
+    notifications_for,
+    without_contents,
+)
+from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
+from dss.server.config.scopes import QUEUE_DESCRIBE, QUEUE_MANAGE, QUEUE_PEEK
+from dss.server.core.machine import Result
+from dss.server.core.queues.commands import DedupId, Key
+from dss.server.core.queues.endings import CANCELLED
+from dss.server.core.queues.records import key_hash
+from dss.server.core.queues.search import Filter
+from dss.server.core.queues.whereabouts import TaskFilter
+from dss.server.services.queues.admin.items import PeekedItem
+from dss.server.services.queues.admin.peek import PeekRequest
+from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.tasks.lookups import Stored
+from dss.server.services.queues.tasks.situations import IdKind, Situation, stored_state
+
+CANCEL_WAIT_MS_DEFAULT: Final = 10_000
+"""Two heartbeats, and the five seconds in which a task's subprocesses are stopped."""
+_BODY_PREVIEW_BYTES: Final = 200
+
+_TaskText = Annotated[str, msgspec.Meta(min_length=1, max_length=TASK_TEXT_CHARS_MAX)]
+_UnixMs = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
+
+
+class TaskId(msgspec.Struct, forbid_unknown_fields=True):
+    id: _TaskText
+    """The id of a message, or the id that Celery, Dramatiq or Django has given to its task. Only
+    the latter needs a search of the queue and its history.
+    """
+    by: IdKind | None = None
+    """The kind of the id. If null, its form decides."""
+
+
+class StatusRequest(TaskId, forbid_unknown_fields=True):
+    notifications: bool = False
+
+
+class CancelTaskRequest(TaskId, forbid_unknown_fields=True):
+    """Names the task to cancel."""
+
+    wait_ms: Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)] = CANCEL_WAIT_MS_DEFAULT
+    """How long to wait for the end of a task that a worker has, in ms."""
+    leased: bool = True
+    """If false, a task that a worker has received is left alone, and the response is 409."""
+
+
+class RerunTaskRequest(TaskId, forbid_unknown_fields=True):
+    """Names the ended task to run again."""
+
+    dedup_id: DedupId | None = None
+    """Deduplicates the new message, so that the request can be retried."""
+
+
+class Rerun(msgspec.Struct):
+    """The message that runs a task again."""
+
+    id: str
+    """The id of the new message. A dead letter keeps its id."""
+
+
+class HistoryRequest(msgspec.Struct, forbid_unknown_fields=True):
+    limit: PageSize = LIST_ITEMS_DEFAULT
+    cursor: PositionsCursor | None = None
+    id: _TaskText | None = None
+    name: _TaskText | None = None
+    search: SearchText | None = None
+    key: Key | None = None
+    state: (
+        Literal["succeeded", "failed", "cancelled", "expired", "deleted", "retried", "acknowledged"]
+        | None
+    ) = None
+    since_ms: _UnixMs | None = None
+    until_ms: _UnixMs | None = None
+
+
+class HistoryEntry(TaskStatus, omit_defaults=True, kw_only=True):
+    """A message that has ended, with the fields of a task's status."""
+
+    body_preview: str | None = None
+    """The first 200 bytes of a message that is not a task, as text."""
+
+
+class HistoryPage(msgspec.Struct):
+    """One page of a queue's history."""
+
+    items: list[HistoryEntry]
+    """The entries, most recently sent first."""
+    next: str | None = None
+    """The `cursor` for the next page, or null if this is the last page. A long search can return a
+    page without items.
+    """
+
+
+async def _status(
+    service: QueueService, queue: str, args: StatusRequest, _: BodyRenderer
+) -> Result:
+    situation = await service.situations.of(await service.get(queue), args.id, args.by)
+    status = await describe(service, queue, situation)
+    if args.notifications:
+        status.notifications = notifications_for(service, queue, situation.item)
+    return 200, status
+
+
+def _visible_status(status: TaskStatus, caller: Caller, queue: str) -> TaskStatus:
+    return status if queue.startswith(caller.prefixes(QUEUE_PEEK)) else without_contents(status)
+
+
+async def _cancel(
+    service: QueueService, queue: str, args: CancelTaskRequest, _: BodyRenderer
+) -> Result:
+    entry = await service.get(queue)
+    found = await service.situations.of(entry, args.id, args.by)
+    situation = await service.task_actions.cancel(entry, found, args.wait_ms, leased=args.leased)
+    status = await describe(service, queue, situation)
+    if situation.outcome == CANCELLED:  # A worker notifies the callers of a task that it stops.
+        status.notifications = notifications_for(service, queue, situation.item)
+    return 200, status
+
+
+async def _rerun(
+    service: QueueService, queue: str, args: RerunTaskRequest, _: BodyRenderer
+) -> Result:
+    entry = await service.get(queue)
+    situation = await service.situations.of(entry, args.id, args.by)
+    return 200, Rerun(await service.task_actions.rerun(entry, situation, args.dedup_id))
+
+
+async def _history(
+    service: QueueService, queue: str, args: HistoryRequest, _: BodyRenderer
+) -> Result:
+    if args.since_ms is not None and args.until_ms is not None and args.since_ms > args.until_ms:
+        raise Invalid("field 'since_ms' is later than 'until_ms': swap them", field="since_ms")
+    numbers = service.situations.issued_numbers(args.id or "")
+    partition, sequence = numbers or (None, None)
+    task_id = None if numbers else args.id
+    request = PeekRequest(
+        queue,
+        args.limit,
+        newest=True,
+        positions=parse_positions(args.cursor) if args.cursor else {},
+        wanted=Filter(sequence, key=key_hash(args.key) or None),
+        only=partition,
+        body_bytes_max=_BODY_PREVIEW_BYTES,
+        text=args.search or "",
+        tasks=TaskFilter(args.state, args.since_ms, args.until_ms, args.name, task_id),
+    )
+    items, positions = await service.peek(request)
+    entries = [_history_entry(service, queue, item) for item in reversed(items)]
+    return 200, HistoryPage(entries, render_positions(positions))
+
+
+def _history_entry(service: QueueService, queue: str, item: PeekedItem) -> HistoryEntry:
+    holder, entry = queue, service.known(queue)
+    if item.state not in ("ended", "dead") and entry is not None:
+        holder = entry.settings.dead_letter_queue or ""
+    stored = Stored(item, holder)
+    situation = Situation(stored_state(queue, stored), item.id, stored)
+    fields = msgspec.structs.asdict(describe_known(queue, situation, service.unix_ms()))
+    preview = None if item.task else item.body.decode(errors="replace")
+    return HistoryEntry(**fields, body_preview=preview)
+
+
+_ID_QUERY: Final = (
+    "The message's id, or the id that Celery, Dramatiq or Django has given to its task"
+)
+_STATUS_QUERY: Final = {
+    "id": _ID_QUERY,
+    "by": "`message` or `task`, if the id's form could be of either kind",
+    "notifications": "`true` to get the notifications that a cancellation would return",
+}
+_HISTORY_QUERY: Final = {
+    "limit": "The page size, 1 to 1,000; default 100",
+    "cursor": "The `next` cursor of the previous page",
+    "id": _ID_QUERY,
+    "name": "Only the tasks with exactly this name",
+    "search": "Only tasks whose name, id, key or arguments contain this text, in any case",
+    "key": "Only the messages with this key",
+    "state": "Only the tasks that have ended in this state",
+    "since_ms": "Only the tasks that have ended at or after this Unix time",
+    "until_ms": "Only the tasks that have ended at or before this Unix time",
+}
+
+ROUTES: Final = (
+    Route(
+        name="task.status", id="get_task_status", method="GET", path=f"{QUEUE_PATH}/tasks/status",
+        handler=serve, execute=_status, permission=on_queue(QUEUE_DESCRIBE),
+        redact=_visible_status,
+        query=_STATUS_QUERY, query_types=StatusRequest, response=TaskStatus, errors=READ_ERRORS,
+        summary="Get the state of a task by its id",
+    ),
+    Route(
+        name="task.cancel", id="cancel_task", method="POST", path=f"{QUEUE_PATH}/tasks/cancel",
+        handler=serve, execute=_cancel, permission=on_queue(QUEUE_MANAGE), waits=True,
+        audit_event=TASK_CANCELLED,
+        request=CancelTaskRequest, response=TaskStatus, errors=WRITE_ERRORS,
+        summary="Cancel a task, whether it waits or runs",
+    ),
+    Route(
+        name="task.rerun", id="rerun_task", method="POST", path=f"{QUEUE_PATH}/tasks/rerun",
+        handler=serve, execute=_rerun, permission=on_queue(QUEUE_MANAGE),
+        request=RerunTaskRequest, response=Rerun, errors=WRITE_ERRORS,
+        summary="Run an ended task again",
+    ),
+    Route(
+        name="task.history", id="list_ended_tasks",
+        method="GET", path=f"{QUEUE_PATH}/tasks/history",
+        handler=serve, execute=_history, permission=on_queue(QUEUE_PEEK), bulk_read=True,
+        query=_HISTORY_QUERY, query_types=HistoryRequest, response=HistoryPage, errors=READ_ERRORS,
+        summary="Search the tasks that have ended",
+    ),
+)  # fmt: skip

@@ -1,0 +1,201 @@
+"""The description of a task's state, which the status, a cancellation and the history share."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from dss.base.error_text import TIMEOUT_REASON_START
+from dss.base.task_formats import (
+    Notifications,
+    celery_notifications,
+    worker_notifications,
+)
+from dss.server.api.queues.waiting import Waiting, prefetched_by, reason_of
+from dss.server.core.queues.endings import CANCELLED, STARTED
+from dss.server.services.queues.admin.items import PeekedItem
+from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.task_views import TaskView
+from dss.server.services.queues.tasks.situations import UNFINISHED, Situation
+
+_TYPED_REASON: Final = re.compile(r"([A-Za-z_][\w.]{0,199})(?:: (.*))?", re.DOTALL)
+"""Matches a reason as the SDK formats an exception."""
+_REASONS_OF_CAUSES: Final = {
+    "expired": "its worker crashed, was stopped or lost the lease",
+    "nacked": "its consumer reported a failure without a reason",
+    "rejected": "its consumer rejected it without a reason",
+}
+
+
+class TaskError(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The error of a task's last failed attempt."""
+
+    message: str
+    """The error's text."""
+    type: str | None = None
+    """The name of the exception's class. Absent if no exception has caused the failure."""
+    traceback: str | None = None
+    """The stack of the error, if the worker has reported one."""
+
+
+class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A task's state. A field is absent if it does not apply, or is not known."""
+
+    state: str
+    """`waiting`, `running`, or how the task has ended: `succeeded`, `failed`, `cancelled`,
+    `expired`, `deleted` (withdrawn or purged), `retried` (sent again as a new message), `moved`
+    (redriven to another queue), or `acknowledged` if its consumer has stated no outcome. It is
+    `unknown` if the id was never issued, or the task's end is no longer remembered.
+    """
+    id: str | None = None
+    """The id of the task's message."""
+    task: TaskView | None = None
+    """The task's name and arguments, while the queue has its message. It needs `queue.peek`."""
+    key: str | None = None
+    """The message's key. It needs `queue.peek`."""
+    waiting: Waiting | None = None
+    """Why the task is not running."""
+    attempts: int | None = None
+    """How many attempts have started, including a running one."""
+    sent_at_ms: int | None = None
+    """The Unix time at which the message was sent, in ms."""
+    due_at_ms: int | None = None
+    """The Unix time at which the task's delay ends, in ms."""
+    started_at_ms: int | None = None
+    """The Unix time at which the last attempt has started, in ms."""
+    ended_at_ms: int | None = None
+    """The Unix time at which the task has ended, in ms. For `acknowledged`, that of the ack."""
+    worker: str | None = None
+    """The `host:pid` of the process that holds or runs the task, or that ran it last."""
+    progress: Any = None
+    """What the running task has last reported. It needs `queue.peek`."""
+    error: TaskError | None = None
+    """The last failure, even if a later attempt has succeeded. It needs `queue.peek`."""
+    cancelling: bool = False
+    """True if the task has been cancelled, and its worker has not given it up yet."""
+    uninterruptible: str | None = None
+    """Why the worker cannot interrupt the running task."""
+    location: str | None = None
+    """The queue that has the message of a `failed` task as a dead letter, or of a `moved` one."""
+    notifications: Notifications | None = None
+    """The requests that notify the callers who wait for the result of a cancelled task. The client
+    that has cancelled the task executes them. It needs `queue.peek`.
+    """
+
+
+def without_contents(status: TaskStatus) -> TaskStatus:
+    """Return what a token that may not peek at the queue can see of a status."""
+    waiting = status.waiting
+    if waiting is not None and waiting.reason in ("released", "unknown_task", "wrong_arguments"):
+        waiting = Waiting(waiting.reason, "a consumer has requeued it")
+    return msgspec.structs.replace(
+        status, task=None, key=None, progress=None, error=None, notifications=None, waiting=waiting
+    )
+
+
+async def describe(service: QueueService, queue: str, situation: Situation) -> TaskStatus:
+    """Describe a task's situation, with the reason why it waits."""
+    status = describe_known(queue, situation, service.unix_ms())
+    item, attempt = situation.item, situation.attempt
+    if situation.state == "waiting" and item is not None:
+        is_leased = item.state == "leased"
+        status.waiting = (
+            prefetched_by(status.worker) if is_leased else await reason_of(service, queue, item)
+        )
+    if situation.state in UNFINISHED:
+        is_marked = item is not None and item.life.outcome == CANCELLED
+        status.cancelling = is_marked or (
+            attempt is not None
+            and (attempt.cancelling or service.workers.is_cancelled(queue, attempt))
+        )
+    return status
+
+
+def describe_known(queue: str, situation: Situation, now_ms: int) -> TaskStatus:
+    """Describe a task's situation as far as that needs no request."""
+    status = TaskStatus(state=situation.state)
+    if situation.state == "unknown":
+        return status
+    stored, worker, attempt = situation.stored, situation.worker, situation.attempt
+    status.id = situation.id or None
+    status.ended_at_ms = stored.ended_at_ms or None
+    status.location = stored.moved_to or None
+    if stored.item is not None:
+        _add_message(status, stored.item, now_ms)
+        if stored.item.state == "dead" or stored.holder != queue:
+            status.location = stored.holder
+    if situation.outcome == STARTED:
+        status.started_at_ms = status.ended_at_ms
+    if (last := situation.last) is not None:
+        has_traceback = status.error is not None and status.error.traceback is not None
+        if last.reason and last.outcome != "snoozed" and not has_traceback:
+            status.error = _error(last.reason, "")
+        if situation.state not in UNFINISHED:
+            status.ended_at_ms = now_ms - last.ago_ms
+            if last.process:
+                status.started_at_ms = status.ended_at_ms - round(last.duration_ms)
+                status.worker = last.process
+    if situation.state in UNFINISHED:
+        status.ended_at_ms = None
+        status.worker = worker.process if worker else status.worker if situation.outcome else None
+    if worker is not None and attempt is not None:
+        status.worker = worker.process_of(attempt)
+        status.uninterruptible = attempt.uninterruptible or None
+        estimate_ms = now_ms - attempt.running_ms - worker.silent_ms
+        status.started_at_ms = status.started_at_ms or estimate_ms
+        with suppress(msgspec.DecodeError, RecursionError):
+            status.progress = msgspec.json.decode(attempt.progress_json)
+    return status
+
+
+def _add_message(status: TaskStatus, item: PeekedItem, now_ms: int) -> None:
+    life, report = item.life, item.report
+    status.task, status.key = item.task, item.key
+    # A lease counts as an attempt before its task has started.
+    is_prefetched = item.state == "leased" and status.state == "waiting"
+    status.attempts = item.tries - is_prefetched + (item.task.retries if item.task else 0)
+    if item.source and status.state == "failed":
+        tries = (item.headers or {}).get("dss-dead-tries", "")
+        status.attempts = int(tries) if tries.isdecimal() else None
+    status.sent_at_ms = life.sent_at_ms
+    status.started_at_ms = None if life.is_provisional else life.started_at_ms or None
+    status.ended_at_ms = life.ended_at_ms or None
+    if item.state == "delayed" and item.due_ms is not None:
+        status.due_at_ms = now_ms + item.due_ms
+    if report is not None and report.host:
+        status.worker = f"{report.host}:{report.pid}" if report.pid else report.host
+    cause, reason = item.retried or (item.cause, item.reason)
+    if cause or reason:
+        text = reason or _REASONS_OF_CAUSES.get(cause or "", cause or "")
+        status.error = _error(text, report.traceback if report and cause != "expired" else "")
+    elif item.task is not None and item.task.error:
+        status.error = _error(item.task.error, "")
+
+
+def _error(reason: str, traceback: str) -> TaskError:
+    if reason.startswith(TIMEOUT_REASON_START):
+        return TaskError(reason, "TimeoutError", traceback or None)
+    found = _TYPED_REASON.fullmatch(reason)
+    # Without a traceback, a word before a colon is a type only if it is spelled like a class.
+    if found is not None and (traceback or found[1].rpartition(".")[2][:1].isupper()):
+        return TaskError(found[2] or "", found[1], traceback or None)
+    return TaskError(reason, None, traceback or None)
+
+
+def notifications_for(
+    service: QueueService, queue: str, item: PeekedItem | None
+) -> Notifications | None:
+    """Return what notifies the callers of a message's task if no worker finishes the task."""
+    if item is None or (task := item.task) is None or not task.id or task.framework == "dramatiq":
+        return None
+    origin, now_s = item.source or queue, service.unix_ms() / 1_000
+    if task.framework != "celery":
+        return worker_notifications(origin, item.id, now_s)
+    entry = service.known(origin)
+    return celery_notifications(
+        origin, task.name, task.id, item.headers or {}, item.body, now_s,
+        is_ordered=entry is not None and entry.settings.ordered,
+    )  # fmt: skip
