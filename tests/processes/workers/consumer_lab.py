@@ -18,10 +18,10 @@ TIMEOUT_S = 90
 
 
 class Site:
-    """Runs `consumer_site` as processes, on a queue of its own."""
+    """Runs `consumer_site`, or another such module, as processes, on a queue of its own."""
 
-    def __init__(self, kind, endpoints, folder, results_url):
-        self.kind, self.folder = kind, folder
+    def __init__(self, kind, endpoints, folder, results_url, module="consumer_site"):
+        self.kind, self.folder, self._module = kind, folder, module
         self.client = sync.connect(endpoints)
         suffix = "/celery" if kind.startswith("celery") else ""
         self.queue = self.client.queue(f"contract-{uuid4().hex[:8]}{suffix}")
@@ -46,7 +46,7 @@ class Site:
 
     def _start(self, role, lease_s, env=None, **pipes):
         env = self._env | {"LEASE": str(lease_s)} | (env or {})
-        code = f"import consumer_site; consumer_site.main({role!r})"
+        code = f"import {self._module}; {self._module}.main({role!r})"
         if role == "work" and self.kind.endswith("-gevent"):
             code = f"from gevent import monkey; monkey.patch_all(); {code}"
         process = subprocess.Popen(
