@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -22,15 +21,14 @@ NOTIFY_S: Final = 15.0
 """How long each request is retried, so that it outlasts a failover."""
 NOTIFY_BACKOFF_S: Final = 0.5
 
-_log = logging.getLogger("dss.client")
 
-
-async def notify(cache: Cache, queue_of: Callable[[str], Queue], steps: Notifications) -> None:
-    """Execute the notifications. The task is already cancelled, so a failure is only logged."""
-    for notice in steps.notices:
-        await _retry(partial(_send, queue_of(notice.queue), notice))
-    for write in steps.writes:
-        await _retry(partial(_write, cache, write))
+async def notify(
+    cache: Cache, queue_of: Callable[[str], Queue], steps: Notifications
+) -> DssError | None:
+    """Execute all notifications. The task is already cancelled, so an error is only returned."""
+    errors = [await _retry(partial(_send, queue_of(one.queue), one)) for one in steps.notices]
+    errors += [await _retry(partial(_write, cache, write)) for write in steps.writes]
+    return next(filter(None, errors), None)
 
 
 async def _send(queue: Queue, notice: Notice) -> None:
@@ -54,13 +52,14 @@ async def _write(cache: Cache, write: ResultWrite) -> None:
             return
 
 
-async def _retry(step: Callable[[], Awaitable[None]]) -> None:
+async def _retry(step: Callable[[], Awaitable[None]]) -> DssError | None:
     deadline_s = clock_s() + NOTIFY_S
     while True:
         try:
-            return await step()
+            await step()
         except DssError as error:
             if not isinstance(error, (Indeterminate, *RETRYABLE)) or clock_s() >= deadline_s:
-                _log.warning("a task was cancelled, but its result was not stored: %s", error)
-                return None
+                return error
+        else:
+            return None
         await asyncio.sleep(NOTIFY_BACKOFF_S)

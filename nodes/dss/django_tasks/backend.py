@@ -7,7 +7,6 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, Final, Self
 
 import msgspec
@@ -20,9 +19,11 @@ from dss.client.checks import Duration
 from dss.client.queues.settings import check_queue_settings
 from dss.client.sync import Client, connect
 from dss.client.worker import sending
+from dss.client.worker.attempts import current_attempt
 from dss.client.worker.options import WorkerOptions
-from dss.client.worker.results import Outcome, dead_letter_outcome
+from dss.client.worker.results import Outcome
 from dss.client.worker.tasks import RetryPolicy
+from dss.client.worker.waiting import current_end
 from dss.django_tasks.discovery import check_discoverable, import_task_modules, imported_task
 from dss.django_tasks.framework import backends, base, exceptions, normalize_json, signals
 from dss.django_tasks.records import Record, RecordStore, Submission
@@ -143,19 +144,53 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
-    def get_result(self, result_id: str) -> Any:
+    def message_id(self, result_id: str) -> str:
+        """Return the id of a result's message, for `Queue.status`, `watch` and `cancel`.
+
+        They also take the result's own id. That needs a search, and does not find a task that
+        `unique_id` has merged into another.
+
+        Raises:
+            TaskResultDoesNotExist: the id is wrong, or the result has expired.
+        """
+        return self._record(result_id).message_id
+
+    def _record(self, result_id: str) -> Record:
         if not self.supports_get_result:
             raise NotImplementedError('this backend stores no results: its "result_ttl" is None')
-        cache = self.client.cache
         is_valid = isinstance(result_id, str) and _RESULT_ID.fullmatch(result_id)
         record = self._records.load(result_id, sorted(self.queues)) if is_valid else None
         if record is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
-        entry = cache.entry(worker_result_key(record.queue, record.message_id), type=Outcome)
-        lookup = partial(dead_letter_outcome, record.queue, record.message_id)
-        outcome = self.client.run(lookup) if entry is None else entry.value
-        if outcome is not None and record.status != "FAILED":  # the task may have ended meanwhile
-            record = self._records.load(result_id, [record.queue]) or record
+        return record
+
+    def _current(self, result_id: str) -> tuple[Record, Outcome | None]:
+        """Return a task's record, corrected by its queue, and its outcome if it has ended."""
+        record = self._record(result_id)
+        queue, message_id = record.queue, record.message_id
+        attempt = current_attempt.get()
+        if attempt is not None and attempt.message.id == message_id:
+            return record, None  # The task or a signal's receiver is ahead of the queue.
+        entry = self.client.cache.entry(worker_result_key(queue, message_id), type=Outcome)
+        stored = None if entry is None else entry.value
+        seen = self.client.run(lambda aio: current_end(aio, queue, message_id, stored))
+        outcome, status = seen.outcome, seen.status
+        if outcome is not None or seen.is_gone:  # The task may have ended since the first read.
+            record = self._records.load(result_id, [seen.queue, queue]) or record
+        if outcome is not None or status is None:
+            return record, outcome
+        if not status.is_final:
+            record.apply_unfinished(status)
+            return record, None
+        is_undecided = status.state in ("unknown", "acknowledged") and record.status == "RUNNING"
+        if status.state == "succeeded" or is_undecided:
+            raise exceptions.TaskResultDoesNotExist(
+                f"{result_id} has ended, but its result is not in the cache"
+            )
+        return record, record.apply_gone(status)
+
+    def get_result(self, result_id: str) -> Any:
+        record, outcome = self._current(result_id)
         if imported_task(record.path) is None:
             import_task_modules(self.options.get("imports", ()))
         if (task := imported_task(record.path)) is None:

@@ -15,11 +15,11 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 from dss.base.errors import DssError, Invalid
-from dss.base.task_formats import DJANGO_HEADER
+from dss.base.task_formats import CANCELLED_REASON, DJANGO_HEADER
 from dss.client.json_text import json_text
 from dss.client.queues.snooze import snooze_in
 from dss.client.sync import Reject, Task, Worker
-from dss.client.worker.attempts import current_attempt
+from dss.client.worker.attempts import Attempt, current_attempt
 from dss.client.worker.results import Outcome
 from dss.client.worker.tracebacks import format_traceback
 from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, send_options
@@ -93,14 +93,20 @@ class _Execution:
         self._retries = retries
 
     def run(self, /, *args: Any, **kwargs: Any) -> Any:
-        record = self._begin(list(args), kwargs)
+        attempt = current_attempt.get()
+        assert attempt is not None
+        record = self._begin(attempt, list(args), kwargs)
         result = record.to_result(self._task, self._backend.alias)
         signals.task_started.send_robust(type(self._backend), task_result=result)
         context = [base.TaskContext(task_result=result)] if self._task.takes_context else []
         try:
             value = normalize_json(self._task.call(*context, *args, **kwargs))
             json_text(value, "the return value")  # Django accepts NaN, which JSON does not have
+            attempt.raise_if_interrupted()
         except BaseException as error:
+            if attempt.is_cancelled:
+                self._end(record, Outcome(time.time(), error=CANCELLED_REASON))
+                raise
             if snooze_in(error):
                 record.status, record.worker_ids = "READY", record.worker_ids[:-1]
                 self._save(record)
@@ -116,9 +122,7 @@ class _Execution:
         self._end(record, Outcome(time.time(), value))
         return value
 
-    def _begin(self, args: list[Any], kwargs: dict[str, Any]) -> Record:
-        attempt = current_attempt.get()
-        assert attempt is not None
+    def _begin(self, attempt: Attempt, args: list[Any], kwargs: dict[str, Any]) -> Record:
         message, now_s = attempt.message, time.time()
         try:
             submission = msgspec.json.decode(message.headers[DJANGO_HEADER], type=Submission)

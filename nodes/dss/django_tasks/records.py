@@ -24,8 +24,12 @@ from django.conf import settings
 from dss.base.errors import DssError, Forbidden
 from dss.base.limits import CACHE_TTL_MS_MAX
 from dss.base.names import fitting_key
+from dss.base.task_formats import CANCELLED_REASON
+from dss.client.queues.task_logs import TaskLabel, log_task
+from dss.client.queues.task_status import TaskStatus
 from dss.client.sync import Client
 from dss.client.worker.results import Outcome
+from dss.client.worker.waiting import gone_reason
 from dss.django_tasks.framework import base
 
 PREFIX: Final = "dss/django-tasks/"
@@ -63,11 +67,30 @@ class Record(msgspec.Struct):
     """The path of the exception's class, and the traceback, of the last failed attempts."""
     worker_ids: list[str] = []
 
+    def apply_unfinished(self, status: TaskStatus) -> None:
+        """Correct the record of a task that waits or runs, as after a redrive or a crash."""
+        # A worker can write the record before the queue has recorded the task's start.
+        if status.state == "waiting" and status.reason != "prefetched":
+            self.status = "READY"
+        elif self.status == "FAILED":
+            self.status = "RUNNING"
+
+    def apply_gone(self, status: TaskStatus) -> Outcome:
+        """Mark a task that has ended without an outcome as failed, and return that failure."""
+        reason = gone_reason(status)
+        if self.status != "FAILED" or status.state in ("expired", "deleted"):
+            self.status = "FAILED"
+            self.errors = [*self.errors, ("dss.client.TaskGone", reason)]
+        return Outcome(
+            status.ended_at.timestamp() if status.ended_at else time.time(), error=reason
+        )
+
     def to_result(self, task: Any, alias: str, outcome: Outcome | None = None) -> Any:
         """Return Django's TaskResult for this record and, if the task has ended, its outcome."""
         status, errors = self.status, self.errors
         if outcome is not None:
-            if outcome.error is not None and status != "FAILED":  # the function did not raise
+            has_raised = status == "FAILED" and outcome.error != CANCELLED_REASON
+            if outcome.error is not None and not has_raised:
                 errors = [*errors, ("dss.client.TaskFailed", outcome.error)]
             status = "SUCCESSFUL" if outcome.error is None else "FAILED"
         submission = self.submission
@@ -136,7 +159,9 @@ class RecordStore:
                     return
             write(_queue_key(record.queue, submission.id), record, ttl=ttl_s)
         except DssError as error:
-            _log.warning("the status of a call of %s was not stored: %s", record.path, error.code)
+            label = TaskLabel(record.path, submission.id, record.queue, record.message_id)
+            text = "the status of %s was not stored: %s"
+            log_task(_log, logging.WARNING, label, text, error.code)
 
     def load(self, result_id: str, queues: Iterable[str]) -> Record | None:
         """Return the record with this id, which belongs to one of `queues`, or None.

@@ -19,6 +19,7 @@ from dss.base.heartbeats import SNOOZED_REASON
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
+from dss.client.queues.task_logs import label_of, log_task
 
 UNKNOWN_RETRIES: Final = 100
 """How many times by default a message for an unknown task is requeued for other workers. With the
@@ -49,11 +50,9 @@ async def defer(leases: Leases, message: Message, reason: str, retries: int) -> 
     offers = (message.deliveries - message.tries - (message.lost_leases or 0)) % (retries + 1)
     if offers == retries and not (retries and await _is_premature(leases, message, retries)):
         return False
-    _log.log(
-        logging.DEBUG if offers else logging.WARNING,
-        "message %s of queue %r is left for another worker: %s",
-        message.id, leases.queue.name, reason,
-    )  # fmt: skip
+    queue, level = leases.queue.name, logging.DEBUG if offers else logging.WARNING
+    text = "%s of queue %r is left for another worker: %s"
+    log_task(_log, level, label_of(queue, message), text, queue, reason)
     await postpone(leases, message, BACKOFF.delay_s(offers), reason)
     return True
 

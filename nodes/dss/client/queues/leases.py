@@ -26,6 +26,7 @@ from dss.client.errors import RETRYABLE, Closed
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
 from dss.client.queues.requests import OLDER_NODE_S, Ending, QueueRequests
+from dss.client.queues.task_logs import label_of, log_task
 from dss.client.transport.older_nodes import OlderNode
 
 LEASE_S: Final = 15.0
@@ -330,9 +331,11 @@ class Leases:
         if started:
             refused |= _refused(await self.queue.release(*started, check=False))
         if refused:
-            _log.warning(
-                "%d messages of queue %r were not released, and are redelivered in %g s: %s",
-                len(refused), self.queue.name, self.seconds, next(iter(refused.values())),
+            first = next(one for one in unstarted + started if one.receipt in refused)
+            log_task(
+                _log, logging.WARNING, label_of(self.queue.name, first),
+                "%s of queue %r%s will be redelivered in %g s, because the release has failed: %s",
+                self.queue.name, _and_others(len(refused)), self.seconds, refused[first.receipt],
             )  # fmt: skip
 
     def release_later(self, message: Message, delay_s: float) -> bool:
@@ -433,9 +436,8 @@ class Leases:
         if _is_stale(error):
             self._drop_stale([message])
             return
-        _log.error(
-            "message %s of queue %r will be redelivered: %s", message.id, self.queue.name, error
-        )
+        queue, text = self.queue.name, "%s of queue %r will be redelivered: %s"
+        log_task(_log, logging.ERROR, label_of(queue, message), text, queue, error)
         self.drop(message)
 
     def _drop_stale(self, messages: Sequence[Message]) -> None:
@@ -448,12 +450,13 @@ class Leases:
         lost = [each for each in messages if self._until_s.get(each.receipt, now_s + 1) <= now_s]
         self.drop(*messages)
         if lost:
-            _log.warning(
-                "%d messages of queue %r, such as %s, may be redelivered: this process did not "
-                "extend their leases for %g s, because of an outage or a stall. Move code that "
+            log_task(
+                _log, logging.WARNING, label_of(self.queue.name, lost[0]),
+                "%s of queue %r%s may be redelivered: this process did not extend its "
+                "leases for %g s, because of an outage or a stall. Move code that "
                 "blocks the event loop to a thread with asyncio.to_thread. For a task that holds "
                 "the GIL, use the worker's `processes` option or a longer `lease`",
-                len(lost), self.queue.name, lost[0].id, self.seconds,
+                self.queue.name, _and_others(len(lost)), self.seconds,
             )  # fmt: skip
 
     def _on_timer(self) -> None:
@@ -495,6 +498,10 @@ class Leases:
                 len(refused), self.queue.name, next(iter(refused.values())),
             )  # fmt: skip
         return refused
+
+
+def _and_others(messages: int) -> str:
+    return f" and {messages - 1} more" if messages > 1 else ""
 
 
 def _refused(results: Iterable[Result]) -> dict[str, DssError]:

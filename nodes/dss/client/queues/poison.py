@@ -26,6 +26,7 @@ from dss.client.clock import clock_s
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.requests import QueueRequests
+from dss.client.queues.task_logs import label_of, log_task
 
 ALONE_FROM_ATTEMPT: Final = 3
 """From this delivery attempt on, a message that may have crashed a worker runs with no other task.
@@ -75,7 +76,8 @@ class Isolation:
 
     def begin(self, leases: Leases, message: Message) -> None:
         """Keep other messages from starting, until `message` has an outcome."""
-        _log.info("message %s runs alone, because it may have crashed a worker", message.id)
+        label = label_of(leases.queue.name, message)
+        log_task(_log, logging.INFO, label, "%s runs alone, because it may have crashed a worker")
         self._suspect = leases, message.receipt
         self._drained_by_s = clock_s() + DRAIN_S
         self._until_s = self._drained_by_s + ALONE_S

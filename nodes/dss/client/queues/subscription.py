@@ -41,6 +41,7 @@ from dss.client.queues.poison import ALONE_FROM_ATTEMPT, Isolation, PoisonDetect
 from dss.client.queues.settings import limits_of
 from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze
+from dss.client.queues.task_logs import label_of, log_task
 
 START_LINGER_S: Final = 0.1
 """The longest delay before the start of a message is recorded."""
@@ -380,7 +381,8 @@ class Subscription:
             await self._pause(message, snooze)
             await self.queue.snooze(message, delay=snooze.delay, reason=SNOOZED_REASON)
 
-        _log.info("message %s of queue %r is %s", message.id, self.queue.name, snooze)
+        label = label_of(self.queue.name, message)
+        log_task(_log, logging.INFO, label, "%s of queue %r is %s", label.queue, snooze)
         self.leases.unstarted.discard(message.receipt)  # A middleware can snooze before the start.
         if message not in self.leases:
             return self.spawn(self.try_pause(message, snooze))
@@ -391,7 +393,8 @@ class Subscription:
         try:
             await self._pause(message, snooze)
         except DssError as error:
-            _log.warning("a pause in queue %r has failed: %s", self.queue.name, error)
+            label, text = label_of(self.queue.name, message), "%s could not pause queue %r: %s"
+            log_task(_log, logging.WARNING, label, text, label.queue, error)
             return False
         return True
 
@@ -407,9 +410,10 @@ class Subscription:
         except DssError as error:
             if isinstance(error, (Indeterminate, *RETRYABLE)):
                 raise
-            _log.warning(
-                "message %s of queue %r is snoozed, but its %s is not paused: %s",
-                message.id, self.queue.name, snooze.pause, error,
+            log_task(
+                _log, logging.WARNING, label_of(self.queue.name, message),
+                "%s of queue %r is snoozed, but its %s is not paused: %s",
+                self.queue.name, snooze.pause, error,
             )  # fmt: skip
         else:
             self.release_unstarted(lambda one: key in (None, one.key))
@@ -423,10 +427,11 @@ class Subscription:
     async def reject_foreign(self, message: Message, framework: str, cause: str) -> None:
         """Reject an undecodable message. The log omits `cause`, which may quote the body."""
         problem = f"not a {framework} message"
-        _log.error(
-            "message %s of queue %r is a dead letter (%s). If another application or framework "
+        log_task(
+            _log, logging.ERROR, label_of(self.queue.name, message),
+            "%s of queue %r is a dead letter (%s). If another application or framework "
             "sent it, give each its own namespace, and redrive the message",
-            message.id, self.queue.name, problem,
+            self.queue.name, problem,
         )  # fmt: skip
         await self.leases.settle(self.queue.reject, message, reason=f"{problem}: {cause}")
 

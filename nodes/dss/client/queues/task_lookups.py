@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
 from dss.base.backoff import Backoff
-from dss.base.errors import Invalid, NotFound
+from dss.base.errors import DssError, Invalid, NotFound
 from dss.base.limits import WAIT_MS_MAX
 from dss.base.task_formats import Notifications
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
 from dss.client.keywords import HistoryKeywords
 from dss.client.queues.leases import retry_during_outage
-from dss.client.queues.requests import QueueRequests
+from dss.client.queues.requests import QueueRequests, given
+from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.queues.task_status import TaskStatus, status_of
 
 CANCEL_WAIT_S: Final = 10.0
@@ -30,12 +32,17 @@ WATCH_BACKOFF: Final = Backoff(0.1, 1.0, factor=1.3)
 _MAY_CONTINUE: Final = ("retried", "acknowledged", "unknown")
 """The states of a message whose Celery or Dramatiq task may have a later message."""
 
-Notify = Callable[[Notifications], Awaitable[None]]
-"""Executes the notifications of a cancelled task, which need the cache."""
+Notify = Callable[[Notifications], Awaitable[DssError | None]]
+"""Executes the notifications of a cancelled task, which need the cache. Returns an error, if any.
+"""
+IdKind = Literal["message"] | None
+"""With "message", a node does not search the queue for an id that no message can have."""
+
+_log = logging.getLogger("dss.client")
 
 
-async def status(queue: QueueRequests, task_id: str) -> TaskStatus:
-    return status_of(await _call(queue, "task.status", {"id": _checked(task_id)}))
+async def status(queue: QueueRequests, task_id: str, *, by: IdKind = None) -> TaskStatus:
+    return status_of(await _call(queue, "task.status", given(id=_checked(task_id), by=by)))
 
 
 async def _call(queue: QueueRequests, op: str, args: dict[str, Any]) -> dict[str, Any]:
@@ -51,7 +58,7 @@ async def _call(queue: QueueRequests, op: str, args: dict[str, Any]) -> dict[str
 def _checked(task_id: str) -> str:
     if not isinstance(task_id, str) or not task_id:
         raise Invalid(f"a task's id is the string that its send returned, not {task_id!r:.60}")
-    return task_id
+    return str(task_id)  # In a `def` task, `send` returns a subclass, which cannot be encoded.
 
 
 async def watch(
@@ -91,28 +98,39 @@ def _essence(status: TaskStatus) -> tuple[object, ...]:
 
 
 async def cancel(
-    queue: QueueRequests, task_id: str, wait: Duration | None, notify: Notify
+    queue: QueueRequests,
+    task_id: str,
+    wait: Duration | None,
+    notify: Notify | None,
+    *,
+    by: IdKind = None,
 ) -> TaskStatus:
     """Cancel a task, and notify its callers. Return its status at its end, or after `wait`."""
     deadline_s = clock_s() + check_wait(wait)
+    by_task_id = given(id=_checked(task_id), by=by)
     # If the response to the cancellation is lost, its retry may no longer find the task's message.
-    before = await _call(queue, "task.status", {"id": _checked(task_id), "notifications": True})
-    if status_of(before).is_final and before["state"] != "cancelled":
-        return status_of(before)
-    request = {"id": before.get("id", task_id)}
+    body = await _call(queue, "task.status", by_task_id | {"notifications": True})
+    before, prepared = status_of(body), body.get("notifications")
+    if before.is_final and before.state != "cancelled":
+        return before
+    request = by_task_id | given(id=before.id)
     while True:
         wait_ms = round(1_000 * max(0.0, min(deadline_s - clock_s(), WAIT_MS_MAX / 1_000)))
         body = await _call(queue, "task.cancel", request | {"wait_ms": wait_ms})
         after = status_of(body)
-        if after.state in _MAY_CONTINUE and request["id"] != task_id:
-            request = {"id": task_id}
-        elif after.is_final or after.uninterruptible or clock_s() >= deadline_s:
+        if after.state in _MAY_CONTINUE and request != by_task_id:
+            request = by_task_id
+        elif after.is_final or clock_s() >= deadline_s:
             break
-    if after.state == "cancelled":
-        has_lost_response = "task" not in body and before["state"] == "waiting"
-        found = body.get("notifications") or (has_lost_response and before.get("notifications"))
-        if found:
-            await notify(msgspec.convert(found, Notifications))
+    if after.state != "cancelled" or notify is None:
+        return after
+    steps = body.get("notifications")
+    if steps is None and "task" not in body and before.state == "waiting":
+        steps = prepared
+    if steps and (error := await notify(msgspec.convert(steps, Notifications))):
+        label = TaskLabel(before.name, before.task_id or task_id, queue.name, after.id)
+        text = "%s was cancelled, but its result was not stored: %s"
+        log_task(_log, logging.WARNING, label, text, error)
     return after
 
 
@@ -122,7 +140,10 @@ async def rerun(queue: QueueRequests, task_id: str) -> str:
 
 
 async def history(queue: QueueRequests, match: HistoryKeywords) -> AsyncIterator[TaskStatus]:
-    args: dict[str, Any] = {name: value for name, value in match.items() if value is not None}
+    known = HistoryKeywords.__annotations__
+    if unknown := match.keys() - known:
+        raise TypeError(f"history has no condition {min(unknown)!r}; it has: {', '.join(known)}")
+    args = given(**match)
     for name in ("since", "until"):
         with suppress(KeyError):
             args[f"{name}_ms"] = _unix_ms(name, args.pop(name))

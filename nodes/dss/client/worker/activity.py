@@ -3,30 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
-import msgspec
-
-from dss.base.task_formats import DJANGO_HEADER
 from dss.base.tasks import TaskSet
 from dss.client.queues.heartbeat import Running
-from dss.client.queues.messages import Message
+from dss.client.queues.task_logs import task_id_of
 from dss.client.worker.attempts import Attempt
 
 _IN_THREAD: Final = (
     "it runs in a thread, which stops only when it calls report_progress. A worker with "
     "`processes` and a `concurrency` of 1 can interrupt any task"
 )
-
-
-def task_id_of(message: Message) -> str:
-    """Return the id that the task's sender got."""
-    if DJANGO_HEADER in message.headers:
-        with suppress(msgspec.DecodeError, LookupError, TypeError, RecursionError):
-            return str(msgspec.json.decode(message.headers[DJANGO_HEADER])["id"])
-    return message.id
 
 
 def describe(

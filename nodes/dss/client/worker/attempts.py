@@ -128,6 +128,14 @@ class Attempt:
         """Do as `stop_subprocesses`, but block."""
         self.subprocesses.stop(grace_s, self._has_started)
 
+    def raise_if_interrupted(self) -> None:
+        """Call this when the function has returned, to keep an incomplete run from succeeding.
+
+        A cancellation may have stopped the task's subprocesses without the function noticing.
+        """
+        if self.is_cancelled and self._stop is not None:
+            raise asyncio.CancelledError
+
     @property
     def is_stopping_subprocesses(self) -> bool:
         return self._stop is not None and not self._stop.done()

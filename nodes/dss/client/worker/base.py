@@ -29,11 +29,12 @@ from dss.client.worker.attempts import current_attempt
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.cron import Cron
 from dss.client.worker.django_connections import close_before_fork
+from dss.client.worker.forced_stops import ForcedStop
 from dss.client.worker.hooks import Hook, Hooks
 from dss.client.worker.options import WorkerOptions, check_queues
 from dss.client.worker.processes import Parent, Processes
 from dss.client.worker.reports import Reporter
-from dss.client.worker.runner import WorkerContext, cut_off_reason, run_queues
+from dss.client.worker.runner import WorkerContext, run_queues
 from dss.client.worker.schedules import Schedule, Schedulers
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import LeaseKeeper, Receipt, SharedLeases, TimeLimit
@@ -278,7 +279,7 @@ class WorkerBase(Generic[C]):
         queues = [
             Leases(requests_of(client.queue(name)), self._options.lease_s) for name in self.queues
         ]
-        stopping, force_stop = asyncio.Event(), asyncio.Event()
+        stopping, force_stop = asyncio.Event(), ForcedStop()
 
         def stop() -> None:
             (force_stop if stopping.is_set() else stopping).set()
@@ -306,11 +307,11 @@ class WorkerBase(Generic[C]):
 
         async def end(_: Client) -> None:
             await schedulers.end()
-            await keeper.end(processes.unfinished, cut_off_reason(self._options.grace_s))
+            await keeper.end(processes.unfinished, processes.cut_off_reason)
 
         queues = self.queues
         work = partial(self._work_as_child, child)
-        processes = Processes(work, self._options, len(queues), on_killed)
+        processes = Processes(work, self._options, queues, on_killed)
         close_before_fork()
         # A closed client raises here, instead of ending one child after another.
         keeper, schedulers = run(begin)

@@ -3,8 +3,8 @@
 Each child is a complete worker with its own connections and leases, so no task passes between
 processes. The pipe between the parent and a child carries only these messages:
 
-* To the child: STOP starts a graceful shutdown. The child stops at once if the pipe closes, which
-  happens when the parent dies or is told to stop a second time.
+* To the child: STOP starts a graceful shutdown. The child stops at once if the pipe closes. Unless
+  the parent has died, it first sends the failure reason for the child's running tasks.
 * To the parent: STOP when a task has called `worker.stop()`, RECYCLE when the child is about to
   exit so that it is replaced, or the error that ended the child's run, as JSON.
 
@@ -21,7 +21,7 @@ import multiprocessing
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
@@ -33,7 +33,15 @@ from dss.base.errors import DssError
 from dss.client.errors import error_of
 from dss.client.forks import in_child
 from dss.client.queues.consumer import reason_of
+from dss.client.queues.task_logs import log_task
 from dss.client.worker.attempts import stop_abandoned_subprocesses
+from dss.client.worker.forced_stops import (
+    CHILD_ENDED,
+    PARENT_ENDED,
+    SECOND_SIGNAL,
+    ForcedStop,
+    grace_over_reason,
+)
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.reaper import KILL_S, Reaper
 from dss.client.worker.shared_leases import ChildTables, Receipt, TimeLimit
@@ -90,12 +98,10 @@ class Parent:
         with suppress(OSError):  # the parent has already stopped the children, or has died
             self._pipe.send_bytes(message)
 
-    async def run_child(
-        self, run: Callable[[asyncio.Event, asyncio.Event], Awaitable[None]]
-    ) -> None:
+    async def run_child(self, run: Callable[[asyncio.Event, ForcedStop], Awaitable[None]]) -> None:
         """Await `run(stopping, force_stop)`, and set its events when this child is to stop."""
         self.started = True
-        stopping, force_stop = asyncio.Event(), asyncio.Event()
+        stopping, force_stop = asyncio.Event(), ForcedStop()
         self._stop_now = partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set)
         listening = asyncio.create_task(self._listen(stopping, force_stop))
         try:
@@ -106,10 +112,15 @@ class Parent:
             listening.cancel()
             _arm_kill_timer()
 
-    async def _listen(self, stopping: asyncio.Event, force_stop: asyncio.Event) -> None:
+    async def _listen(self, stopping: asyncio.Event, force_stop: ForcedStop) -> None:
+        force_stop.reason = PARENT_ENDED
         with suppress(EOFError, OSError):
             while True:
-                if (self._pipe.poll() and self._pipe.recv_bytes()) or self._stopped:
+                while self._pipe.poll():
+                    stopping.set()
+                    if (message := self._pipe.recv_bytes()) != STOP:
+                        force_stop.reason = message.decode()
+                if self._stopped:
                     stopping.set()
                 await asyncio.sleep(POLL_INTERVAL_S)
         stopping.set()
@@ -188,14 +199,17 @@ class _Child:
         now_s = min(time.monotonic(), self._killed_at_s)
         return {limit for limit in self.tables.time_limits.read() if limit.deadline_s <= now_s}
 
-    def kill_if_overdue(self) -> None:
+    def kill_if_overdue(self, queues: Sequence[str]) -> None:
         """Kill the child and its subprocesses if one of its tasks has exceeded its time limit."""
         earlier, self._overdue = self._overdue, self.overdue()
         # Requiring two sightings filters out garbled entries.
-        if earlier & self._overdue and not self.killed and self.process.is_alive():
-            is_cancelled = any(limit.is_cancelled for limit in self._overdue)
-            cause = "was cancelled" if is_cancelled else "exceeded its timeout"
-            _log.warning("killing worker process %s: a task %s", self.pid, cause)
+        confirmed = earlier & self._overdue
+        if confirmed and not self.killed and self.process.is_alive():
+            for limit in confirmed:
+                cause = "was cancelled" if limit.is_cancelled else "exceeded its timeout"
+                label = limit.label(queues[limit.receipt.queue])
+                text = "%s %s: killing worker process %s"
+                log_task(_log, logging.WARNING, label, text, cause, self.pid)
             self.killed = True
             self._killed_at_s = time.monotonic()
             self.kill()
@@ -211,7 +225,7 @@ class Processes:
 
     Args:
         work: the function that each child runs.
-        queues: the number of the worker's queues.
+        queues: the names of the worker's queues.
         on_killed: called when a child that exceeded a time limit has been killed, with the exceeded
             limits and the receipts of all its messages.
     """
@@ -220,14 +234,17 @@ class Processes:
         self,
         work: Callable[[Parent], None],
         options: WorkerOptions,
-        queues: int,
+        queues: Sequence[str],
         on_killed: Callable[[list[TimeLimit], list[Receipt]], None],
     ) -> None:
         self.unfinished: list[Receipt] = []
         """After `run`, the receipts of the messages that the stopped children had not acked or
         nacked.
         """
-        self._new_tables = partial(ChildTables, options.slots, queues)
+        self.cut_off_reason = PARENT_ENDED
+        """After `run`, the failure reason to record for the `unfinished` messages."""
+        self._queues = queues
+        self._new_tables = partial(ChildTables, options.slots, len(queues))
         self._work = work
         self._count = options.processes or 1
         self._grace = options.grace_s
@@ -272,7 +289,7 @@ class Processes:
         self._read_pipes()  # after the liveness check, so that a dead child's last message is read
         for child in list(self._children):
             if child.alive:
-                child.kill_if_overdue()
+                child.kill_if_overdue(self._queues)
             elif child.killed:  # only now is it certain that its tasks no longer run
                 self._on_killed(list(child.overdue()), child.tables.receipts.read())
                 self._remove(child)
@@ -306,14 +323,24 @@ class Processes:
                     self._error = error_of(*msgspec.json.decode(message))
 
     def _stop_gracefully(self) -> None:
-        for child in self._children:
-            with suppress(OSError):  # it has ended
-                child.pipe.send_bytes(STOP)
+        self._send_to_children(STOP)
         end_s = time.monotonic() + self._grace
         while self._stops < 2 and self._some_live_before(end_s):
             time.sleep(POLL_INTERVAL_S)
             self._check_children()
         self._check_children()
+        self.cut_off_reason = self._reason_at_stop(end_s)
+        self._send_to_children(self.cut_off_reason.encode())
+
+    def _reason_at_stop(self, grace_end_s: float) -> str:
+        if self._stops >= 2:
+            return SECOND_SIGNAL
+        return grace_over_reason(self._grace) if time.monotonic() >= grace_end_s else CHILD_ENDED
+
+    def _send_to_children(self, message: bytes) -> None:
+        for child in self._children:
+            with suppress(OSError):  # it has ended
+                child.pipe.send_bytes(message)
 
     def _some_live_before(self, end_s: float) -> bool:
         return time.monotonic() < end_s and any(one.process.is_alive() for one in self._children)

@@ -15,7 +15,6 @@ import signal
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
@@ -35,7 +34,8 @@ from dss.client.queues.requests import Ending
 from dss.client.queues.settings import apply_settings, create_queue, without_managed
 from dss.client.queues.snooze import snooze_in
 from dss.client.queues.subscription import Request, Subscription
-from dss.client.worker.activity import describe, task_id_of
+from dss.client.queues.task_logs import TaskLabel, label_of, log_task, task_id_of
+from dss.client.worker.activity import describe
 from dss.client.worker.attempts import (
     SHUTDOWN_GRACE_S,
     Attempt,
@@ -44,6 +44,7 @@ from dss.client.worker.attempts import (
 )
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.errors import Reject, Retry
+from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, grace_over_reason
 from dss.client.worker.hooks import Hooks, TaskCall
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.reports import Reporter
@@ -90,11 +91,6 @@ def _deliveries_for(task: AnyTask) -> int:
     return min(1 + policy.retries + (policy.result_ttl is not None), QUEUE_DELIVERIES_MAX)
 
 
-def cut_off_reason(grace: float) -> str:
-    """Return the failure reason to record for a task that did not finish before the shutdown."""
-    return f"its worker was stopped, and it did not end in {grace:g} s"
-
-
 class WorkerContext(NamedTuple):
     """The state that the queue runners of one process share."""
 
@@ -111,7 +107,7 @@ async def run_queues(
     queues: Sequence[Leases],
     context: WorkerContext,
     stopping: asyncio.Event,
-    force_stop: asyncio.Event,
+    force_stop: ForcedStop,
 ) -> None:
     """Process the messages of all queues, with one runner each. An error in one stops them all."""
 
@@ -157,10 +153,11 @@ class QueueRunner:
         """
         self._grace_over = False
         """True once the grace period is over, so a cancellation now comes from the shutdown."""
+        self._cut_off_reason = grace_over_reason(self._grace)
         self._done = 0
         self._failed = 0
 
-    async def until(self, stopping: asyncio.Event, force_stop: asyncio.Event) -> None:
+    async def until(self, stopping: asyncio.Event, force_stop: ForcedStop) -> None:
         """Process messages until `stopping` is set, then shut down gracefully.
 
         Running tasks get `grace` seconds to finish, or less if `force_stop` is set first.
@@ -181,6 +178,8 @@ class QueueRunner:
                 task.cancel()
             await asyncio.wait((receiving, stopped))  # messages that arrive late are released
             self._capacity.slots.drain()
+            if cancelled:
+                self._cut_off_reason = RUN_CANCELLED
             try:
                 await self._finish(0.0 if cancelled else self._grace, force_stop)
                 if not cancelled:
@@ -279,7 +278,7 @@ class QueueRunner:
         task = self._task_of(message)
         return 0 if task is None else 1 + task.retry_policy.retries
 
-    async def _finish(self, grace: float, force_stop: asyncio.Event) -> None:
+    async def _finish(self, grace: float, force_stop: ForcedStop) -> None:
         if self._jobs and grace:
             _log.info("stopping: %d tasks have %g s to end", len(self._jobs), grace)
             all_done = asyncio.create_task(asyncio.wait(self._jobs))
@@ -289,6 +288,8 @@ class QueueRunner:
             )
             all_done.cancel()
             forced.cancel()
+            if force_stop.is_set():
+                self._cut_off_reason = force_stop.reason
         self._grace_over = True
         self._cancel(settling=False)
         await self._wait_for_jobs()
@@ -310,10 +311,9 @@ class QueueRunner:
         attempts = [one for one in self._running.values() if one.blocks_exit]
         if not attempts or force_stop.is_set():
             return
-        _log.warning(
-            "waiting for the threads of %d cancelled tasks, such as %s; signal again to exit",
-            len(attempts), attempts[0].name,
-        )  # fmt: skip
+        for attempt in attempts:
+            text = "waiting for the threads of %s, which was cut off; signal again to exit"
+            log_task(_log, logging.WARNING, self._label(attempt.message), text)
         while not force_stop.is_set() and any(  # noqa: ASYNC110 (threads have no event to await)
             one.message.receipt in self._running for one in attempts
         ):
@@ -325,11 +325,12 @@ class QueueRunner:
         await self._subscription.end(running=self._running.keys())
         self._threads.close()
         _log.info("worker of queue %r has stopped: %s", self._queue.name, self._progress())
-        if self._running:
-            _log.warning(
-                "%d tasks are still running. They are redelivered when they have ended, or at most "
-                "%g s after this process has exited or closed its client",
-                len(self._running), self._leases.seconds,
+        for attempt in self._running.values():
+            log_task(
+                _log, logging.WARNING, self._label(attempt.message),
+                "%s is still running. It is redelivered when it has ended, or at most %g s after "
+                "this process has exited or closed its client",
+                self._leases.seconds,
             )  # fmt: skip
 
     def _cancel(self, *, settling: bool) -> None:
@@ -344,6 +345,9 @@ class QueueRunner:
 
     # --- one task ---------------------------------------------------------------------------
 
+    def _label(self, message: Message) -> TaskLabel:
+        return label_of(self._queue.name, message)
+
     async def _process_message(self, message: Message, start: Request | None) -> None:
         """Run a message's task, once the request `start` has recorded the attempt."""
         try:
@@ -354,7 +358,8 @@ class QueueRunner:
             if not await self._subscription.is_leased(message):
                 return
         except DssError as error:
-            _log.error("%s of queue %r was not started: %s", message.id, self._queue.name, error)
+            text = "%s of queue %r was not started: %s"
+            log_task(_log, logging.ERROR, self._label(message), text, self._queue.name, error)
             self._leases.drop(message)
             return
         call = _call_of(message)
@@ -400,6 +405,8 @@ class QueueRunner:
                 self._leases.publish_start(message)
             with self._time_limit(task, message), self._tracking(attempt):
                 value = await self._hooks.run_task(task, call, attempt, self._threads)
+            if attempt.is_cancelled:
+                attempt.raise_if_interrupted()
         except BaseException as error:  # PyO3's panics and gevent's Timeout are no Exception
             if asyncio._get_running_loop() is not attempt.loop:
                 raise  # the loop has closed, and this coroutine is being garbage-collected
@@ -429,14 +436,14 @@ class QueueRunner:
     async def _end_cancelled(self, attempt: Attempt, task: AnyTask) -> None:
         """Store the failure of a task that a user has cancelled. Ack it once its code has ended."""
         message = attempt.message
-        _log.warning("%s %s was cancelled", task.name, message.id)
+        log_task(_log, logging.WARNING, self._label(message), "%s was cancelled")
         attempt.abandon()
         self._count(attempt, "cancelled")
         with suppress(asyncio.CancelledError):  # A shutdown must not requeue it.
             if attempt.has_threads and self._has_own_process:
                 assert isinstance(self._leases, SharedLeases)
                 await self._subscription.heartbeats.end()
-                await self._leases.await_kill(message, task.retry_policy.result_ttl)
+                await self._leases.await_kill(message, task.name, task.retry_policy.result_ttl)
             await attempt.stop_subprocesses()
             await self._store_failure(message, CANCELLED_REASON)
             while attempt.has_threads:  # noqa: ASYNC110 (threads have no event to await)
@@ -469,7 +476,8 @@ class QueueRunner:
             limit = self._leases.time_limit(message, task.name, task.retry_policy, CLEANUP_S)
             self._running[message.receipt].time_limit = limit
         elif not task.is_async:
-            _log.warning("%s runs without its timeout, which needs `processes`", task.name)
+            text = "%s runs without its timeout, which needs `processes`"
+            log_task(_log, logging.WARNING, self._label(message), text)
         return nullcontext()
 
     def _end_attempt(self, message: Message) -> None:
@@ -481,9 +489,7 @@ class QueueRunner:
         message = attempt.message
         if (ttl_s := task.retry_policy.result_ttl) is not None:
             try:
-                await self._store(
-                    partial(store_value, self._cache, self._queue.name, message.id, value, ttl_s)
-                )
+                await self._store(message, store_value, value, ttl_s)
             except Exception as error:  # a retry would repeat the task's effects, and fail again
                 failure = Reject(f"the task ran, but its result was not stored: {reason_of(error)}")
                 await self._fail(attempt, task, failure.with_traceback(error.__traceback__))
@@ -492,15 +498,18 @@ class QueueRunner:
         self._count(attempt, "succeeded")
         await self._settle("ack", message)
 
-    async def _store(self, store: Callable[[], Awaitable[None]]) -> None:
+    async def _store(
+        self, message: Message, store: Callable[..., Awaitable[None]], outcome: Any, ttl_s: float
+    ) -> None:
         """Store an outcome. While the cache is unavailable, keep the message leased and retry."""
         delay_s = 0.0
         while True:
             try:
                 await asyncio.sleep(delay_s)
-                return await store()
+                return await store(self._cache, self._queue.name, message.id, outcome, ttl_s)
             except (Indeterminate, *RETRYABLE) as outage:
-                _log.warning("waiting for the cache, to store a result: %s", outage)
+                text = "waiting for the cache, to store the result of %s: %s"
+                log_task(_log, logging.WARNING, self._label(message), text, outage)
                 delay_s = OUTAGE_S
             except asyncio.CancelledError:  # see `_settle`
                 if self._grace_over:
@@ -537,18 +546,17 @@ class QueueRunner:
             backoff_s = error.delay
         else:
             backoff_s = 0.0 if self._grace_over else task.retry_policy.backoff_s(tries)
-        _log.log(
-            logging.INFO if requested else logging.WARNING,
-            "%s %s failed, attempt %d of %d, retry in %.1f s: %s",
-            task.name, message.id, tries, attempts, backoff_s, reason,
-            exc_info=None if requested else error,
+        log_task(
+            _log, logging.INFO if requested else logging.WARNING, self._label(message),
+            "%s failed, attempt %d of %d, retry in %.1f s: %s", tries, attempts, backoff_s, reason,
+            error=None if requested else error,
         )  # fmt: skip
         report = self._reporter.report(error)
         await self._settle("nack", message, delay=backoff_s, reason=reason, report=report)
 
     def _reason(self, task: AnyTask, error: BaseException) -> str:
         if self._grace_over:
-            return cut_off_reason(self._grace)
+            return self._cut_off_reason
         attempt = current_attempt.get()
         has_expired = attempt and attempt.timeout and attempt.timeout.expired()
         if has_expired and isinstance(error, TimeoutError) and task.retry_policy.timeout:
@@ -558,9 +566,9 @@ class QueueRunner:
     async def _dead_letter(
         self, message: Message, reason: str, error: BaseException | None = None
     ) -> None:
-        _log.error(
-            "message %s is a dead letter of queue %r now: %s",
-            message.id, self._queue.name, reason, exc_info=error,
+        log_task(
+            _log, logging.ERROR, self._label(message),
+            "%s is a dead letter of queue %r now: %s", self._queue.name, reason, error=error,
         )  # fmt: skip
         await self._store_failure(message, reason)
         if error is None and self._subscription.is_exhausted(message):
@@ -574,11 +582,10 @@ class QueueRunner:
         task = self._task_of(message)
         if task is not None and (ttl_s := task.retry_policy.result_ttl) is not None:
             try:
-                await self._store(
-                    partial(store_error, self._cache, self._queue.name, message.id, reason, ttl_s)
-                )
+                await self._store(message, store_error, reason, ttl_s)
             except DssError as refusal:
-                _log.error("the failure of message %s was not stored: %s", message.id, refusal)
+                text = "the failure of %s was not stored: %s"
+                log_task(_log, logging.ERROR, self._label(message), text, refusal)
 
     async def _settle(
         self, outcome: Literal["ack", "nack", "reject"], message: Message, **more: Any

@@ -14,28 +14,21 @@ from dss.base.limits import BODY_BYTES_MAX
 from dss.client.checks import Duration, check_priority, check_wait, seconds_of
 from dss.client.client import Client
 from dss.client.json_text import json_text
+from dss.client.queues import task_lookups
 from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import create_queue
-from dss.client.queues.task_lookups import watch
 from dss.client.queues.task_status import TaskStatus
 from dss.client.worker.django_connections import django_has_databases
 from dss.client.worker.errors import TaskFailed, TaskGone
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.tasks import P, R, RetryPolicy, TaskBase
 from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
-from dss.client.worker.waiting import wait_for_end, with_stored_outcome
+from dss.client.worker.waiting import gone_reason, wait_for_end, with_stored_outcome
 
 RESULT_WAIT_S: Final = 60.0
 """How long `Task.result` waits by default. There is a limit because a result may never arrive: it
 may have expired, or no worker may be running.
 """
-_GONE: Final = {
-    "unknown": "DSS does not know it: the id is wrong, or the task has ended and its result has "
-    "expired",
-    "expired": "it has expired before it ran",
-    "deleted": "it was withdrawn or purged",
-    "failed": "it has failed, and its dead letter cannot be read",
-}
 
 
 class _HasQueue(Protocol):
@@ -97,17 +90,24 @@ class SendableTask(TaskBase[P, R]):
         transaction.on_commit(lambda: send(msgspec.json.decode(text)))
 
     async def _status(self, message_id: str, client: Client) -> TaskStatus:
-        status = await client.queue(self.queue).status(message_id)
-        if self.retry_policy.result_ttl is None:
-            return status
-        return await with_stored_outcome(client, self.queue, message_id, status)
+        queue = requests_of(client.queue(self.queue))
+        status = await task_lookups.status(queue, message_id, by="message")
+        return await self._completed(status, message_id, client)
 
     def _watch(self, message_id: str, client: Client) -> AsyncIterator[TaskStatus]:
         queue = requests_of(client.queue(self.queue))
-        return watch(queue, message_id, partial(self._status, client=client))
+        return task_lookups.watch(queue, message_id, partial(self._status, client=client))
 
     async def _cancel(self, message_id: str, wait: Duration | None, client: Client) -> TaskStatus:
-        status = await client.queue(self.queue).cancel(message_id, wait=wait)
+        queue = client.queue(self.queue)
+        # A task without results needs neither the cache nor the right to write to it.
+        notify = None if self.retry_policy.result_ttl is None else queue._notify
+        status = await task_lookups.cancel(
+            requests_of(queue), message_id, wait, notify, by="message"
+        )
+        return await self._completed(status, message_id, client)
+
+    async def _completed(self, status: TaskStatus, message_id: str, client: Client) -> TaskStatus:
         if self.retry_policy.result_ttl is None:
             return status
         return await with_stored_outcome(client, self.queue, message_id, status)
@@ -120,16 +120,18 @@ class SendableTask(TaskBase[P, R]):
             )
         if not isinstance(message_id, str):
             raise Invalid(f"result takes the id that send returned, not {message_id!r:.60}")
-        outcome = await wait_for_end(client, self.queue, message_id, check_wait(wait))
-        if isinstance(outcome, TaskStatus):
-            cause = _GONE.get(outcome.state, "it has ended, and its result has expired")
+        seen = await wait_for_end(client, self.queue, message_id, check_wait(wait))
+        outcome, status = seen.outcome, seen.status
+        if status is not None and seen.is_gone:
             raise TaskGone(
-                f"task {self.name!r}, message {message_id}, has no result: {cause}", outcome
+                f"task {self.name!r}, message {message_id}, has no result: {gone_reason(status)}",
+                status,
             )
         if outcome is None:
+            doubt = ", or its result has expired" if status is None else ""
             raise TimeoutError(
                 f"task {self.name!r}, message {message_id}, has no result after "
-                f"{check_wait(wait):g} s: it has not ended yet"
+                f"{check_wait(wait):g} s: it has not ended yet{doubt}"
             )
         if outcome.error is not None:
             raise TaskFailed(f"task {self.name!r}, message {message_id}, failed: {outcome.error}")

@@ -35,6 +35,7 @@ from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases, retry_during
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import requests_of
 from dss.client.queues.requests import Ending, QueueRequests
+from dss.client.queues.task_logs import TaskLabel, log_task, task_id_of
 from dss.client.worker.reports import Reporter
 from dss.client.worker.results import store_error
 from dss.client.worker.tasks import RetryPolicy, timeout_reason
@@ -45,6 +46,8 @@ with two separators.
 """
 TIME_LIMIT_BYTES: Final = 1_536
 """The size of a `TimeLimit` in shared memory: mostly the task's name, in Base64."""
+TASK_ID_BYTES_MAX: Final = 64
+"""How much of a task's id a `TimeLimit` has. A Django result id has 32 bytes."""
 REQUEUE_S: Final = 3.0
 """How long the parent tries to requeue the tasks of stopped children before it exits."""
 
@@ -75,6 +78,20 @@ class TimeLimit(NamedTuple):
     name: bytes = b""
     is_cancelled: bool = False
     """True if a user has cancelled the task."""
+    task_id: bytes = b""
+    """The id that the task's sender got. Texts are bytes, because Base64 has no spaces."""
+
+    def label(self, queue: str) -> TaskLabel:
+        task_id = self.task_id.decode(errors="replace") or self.message_id
+        return TaskLabel(self.name.decode(), task_id, queue, self.message_id)
+
+
+def _identity(name: str, message: Message) -> dict[str, Any]:
+    """Return the fields of a `TimeLimit` that name its task."""
+    return {
+        "name": name[: HEARTBEAT_CHARS_MAX + 1].encode(errors="replace"),
+        "task_id": task_id_of(message).encode(errors="replace")[:TASK_ID_BYTES_MAX],
+    }
 
 
 class SharedTable:
@@ -154,12 +171,11 @@ class SharedLeases(Leases):
             for started in (False, True):
                 self._tables.receipts.discard(Receipt(self._index, message.receipt, started))
 
-    async def await_kill(self, message: Message, result_ttl_s: float | None) -> None:
+    async def await_kill(self, message: Message, name: str, result_ttl_s: float | None) -> None:
         """Have the parent kill this process, and then acknowledge the cancelled task's message."""
         receipt = Receipt(self._index, message.receipt)
-        self._tables.time_limits.add(
-            TimeLimit(receipt, message.id, 0, 0, None, result_ttl_s, is_cancelled=True)
-        )
+        limit = TimeLimit(receipt, message.id, 0, 0, None, result_ttl_s, is_cancelled=True)
+        self._tables.time_limits.add(limit._replace(**_identity(name, message)))
         await asyncio.Event().wait()
 
     @contextmanager
@@ -176,7 +192,7 @@ class SharedLeases(Leases):
             policy.backoff_s(message.tries) if message.tries <= policy.retries else None,
             policy.result_ttl,
             os.getpid(),
-            name[: HEARTBEAT_CHARS_MAX + 1].encode(errors="replace"),
+            **_identity(name, message),
         )
         self._tables.time_limits.add(limit)
         try:
@@ -259,19 +275,17 @@ class LeaseKeeper:
                     queue.name, partial(store_error, self._cache, queue.name, *failure)
                 )
             return
-        reason = timeout_reason(limit.timeout_s)
+        reason, label = timeout_reason(limit.timeout_s), limit.label(queue.name)
         heartbeats = Heartbeats(Leases(queue))  # The killed child cannot count its attempt.
         heartbeats.finish(
-            limit.name.decode(), limit.message_id, clock_s() - limit.timeout_s,
+            limit.name.decode(), label.task_id or "", clock_s() - limit.timeout_s,
             "failed" if limit.backoff_s is None else "retried", reason,
         )  # fmt: skip
         self._settling.spawn(heartbeats.end())
         report = self._reporter.report(pid=limit.pid)
         if limit.backoff_s is not None:
-            _log.warning(
-                "message %s of queue %r failed, retry in %.1f s: %s",
-                limit.message_id, queue.name, limit.backoff_s, reason,
-            )  # fmt: skip
+            text = "%s of queue %r failed, retry in %.1f s: %s"
+            log_task(_log, logging.WARNING, label, text, queue.name, limit.backoff_s, reason)
             await queue.nack(
                 receipt, delay=limit.backoff_s, reason=reason, report=report, check=False
             )
@@ -284,14 +298,12 @@ class LeaseKeeper:
             except DssError as error:
                 # The message has no attempt left, so the worker that receives it does not run the
                 # task. It waits for the cache, stores a failure, and rejects the message.
-                _log.warning(
-                    "message %s failed: %s; not stored: %s", limit.message_id, reason, error
-                )
+                text = "%s failed: %s; not stored: %s"
+                log_task(_log, logging.WARNING, label, text, reason, error)
                 await queue.nack(receipt, reason=reason, report=report, check=False)
                 return
-        _log.error(
-            "message %s is a dead letter of queue %r now: %s", limit.message_id, queue.name, reason
-        )
+        text = "%s is a dead letter of queue %r now: %s"
+        log_task(_log, logging.ERROR, label, text, queue.name, reason)
         await queue.reject(receipt, reason=reason, report=report | {"exhausted": True}, check=False)
 
     async def end(self, unfinished: list[Receipt], reason: str) -> None:

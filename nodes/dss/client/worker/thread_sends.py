@@ -12,10 +12,11 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import lru_cache, partial, update_wrapper
 from itertools import pairwise
 from types import CodeType
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn, cast
 
 from dss.base.errors import Invalid
 from dss.client.affinity import caller
+from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.worker.attempts import current_attempt
 
 ID_DEPTH_MAX: Final = 4
@@ -24,6 +25,8 @@ NOT_SENT: Final = (
     "a task was not sent, because no event loop ran its `send`. Await the call, connect "
     "worker.client first, or use dss.client.sync.Worker"
 )
+
+_log = logging.getLogger("dss.worker")
 
 
 class WorkerLoop(NamedTuple):
@@ -64,7 +67,9 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
             frame = sys._getframe(1)
             if frame.f_lasti in _send_statements(frame.f_code):
                 raise Invalid(NOT_SENT)
-            return _reported_if_dropped(partial(self.func, *args, **kwargs))
+            task = cast("Any", self.func).__self__
+            label = TaskLabel(task.name, None, task.queue)
+            return _reported_if_dropped(partial(self.func, *args, **kwargs), label)
         if loop is None:
             return self.func(*args, **kwargs)
         call = self.func(*with_plain_ids(args), **with_plain_ids(kwargs))
@@ -108,7 +113,9 @@ def _send_statements(code: CodeType) -> set[int]:
     return offsets
 
 
-def _reported_if_dropped(send: Callable[[], Coroutine[Any, Any, Any]]) -> Coroutine[Any, Any, Any]:
+def _reported_if_dropped(
+    send: Callable[[], Coroutine[Any, Any, Any]], label: TaskLabel
+) -> Coroutine[Any, Any, Any]:
     """Return a send as a coroutine. Raising would break callers that start an event loop for it."""
 
     async def send_task() -> Any:
@@ -116,12 +123,8 @@ def _reported_if_dropped(send: Callable[[], Coroutine[Any, Any, Any]]) -> Corout
         return await send()
 
     coroutine = send_task()
-    report = weakref.finalize(
-        coroutine,
-        logging.getLogger("dss.worker").error,
-        f"%s: {NOT_SENT}",
-        caller(),
-    )
+    text = f"%s at %s: {NOT_SENT}"
+    report = weakref.finalize(coroutine, log_task, _log, logging.ERROR, label, text, caller())
     return coroutine
 
 

@@ -8,122 +8,209 @@ outdated once the task has been redriven.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
 from dss.base.backoff import Backoff
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Indeterminate
 from dss.base.task_formats import CANCELLED_REASON, worker_result_key
 from dss.client.client import Client
 from dss.client.clock import clock_s
+from dss.client.errors import RETRYABLE
+from dss.client.queues import task_lookups
+from dss.client.queues.queue import requests_of
 from dss.client.queues.task_status import TaskStatus
 from dss.client.worker.results import LOOKUP_S, Outcome, dead_letter_outcome
 
 LOOKUP_BACKOFF: Final = Backoff(0.5, 5.0, factor=1.5, jitter=True)
 """The intervals at which a waiter checks that its task is still in the queue."""
-REDRIVEN_BACKOFF: Final = Backoff(0.02, 1.0, factor=1.5)
-"""The intervals at which it polls while the cache has an outdated failure."""
-WITHDRAWN_S: Final = 2.0
-"""Below feature level 7, a cancellation deletes a message, and stores its outcome within this time.
+SETTLING_BACKOFF: Final = Backoff(0.02, 5.0, factor=1.5)
+"""The intervals after a failure was stored. Its worker usually rejects the message at once."""
+LATE_OUTCOME_S: Final = 2.0
+"""Below feature level 7, a cancellation deletes or acknowledges a message, and stores its outcome
+within this time.
 """
+MOVES_MAX: Final = 8
+"""Through how many queues one lookup follows a redriven task."""
+
+_GONE_REASONS: Final = {
+    "unknown": "DSS does not know it: the id is wrong, or the task has ended and its result has "
+    "expired",
+    "expired": "it has expired before it ran",
+    "deleted": "it was withdrawn or purged",
+    "failed": "it has failed, and its dead letter cannot be read",
+}
 
 
-async def wait_for_end(
-    client: Client, queue: str, message_id: str, wait_s: float
-) -> Outcome | TaskStatus | None:
-    """Return a task's outcome, or its final status if it has none, or None after `wait_s`."""
+class Sighting(NamedTuple):
+    """What is known about a task at one moment."""
+
+    queue: str
+    """The queue that has the task now. A redrive may have moved it."""
+    outcome: Outcome | None = None
+    """The outcome, if the task has ended with one."""
+    status: TaskStatus | None = None
+    """The status, unless the queue nodes were not needed or have not provided it."""
+
+    @property
+    def is_gone(self) -> bool:
+        """True if the task has ended without an outcome."""
+        return self.outcome is None and self.status is not None and self.status.is_final
+
+
+def gone_reason(status: TaskStatus) -> str:
+    """Return why a task in a final state has no outcome."""
+    return _GONE_REASONS.get(status.state, "it has ended, but its result is not in the cache")
+
+
+async def wait_for_end(client: Client, queue: str, message_id: str, wait_s: float) -> Sighting:
+    """Return a task's sighting once the task has ended, or after `wait_s`."""
     deadline_s = clock_s() + wait_s
+    outdated = ""
+    """The version of a stored failure that was not the task's end."""
     while True:
-        end = await _wait_in_queue(client, queue, message_id, deadline_s)
-        if not (isinstance(end, TaskStatus) and end.state == "moved" and end.location):
-            return end
-        queue = end.location
+        seen, version = await _wait_for_change(client, queue, message_id, deadline_s, outdated)
+        if seen.outcome is not None or _is_certainly_gone(seen) or clock_s() >= deadline_s:
+            return seen
+        outdated = version if seen.queue == queue else ""
+        queue = seen.queue
 
 
-async def _wait_in_queue(
-    client: Client, queue: str, message_id: str, deadline_s: float
-) -> Outcome | TaskStatus | None:
-    key, left_s = worker_result_key(queue, message_id), max(0.0, deadline_s - clock_s())
-    wait = None if left_s == float("inf") else left_s
-    stored = asyncio.create_task(client.cache.wait_for(key, wait=wait, type=Outcome))
-    polls = count()
+async def _wait_for_change(
+    client: Client, queue: str, message_id: str, deadline_s: float, outdated: str
+) -> tuple[Sighting, str]:
+    """Wait for an outcome, the task's end or move, or the deadline.
+
+    Returns:
+        The sighting, and the version of the stored outcome that has caused it, or "".
+    """
+    wait = None if deadline_s == math.inf else max(0.0, deadline_s - clock_s())
+    key = worker_result_key(queue, message_id)
+    stored = asyncio.create_task(
+        client.cache.wait_for(key, wait=wait, after=outdated, type=Outcome)
+    )
+    polling = asyncio.create_task(
+        _poll_queue(client, queue, message_id, SETTLING_BACKOFF if outdated else LOOKUP_BACKOFF)
+    )
     try:
-        for lookups in count():
-            if not stored.done():
-                await asyncio.wait([stored], timeout=LOOKUP_BACKOFF.delay_s(lookups))
-            else:
-                left_s = deadline_s - clock_s()
-                await asyncio.sleep(min(REDRIVEN_BACKOFF.delay_s(next(polls)), left_s))
-            is_read = stored.done()
-            entry = stored.result() if is_read else None
-            end = await current_end(client, queue, message_id, entry.value if entry else None)
-            is_over = is_read and (entry is None or clock_s() >= deadline_s)
-            if is_over or (end is not None and not _may_get_outcome(end)):
-                return end
+        await asyncio.wait([stored, polling], return_when=asyncio.FIRST_COMPLETED)
     finally:
-        stored.cancel()
-    raise AssertionError
+        for task in (stored, polling):
+            task.cancel()
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    if polling.done():
+        return polling.result(), ""
+    entry = stored.result()
+    try:
+        seen = await current_end(client, queue, message_id, entry.value if entry else None)
+    except (Indeterminate, *RETRYABLE):  # The next lookup reads the cache again.
+        seen = Sighting(queue)
+    return seen, entry.version if entry else ""
 
 
-def _may_get_outcome(end: Outcome | TaskStatus) -> bool:
-    if not isinstance(end, TaskStatus) or end.state != "deleted" or end.ended_at is None:
+async def _poll_queue(client: Client, queue: str, message_id: str, backoff: Backoff) -> Sighting:
+    """Return once a task has ended or left its queue. Continue during an outage of the cache."""
+    lookups = count()
+    while True:
+        await asyncio.sleep(backoff.delay_s(next(lookups)))
+        with suppress(Indeterminate, *RETRYABLE):
+            seen = await current_end(client, queue, message_id, None)
+            if seen.outcome is not None or seen.queue != queue or _is_certainly_gone(seen):
+                return seen
+
+
+def _is_certainly_gone(seen: Sighting) -> bool:
+    status = seen.status
+    if status is None or not seen.is_gone:
         return False
-    return 0 <= time.time() - end.ended_at.timestamp() < WITHDRAWN_S
+    if status.state not in ("deleted", "acknowledged") or status.ended_at is None:
+        return True
+    # The nodes' clock can be ahead of this one.
+    return abs(time.time() - status.ended_at.timestamp()) >= LATE_OUTCOME_S
 
 
 async def current_end(
-    client: Client, queue: str, message_id: str, outcome: Outcome | None
-) -> Outcome | TaskStatus | None:
-    """Return a task's outcome, or its final status if it has none, or None if it has not ended.
+    client: Client, queue: str, message_id: str, stored: Outcome | None
+) -> Sighting:
+    """Determine whether and how a task has ended, without waiting for it.
 
     Args:
-        outcome: what the caller has found in the cache.
+        stored: what the caller has found in the cache.
     """
-    if outcome is not None and outcome.error is None:
-        return outcome
-    status = await _status(client, queue, message_id)
-    if status is not None and not status.is_final:
-        return outcome if status.cancelling else None
-    failure = outcome or (None if status else await dead_letter_outcome(queue, message_id, client))
-    if status is None and (outcome is not None or failure is None):
-        return outcome
+    if stored is not None and stored.error is None:
+        return Sighting(queue, stored)
+    for _ in range(MOVES_MAX):
+        status = await _status_if_available(client, queue, message_id)
+        if status is None:
+            return Sighting(queue, stored or await _end_without_status(client, queue, message_id))
+        if not status.is_final:
+            # The worker of a cancelled task stores the failure before the task's threads end.
+            is_cancelled = status.cancelling and stored and stored.error == CANCELLED_REASON
+            return Sighting(queue, stored if is_cancelled else None, status)
+        if status.state != "moved" or not status.location:
+            return Sighting(queue, await _final_outcome(client, queue, message_id, status), status)
+        queue, stored = status.location, None
+    return Sighting(queue)
+
+
+async def _final_outcome(
+    client: Client, queue: str, message_id: str, status: TaskStatus
+) -> Outcome | None:
+    """Return the outcome of a task in a final state. The state overrides an outdated failure."""
     # A worker stores the outcome before it settles the message, so the cache has it by now. An
     # attempt may also have stored a value, and then lost its worker.
-    entry = await client.cache.entry(worker_result_key(queue, message_id), type=Outcome)
-    outcome = failure if entry is None else entry.value
-    if status is None or (outcome is not None and outcome.error is None):
-        return outcome
+    stored = await _stored_outcome(client, queue, message_id)
+    if stored is not None and stored.error in (None, CANCELLED_REASON):
+        return stored
     if status.state == "cancelled":
         ended_s = status.ended_at.timestamp() if status.ended_at else time.time()
         return Outcome(ended_s, error=CANCELLED_REASON)
-    if status.state == "failed" and outcome is None:
-        outcome = await dead_letter_outcome(queue, message_id, client)
-    return status if outcome is None or status.state in ("moved", "expired") else outcome
+    if status.state == "failed" and not (stored and (status.error or "") in (stored.error or "")):
+        return await dead_letter_outcome(queue, message_id, client) or stored
+    return stored if status.state in ("failed", "unknown") else None
 
 
-async def _status(client: Client, queue: str, message_id: str) -> TaskStatus | None:
+async def _end_without_status(client: Client, queue: str, message_id: str) -> Outcome | None:
+    """Return the outcome of a task that is a dead letter, which older nodes can also tell."""
+    failure = await dead_letter_outcome(queue, message_id, client)
+    return failure and (await _stored_outcome(client, queue, message_id) or failure)
+
+
+async def _stored_outcome(client: Client, queue: str, message_id: str) -> Outcome | None:
+    entry = await client.cache.entry(worker_result_key(queue, message_id), type=Outcome)
+    return None if entry is None else entry.value
+
+
+async def _status_if_available(client: Client, queue: str, message_id: str) -> TaskStatus | None:
     """Return None if the queue nodes are unavailable or too old. Results must work without them."""
     with suppress(DssError, TimeoutError):
         async with asyncio.timeout(LOOKUP_S):
-            return await client.queue(queue).status(message_id)
+            return await task_lookups.status(
+                requests_of(client.queue(queue)), message_id, by="message"
+            )
     return None
 
 
 async def with_stored_outcome(
     client: Client, queue: str, message_id: str, status: TaskStatus
 ) -> TaskStatus:
-    """Complete the status of a task whose end the queue does not remember, from its result."""
-    if status.state not in ("unknown", "acknowledged"):
+    """Complete the status of a task whose outcome the queue does not know, from its result."""
+    if status.state not in ("unknown", "acknowledged", "deleted"):
         return status
-    entry = await client.cache.entry(worker_result_key(queue, message_id), type=Outcome)
-    if entry is None:
+    stored = await _stored_outcome(client, queue, message_id)
+    if stored is None:
         return status
-    error, ended_at = entry.value.error, datetime.fromtimestamp(entry.value.finished_s, UTC)
-    status = replace(status, id=message_id, ended_at=ended_at)
-    if error is None or error == CANCELLED_REASON:
-        return replace(status, state="succeeded" if error is None else "cancelled")
-    return replace(status, state="failed", error=error)
+    ended = replace(status, id=message_id, ended_at=datetime.fromtimestamp(stored.finished_s, UTC))
+    if stored.error is None:
+        return replace(ended, state="succeeded")
+    if stored.error == CANCELLED_REASON:
+        return replace(ended, state="cancelled")
+    # A message that was acknowledged or deleted after a failure must have been redriven.
+    if status.state == "unknown":
+        return replace(ended, state="failed", error=stored.error)
+    return status

@@ -18,6 +18,7 @@ from dss.client.queues.subscription import Subscription
 from dss.client.worker import attempts, capacity
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.errors import Reject
+from dss.client.worker.forced_stops import ForcedStop
 from dss.client.worker.hooks import Hooks
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.runner import CLEANUP_S, WorkerContext, run_queues
@@ -39,7 +40,7 @@ class Site(ScriptedQueue):
             message("a", body={"task": "task"}, tries=tries, lost_leases=0, interruptions=0)
         ]
         self.settings, self.create = AsyncMock(return_value={"max_deliveries": 2}), AsyncMock()
-        self.cache, self.tables, self.force_stop = AsyncMock(), ChildTables(2, 1), Event()
+        self.cache, self.tables, self.force_stop = AsyncMock(), ChildTables(2, 1), ForcedStop()
 
     async def receive(self, args, wait, visibility):
         messages = await super().receive(args, wait, visibility)

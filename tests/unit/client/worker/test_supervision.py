@@ -72,7 +72,7 @@ class Host:
             monkeypatch.setattr(processes, name, fake)
         self.on_killed = Mock()
         options = SimpleNamespace(slots=2, processes=2, grace_s=GRACE_S)
-        self.parent = Processes(Mock(), options, 1, self.on_killed)
+        self.parent = Processes(Mock(), options, ["jobs"], self.on_killed)
 
     def new_child(self):
         self.children.append(Child(self))
