@@ -1,0 +1,250 @@
+"""Results and cancellations with child processes, failovers, scoped tokens and release 0.3.0."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+
+import dss
+from dss.client import Conflict, Forbidden, TaskFailed, Worker, connect, report_progress, sync
+from dss.client.worker import waiting
+from helpers.clients.queue_stats import counts
+from helpers.in_process.worker_scenarios import running
+from helpers.inputs.token_specs import secret_of, token_entry
+from helpers.processes.dss_up import Cluster, environment
+from helpers.waiting import run, until, wait_until
+
+pytestmark = pytest.mark.slow
+
+HOUR = 3_600
+CURRENT = Path(dss.__file__).parents[1]
+previous_release = pytest.mark.parametrize("released", ["9869a09"], indirect=True)
+
+WORKER = """
+import logging, os, sys, time
+from dss.client import sync
+
+logging.basicConfig(format="%(message)s")
+endpoints, queue, processes, grace = sys.argv[1:]
+worker = sync.Worker(
+    sync.connect(endpoints), queue=queue, processes=int(processes) or None, lease=2,
+    grace=float(grace),
+)
+
+@worker.task("export", retries=3, pause=0, result_ttl=3600)
+def export(step):
+    print(step, flush=True)
+    if step == "reject":
+        raise sync.Reject("no")
+    time.sleep(600 if step == "hang" else 0)
+    return step
+
+worker.run()
+"""
+
+
+@contextmanager
+def worker_process(cluster, queue, processes=0, code=CURRENT, grace=600):
+    command = [sys.executable, "-c", WORKER, cluster.endpoints(), queue, str(processes), str(grace)]
+    with subprocess.Popen(
+        command, env=environment() | {"PYTHONPATH": str(code)}, text=True,
+        stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True,
+    ) as process:  # fmt: skip
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.fixture
+def export(cluster):
+    """Yield the task of WORKER, as its producer sees it."""
+    with sync.connect(cluster.endpoints()) as client:
+        worker = sync.Worker(client, queue=f"life-{uuid4().hex}")
+        yield worker.task("export", result_ttl=HOUR)(lambda step: None)
+        client.queue(worker.queue).delete()
+
+
+def queue_of(task):
+    return task._worker.client.queue(task.queue)
+
+
+def assert_cancelled(task, sent):
+    with pytest.raises(TaskFailed, match="it was cancelled"):
+        task.result(sent, wait=None)
+    assert task.status(sent).state == "cancelled"
+
+
+def test_cancel_with_processes__the_child_is_killed_and_the_log_names_the_task(cluster, export):
+    sent = export.send("hang")
+    with worker_process(cluster, export.queue, processes=1) as process:
+        assert process.stdout.readline() == "hang\n"
+        assert export.cancel(sent, wait=60).state == "cancelled"
+        assert_cancelled(export, sent)
+        assert export.result(export.send("next")) == "next"
+        process.terminate()
+        out, log = process.communicate(timeout=60)
+    assert (out, f"export {sent} was cancelled: killing worker process" in log) == ("next\n", True)
+
+
+def test_worker_dies_after_a_cancellation__the_task_is_not_retried(cluster, export):
+    sent = export.send("hang")
+    with worker_process(cluster, export.queue) as process:
+        assert process.stdout.readline() == "hang\n"
+        assert export.cancel(sent, wait=0).cancelling
+    with worker_process(cluster, export.queue) as process:
+        assert_cancelled(export, sent)
+        assert export.result(export.send("next")) == "next"
+        assert process.stdout.readline() == "next\n"
+
+
+@pytest.mark.parametrize(
+    ("processes", "signals", "grace", "reason"),
+    [
+        (0, [signal.SIGTERM, signal.SIGINT], 600, "by a second signal"),
+        (1, [signal.SIGTERM, signal.SIGINT], 600, "by a second signal"),
+        (0, [signal.SIGTERM], 0.5, "did not end in 0.5 s"),
+        (1, [signal.SIGTERM], 0.5, "did not end in 0.5 s"),
+    ],
+)
+def test_worker_cuts_off_a_task__the_failure_has_the_true_reason(
+    cluster, export, processes, signals, grace, reason
+):
+    sent = export.send("hang")
+    with worker_process(cluster, export.queue, processes, grace=grace) as process:
+        assert process.stdout.readline() == "hang\n"
+        for number in signals:
+            process.send_signal(number)
+        assert process.wait(60) == 0
+    status = next(one for one in export.watch(sent) if one.state == "waiting")
+    # Only a parent process can requeue a task whose thread runs until the exit.
+    assert (reason if processes else "was stopped or lost the lease") in status.error
+
+
+@previous_release
+def test_worker_of_the_previous_release__results_and_cancellations_work(cluster, export, released):
+    sent = {step: export.send(step) for step in ("value", "reject", "hang")}
+    with worker_process(cluster, export.queue, processes=1, code=released):
+        wait_until("it runs", lambda: export.status(sent["hang"]).state == "running", 60)
+        assert export.cancel(sent["hang"], wait=60).state == "cancelled"
+        assert_cancelled(export, sent["hang"])
+        assert export.result(sent["value"]) == "value"
+        assert list(export.watch(sent["value"]))[-1].state == "succeeded"
+        with pytest.raises(TaskFailed, match="Reject: no"):
+            export.result(sent["reject"])
+
+
+@previous_release
+def test_nodes_of_the_previous_release__tasks_work_and_lookups_say_why_not(
+    released, tmp_path, request, caplog
+):
+    old = Cluster(tmp_path / "data", (1, 1, 1), {"PYTHONPATH": str(released)})
+    request.addfinalizer(old.stop)
+    old.start()
+
+    async def scenario():
+        async with connect(old.endpoints()) as client:
+            worker = Worker(client)
+            queue = client.queue(worker.queue)
+
+            @worker.task("divide", retries=0, result_ttl=HOUR)
+            async def divide(by):
+                report_progress("dividing")
+                await asyncio.sleep(by / 2)  # Heartbeats carry the progress meanwhile.
+                return 1 / by
+
+            sent = await divide.send(4)
+            for call in (
+                queue.status(sent), queue.cancel(sent), queue.rerun(sent), divide.cancel(sent),
+                anext(queue.watch(sent)), anext(queue.history()), queue.create(history=HOUR),
+            ):  # fmt: skip
+                with pytest.raises(Conflict, match=r"older release.*upgrade all nodes"):
+                    await call
+            with pytest.raises(TimeoutError) as raised:
+                await divide.result(sent, wait=0)
+            assert raised.type is TimeoutError
+            async with running(worker):
+                with pytest.raises(TaskFailed, match="ZeroDivisionError"):
+                    await divide.result(await divide.send(0))
+                results = [divide.result(await divide.send(1)) for _ in range(5)]
+                assert await asyncio.gather(divide.result(sent), *results) == [0.25, *[1] * 5]
+                await counts(queue, acked=6, dead=1, expired=0)
+
+    run(scenario())
+    assert [one.levelname for one in caplog.records] == ["ERROR"], "only the dead letter is logged"
+
+
+def test_scoped_tokens__a_missing_right_never_makes_a_task_gone(tmp_path, request, caplog):
+    tokens = [
+        token_entry("admin", role="admin"),
+        token_entry("reader", "dss/results/", actions=["cache.read"]),
+        token_entry("manager", "tasks", actions=["queue.manage"]),
+    ]
+    env = {"AUTH_TOKENS": json.dumps(tokens), "DSS_TOKEN": secret_of("admin")}
+    guarded = Cluster(tmp_path / "data", (1, 1, 1), env)
+    request.addfinalizer(guarded.stop)
+    guarded.start()
+
+    def task_with(token):
+        client = sync.connect(guarded.endpoints(), token=secret_of(token))
+        request.addfinalizer(client.close)
+        return sync.Worker(client).task("export", result_ttl=HOUR)(lambda: None)
+
+    admin, reader, manager = map(task_with, ("admin", "reader", "manager"))
+    sent, other = admin.send(), admin.send()
+    with pytest.raises(Forbidden, match=r"queue\.describe"):
+        reader.status(sent)
+    with pytest.raises(TimeoutError) as raised:
+        reader.result(sent, wait=0)
+    assert raised.type is TimeoutError
+    admin.cancel(sent)
+    with pytest.raises(TaskFailed, match="it was cancelled"):
+        reader.result(sent)
+
+    assert manager.cancel(other).state == "cancelled"
+    [record] = [one for one in caplog.records if "its result was not stored" in one.getMessage()]
+    assert (record.task, record.task_id, record.queue) == ("export", other, "tasks")
+    assert_cancelled(admin, other)
+
+
+def test_queue_nodes_fail_in_turn__no_waiting_task_is_reported_as_gone(own_cluster, monkeypatch):
+    monkeypatch.setattr(waiting, "LOOKUP_BACKOFF", waiting.Backoff(0.1, 0.1))
+    own_cluster.start()
+
+    async def scenario():
+        async with connect(own_cluster.endpoints()) as client:
+            workers = [Worker(client, queue=f"tasks-{number}") for number in range(4)]
+            tasks = [one.task("echo", result_ttl=HOUR)(lambda value: value) for one in workers]
+            callers, watchers = [], []
+
+            async def states(task, sent):
+                return {status.state async for status in task.watch(sent)}
+
+            for name in own_cluster.names("queue"):
+                for task in tasks:
+                    sent = await task.send(name)
+                    callers.append(asyncio.create_task(task.result(sent, wait=None)))
+                    watchers.append(asyncio.create_task(states(task, sent)))
+                killed = own_cluster.kill(name)
+                await until(lambda: own_cluster.pid(name) not in (0, killed), 120)  # noqa: B023
+                await asyncio.to_thread(wait_until, "ready", own_cluster.all_ready, 120)
+            assert not any(one.done() for one in callers + watchers)
+            for worker in workers:
+                async with running(worker):
+                    await counts(client.queue(worker.queue), acked=3)
+            expected = [name for name in own_cluster.names("queue") for _ in tasks]
+            assert await asyncio.gather(*callers) == expected
+            for seen in await asyncio.gather(*watchers):
+                assert seen - {"running"} == {"waiting", "succeeded"}
+
+    run(scenario(), 400)
