@@ -119,7 +119,7 @@ class Situations:
             if situation.state in UNFINISHED:
                 _add_lease(situation, attempts)
             else:
-                self._add_attempts(situation, attempts)
+                self._add_attempts(situation, _without_earlier_failure(situation, attempts))
         return situation
 
     async def _of_task(self, entry: QueueEntry, task_id: str) -> Situation:
@@ -194,6 +194,19 @@ def stored_state(queue: str, stored: Stored) -> str:
     if item.state == "ended":
         return STATE_OF_OUTCOME[item.life.outcome]
     return "running" if item.state == "leased" and not item.life.is_provisional else "waiting"
+
+
+def _without_earlier_failure(situation: Situation, attempts: Attempts) -> Attempts:
+    """Ignore a failed attempt that cannot have led to a message's ack.
+
+    Only Celery and Dramatiq acknowledge a failure. Any other task has been retried or redriven.
+    """
+    task = situation.item.task if situation.item else None
+    may_ack_failures = situation.task_id and not (task and task.framework == "django")
+    if situation.outcome != ACKNOWLEDGED or may_ack_failures or attempts.last is None:
+        return attempts
+    is_last = attempts.last.outcome in ("succeeded", "cancelled")
+    return attempts if is_last else Attempts(attempts.workers)
 
 
 def _add_lease(situation: Situation, attempts: Attempts) -> None:
