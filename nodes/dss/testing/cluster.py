@@ -27,6 +27,9 @@ _START_ATTEMPTS: Final = 3
 _LOG_TAIL_CHARS: Final = 2_000
 _LOCK, _QUEUE, _CACHE = range(3)
 _IMMUTABLE_SETTINGS: Final = ("ordered", "partitions", "fair")
+_NO_HISTORY: Final = {"history_ms": None, "history_max_bytes": None}
+"""A queue's description omits these settings if they are unset, but a PUT without them keeps them.
+"""
 
 
 class Cluster:
@@ -143,7 +146,7 @@ class Cluster:
 
     def _settings(self, path: str) -> dict[str, Any]:
         queue = self._request(_QUEUE, "GET", path)
-        return {name: queue[name] for name in queue.keys() - {"name", "version"}}
+        return _NO_HISTORY | {name: queue[name] for name in queue.keys() - {"name", "version"}}
 
     def _start_process(self, cleanup: ExitStack) -> str:
         """Start the nodes' process, and return their URLs, or "" if the process has exited."""

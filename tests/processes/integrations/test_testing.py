@@ -67,6 +67,19 @@ def test_reset__a_kept_queue_loses_its_leases_dead_letters_and_counters(running,
     assert {"leased": 0, "dead": 0, "sent": 0}.items() <= queue.stats().items()
 
 
+def test_reset__empties_a_history_and_restores_its_settings(running, client):
+    queue = client.queue("failed")
+    before = queue.settings()
+    queue.create(history=3_600, history_max_bytes=2**20)
+    sent = queue.send(1)
+    assert queue.cancel(sent).state == next(queue.history()).state == "cancelled"
+    running.reset()
+    assert (queue.settings() | {"version": 0}, list(queue.history())) == (
+        before | {"version": 0},
+        [],
+    )
+
+
 def test_reset__restores_immutable_settings(running, client):
     queue = client.queue("from/startup")
     queue.delete()

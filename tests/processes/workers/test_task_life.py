@@ -11,6 +11,7 @@ import threading
 import time
 from collections import Counter
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -297,7 +298,7 @@ def test_cancellations_race_with_starts__no_cancelled_task_finishes_or_is_retrie
     async def scenario(shop):
         starts, finished, rng = Counter(), set(), random.Random(1)
 
-        @shop.worker.task("race", retries=1_000 - 2, pause=0, result_ttl=HOUR)
+        @shop.worker.task("race", retries=900, pause=0, result_ttl=HOUR)
         async def race(number, duration_s, fails):
             starts[number] += 1
             await asyncio.sleep(duration_s)
@@ -310,12 +311,8 @@ def test_cancellations_race_with_starts__no_cancelled_task_finishes_or_is_retrie
             await asyncio.sleep(delay_s)
             state = (await race.cancel(sent, wait=None)).state
             started = starts[number]
-            try:
-                await race.result(sent, wait=0)
-            except TaskFailed as failure:
-                assert (state, "it was cancelled" in str(failure)) == ("cancelled", True)
-            else:
-                assert state == "succeeded"
+            expected = "it was cancelled" if state == "cancelled" else None
+            assert await shop.result(sent, wait=0) == expected
             return state, started
 
         plans = [
@@ -327,7 +324,9 @@ def test_cancellations_race_with_starts__no_cancelled_task_finishes_or_is_retrie
         async with running(shop.worker):
             ends = await asyncio.gather(*[check(*plan) for plan in plans])
             await counts(shop.queue, ready=0, leased=0, delayed=0, dead=0)
-        assert ends == [("succeeded" if at in finished else "cancelled", starts[at]) for at in range(80)]
+        assert ends == [
+            ("succeeded" if at in finished else "cancelled", starts[at]) for at in range(80)
+        ]
 
     with_shop(cluster, scenario, concurrency=8)
 
@@ -343,7 +342,7 @@ def test_cancel_of_a_prefetched_or_delayed_task__it_never_starts(cluster):
         async with shop.queue.consume(prefetch=2) as messages:
             async for message in messages:
                 [prefetched] = set(sent) - {message.id}
-                await until(lambda: has_reason(shop, prefetched, "prefetched"))
+                await until(partial(has_reason, shop, prefetched, "prefetched"))
                 status = await shop.task.cancel(prefetched, wait=None)
                 assert (status.state, status.attempts) == ("cancelled", 0)
                 await shop.queue.ack(message)
@@ -378,7 +377,7 @@ def test_cancel_of_a_thread__it_ends_once_and_is_not_retried(cluster, kind, stat
             if "subprocess" in kind:
                 return subprocess.run(["sleep", "600"]).returncode
             if kind != "reports":
-                gate.wait()
+                gate.wait(PATIENCE_S)
             while "reports" in kind:
                 report_progress("working")
                 time.sleep(0.01)
@@ -418,11 +417,17 @@ def test_blocking_client__shows_progress_cancels_searches_and_reruns(cluster):
                 raise OSError("disk")
             for page in (1, 2):
                 report_progress({"page": page})
-                next(one for one in export.watch(worker.message.id) if one.progress == {"page": page})
+                next(
+                    one for one in export.watch(worker.message.id) if one.progress == {"page": page}
+                )
             seen.append(queue.status(worker.message.id))
             return order
 
-        good, bad, cancelled = export.with_options(key="eu").send(42), export.send(13), export.send(7)
+        good, bad, cancelled = (
+            export.with_options(key="eu").send(42),
+            export.send(13),
+            export.send(7),
+        )
         assert queue.settings()["history_ms"] == 1_000 * HOUR
         with pytest.raises(Conflict, match="still waiting"):
             queue.rerun(good)

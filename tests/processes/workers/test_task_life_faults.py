@@ -145,6 +145,21 @@ def test_worker_of_the_previous_release__results_and_cancellations_work(cluster,
 
 
 @previous_release
+def test_unique_id_from_the_previous_release__merges_only_the_same_task(cluster, export, released):
+    program = (
+        "import sys; from dss.client import sync; "
+        "worker = sync.Worker(sync.connect(sys.argv[1]), queue=sys.argv[2]); "
+        "tasks = [worker.task(name)(lambda step: None) for name in ('export', 'other')]; "
+        "print(*[task.with_options(unique_id='order-42').send('old') for task in tasks])"
+    )
+    older, other = subprocess.check_output(
+        [sys.executable, "-c", program, cluster.endpoints(), export.queue],
+        env=environment() | {"PYTHONPATH": str(released)}, text=True, timeout=60,
+    ).split()  # fmt: skip
+    assert export.with_options(unique_id="order-42").send("new") == older != other
+
+
+@previous_release
 def test_nodes_of_the_previous_release__tasks_work_and_lookups_say_why_not(
     released, tmp_path, request, caplog
 ):

@@ -493,9 +493,11 @@ class Leases:
         self._drop_stale([result.item for result in results if _is_stale(result.error)])
         refused = _refused(results)
         if refused:
-            _log.warning(
-                "%d leases of queue %r not extended: %s",
-                len(refused), self.queue.name, next(iter(refused.values())),
+            first = next(one for one in results if one.item.receipt in refused)
+            log_task(
+                _log, logging.WARNING, label_of(self.queue.name, first.item),
+                "the lease of %s of queue %r%s was not extended: %s",
+                self.queue.name, _and_others(len(refused)), first.error,
             )  # fmt: skip
         return refused
 

@@ -93,7 +93,7 @@ def _essence(status: TaskStatus) -> tuple[object, ...]:
     """Return the fields whose changes a watcher sees. The times are estimates, which vary."""
     return (
         status.state, status.id, status.reason, status.attempts, status.progress, status.error,
-        status.cancelling,
+        status.cancelling, status.uninterruptible, status.worker,
     )  # fmt: skip
 
 

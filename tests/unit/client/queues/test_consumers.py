@@ -433,7 +433,7 @@ def test_queue_deleted_with_prefetched_messages__the_loop_raises_not_found(
 
     with pytest.raises(NotFound, match="jobs"):
         with_client(scenario)
-    assert any("leases of queue 'jobs' not extended" in message for message in caplog.messages)
+    assert any("was not extended" in message for message in caplog.messages)
 
 
 def test_queue_missing__the_loop_raises_not_found() -> None:

@@ -114,7 +114,7 @@ async def test_lease_in_doubt__is_extended_before_the_message_is_processed(caplo
         False,
         retried,
     )
-    assert "such as id-b, may be redelivered" in caplog.text
+    assert "message id-b of queue 'jobs' may be redelivered" in caplog.text
     with pytest.raises(Forbidden):
         await leases.is_leased(C)
 
@@ -183,7 +183,7 @@ async def test_shutdown__retries_acks_requeues_the_rest_and_keeps_running_messag
     assert leases.unsettled("abx") == [B]
     await leases.end(running=["c"])
     assert (queue.requests["ack"], queue.requests["release"]) == ([["a"], ["a"]], [["b"]])
-    assert "were not released" in caplog.text
+    assert "the release has failed" in caplog.text
     await sleep(60)
     assert queue.requests["extend"] == [["c"], ["c"]], "until the client is closed"
 

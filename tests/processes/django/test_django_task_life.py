@@ -1,0 +1,186 @@
+"""The result of a Django task shows how the task has ended, or that it waits again."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from uuid import uuid4
+
+import pytest
+
+from helpers.processes.dss_up import environment
+
+pytestmark = pytest.mark.slow
+
+SETTINGS = """
+import os
+
+SECRET_KEY, USE_TZ = "test", True
+MAIN, OTHER = os.environ["NAME"], os.environ["NAME"] + "-other"
+TASKS = {"default": {
+    "BACKEND": "dss.django_tasks.DssBackend",
+    "QUEUES": [MAIN, OTHER],
+    "OPTIONS": {"imports": ["jobs"], "pause": 0, "queue_settings": {MAIN: {"partitions": 1}}},
+}}
+"""
+JOBS = """
+import asyncio, subprocess, time
+from django.conf import settings
+from dss.client import report_progress
+from dss.django_tasks.framework import signals, tasks
+
+script, finished, starts = [], [], []
+
+def on_finished(sender, task_result, **kwargs):
+    stored = task_result.task.get_result(task_result.id)
+    finished.append((task_result.id, task_result.status, stored.status))
+
+signals.task_finished.connect(on_finished)
+
+@tasks.task(queue_name=settings.MAIN)
+def export():
+    step = script.pop(0)
+    if isinstance(step, Exception):
+        raise step
+    return step
+
+@tasks.task(queue_name=settings.MAIN)
+def invoice():
+    return "invoice"
+
+@tasks.task(queue_name=settings.MAIN, retries=3)
+def loop():
+    starts.append("def")
+    while True:
+        report_progress("looping")
+        time.sleep(0.01)
+
+@tasks.task(queue_name=settings.MAIN, retries=3)
+async def async_loop():
+    starts.append("async def")
+    while True:
+        report_progress("looping")
+        await asyncio.sleep(0.01)
+
+@tasks.task(queue_name=settings.MAIN, retries=3)
+def convert():
+    starts.append("subprocess")
+    process = subprocess.Popen(["sleep", "600"])
+    report_progress("looping")
+    process.wait()
+"""
+START = """
+import asyncio, threading, time
+import django
+
+django.setup()
+from django.conf import settings
+from dss.base.task_formats import worker_result_key
+from dss.django_tasks import worker
+from dss.django_tasks.framework import exceptions
+from dss.testing import run_until_empty
+from jobs import *
+
+backend = export.get_backend()
+queue = backend.client.queue(export.queue_name)
+
+def work(*steps):
+    script.extend(steps)
+    run_until_empty(worker(), check=False, timeout=100)
+
+def seen(result):
+    asyncio.run(result.arefresh())
+    errors = [one.exception_class.__name__ for one in result.errors]
+    assert backend.get_result(result.id).status == result.status
+    assert (result.finished_at is not None) == result.is_finished
+    return result.status, *errors
+"""
+ENDINGS = """
+def expire(result):
+    # Django has no option for a TTL, but another producer can send such a message.
+    [message] = queue.peek()
+    queue.purge()
+    record = backend._record(result.id)
+    record.message_id = queue.send(message.body, headers=message.headers, ttl=0.01)
+    backend._records.save(record, 60)
+    list(queue.watch(record.message_id))
+
+endings = [
+    (lambda result: work(7), "SUCCESSFUL", None, "succeeded"),
+    (lambda result: work(ValueError()), "FAILED", "ValueError", "failed"),
+    (lambda result: queue.cancel(result.id), "FAILED", "TaskFailed", "cancelled"),
+    (lambda result: queue.purge(), "FAILED", "TaskGone", "deleted"),
+    (expire, "FAILED", "TaskGone", "expired"),
+]
+for is_redriven in (False, True):
+    for end, status, error, state in endings:
+        result = export.enqueue()
+        assert seen(result) == ("READY",)
+        if is_redriven:
+            work(KeyError())
+            assert seen(result) == ("FAILED", "KeyError")
+            assert finished[-1] == (result.id, "FAILED", "FAILED")
+            queue.redrive([backend.message_id(result.id)])
+            assert seen(result) == ("READY", "KeyError")
+        assert queue.status(result.id).state == "waiting"
+        end(result)
+        last = seen(result)
+        assert (last[0], last[-1]) == (status, error or status), (state, is_redriven, last)
+        assert queue.status(backend.message_id(result.id)).state == state
+
+moved = export.enqueue()
+work(KeyError())
+queue.redrive([backend.message_id(moved.id)], to=settings.OTHER)
+assert seen(moved) == ("READY", "KeyError")
+work(8)
+assert (seen(moved), moved.return_value) == (("SUCCESSFUL",), 8)
+
+backend.client.cache.delete(worker_result_key(settings.OTHER, backend.message_id(moved.id)))
+try:
+    moved.refresh()
+except exceptions.TaskResultDoesNotExist:
+    pass
+else:
+    raise AssertionError(f"a task without its value is {moved.status}")
+
+calls = [task.using(unique_id="order-42").enqueue() for task in (export, invoice, export, invoice)]
+assert len({backend.message_id(one.id) for one in calls}) == 2
+work(9)
+assert [backend.get_result(one.id).return_value for one in calls] == [9, "invoice"] * 2
+
+lost = export.enqueue()
+queue.delete()
+assert seen(lost) == ("FAILED", "TaskGone")
+"""
+CANCELLATIONS = """
+running = worker()
+thread = threading.Thread(target=running.run, daemon=True)
+thread.start()
+for task in (loop, async_loop, convert):
+    result = task.enqueue()
+    next(one for one in queue.watch(result.id) if one.progress == "looping")
+    assert seen(result) == ("RUNNING",)
+    assert queue.cancel(result.id, wait=None).state == "cancelled"
+    assert seen(result) == ("FAILED", "TaskFailed")
+    assert result.errors[0].traceback == "it was cancelled"
+    assert finished.pop()[:2] == (result.id, "FAILED")
+running.stop()
+thread.join()
+assert (starts, finished) == (["def", "async def", "subprocess"], [])
+"""
+
+
+@pytest.mark.parametrize("program", [ENDINGS, CANCELLATIONS], ids=["endings", "cancellations"])
+def test_result__follows_its_task(cluster, tmp_path, program):
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "jobs.py").write_text(JOBS)
+    variables = {
+        "DJANGO_SETTINGS_MODULE": "settings",
+        "DSS_ENDPOINTS": cluster.endpoints(),
+        "NAME": f"django-{uuid4().hex}",
+    }
+    done = subprocess.run(
+        [sys.executable, "-c", START + program],
+        cwd=tmp_path, env=environment() | variables, timeout=120, capture_output=True, text=True,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr[-3_000:]
