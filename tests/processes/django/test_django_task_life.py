@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
 
+import dss
 from helpers.processes.dss_up import environment
 
 pytestmark = pytest.mark.slow
@@ -170,7 +172,11 @@ assert (starts, finished) == (["def", "async def", "subprocess"], [])
 """
 
 
-@pytest.mark.parametrize("program", [ENDINGS, CANCELLATIONS], ids=["endings", "cancellations"])
+@pytest.mark.parametrize(
+    "program",
+    [pytest.param(ENDINGS, marks=pytest.mark.smoke), CANCELLATIONS],
+    ids=["endings", "cancellations"],
+)
 def test_result__follows_its_task(cluster, tmp_path, program):
     (tmp_path / "settings.py").write_text(SETTINGS)
     (tmp_path / "jobs.py").write_text(JOBS)
@@ -178,6 +184,7 @@ def test_result__follows_its_task(cluster, tmp_path, program):
         "DJANGO_SETTINGS_MODULE": "settings",
         "DSS_ENDPOINTS": cluster.endpoints(),
         "NAME": f"django-{uuid4().hex}",
+        "PYTHONPATH": str(Path(dss.__file__).parents[1]),
     }
     done = subprocess.run(
         [sys.executable, "-c", START + program],

@@ -75,10 +75,6 @@ def export(cluster):
         client.queue(worker.queue).delete()
 
 
-def queue_of(task):
-    return task._worker.client.queue(task.queue)
-
-
 def assert_cancelled(task, sent):
     with pytest.raises(TaskFailed, match="it was cancelled"):
         task.result(sent, wait=None)
@@ -197,6 +193,24 @@ def test_nodes_of_the_previous_release__tasks_work_and_lookups_say_why_not(
 
     run(scenario())
     assert [one.levelname for one in caplog.records] == ["ERROR"], "only the dead letter is logged"
+
+
+def test_feature_level_6__each_kind_of_task_can_be_cancelled(tmp_path, request):
+    held_back = Cluster(tmp_path / "data", (1, 1, 1), {"FEATURE_LEVEL_MAX": "6"})
+    request.addfinalizer(held_back.stop)
+    held_back.start()
+    with sync.connect(held_back.endpoints()) as client:
+        export = sync.Worker(client).task("export", result_ttl=HOUR)(lambda step: None)
+        delayed, hanging = export.with_options(delay=HOUR).send("late"), export.send("hang")
+        with pytest.raises(Conflict, match="feature level"):
+            client.queue(export.queue).create(history=HOUR)
+        with worker_process(held_back, export.queue, processes=1) as process:
+            assert process.stdout.readline() == "hang\n"
+            for sent in (delayed, hanging):
+                assert export.cancel(sent, wait=60).state == "cancelled"
+                assert_cancelled(export, sent)
+            assert export.result(export.send("next")) == "next"
+            assert process.stdout.readline() == "next\n"
 
 
 def test_scoped_tokens__a_missing_right_never_makes_a_task_gone(tmp_path, request, caplog):

@@ -6,6 +6,7 @@ import ast
 import asyncio
 import json
 import logging
+import re
 from itertools import product
 from pathlib import Path
 
@@ -32,6 +33,8 @@ FAILURES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_generated_failures__each_record_names_its_task(caplog):
     async def scenario(worker, queue):
         hanging = []
@@ -82,7 +85,7 @@ def test_generated_failures__each_record_names_its_task(caplog):
     ]
     for record in records:
         text = record.getMessage()
-        [label] = [label for sent, label in labels.items() if sent in text]
+        [label] = [label for sent, label in labels.items() if re.search(rf"\b{sent}\b", text)]
         assert (record.task, record.task_id, record.queue) == label, text
         assert f"{record.task} {record.task_id}" in text
     assert {record.task_id for record in records} == {label[1] for label in labels.values()}
