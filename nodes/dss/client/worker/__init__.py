@@ -24,6 +24,7 @@ Running tasks:
 
 * `attempts.py`: one attempt, and the threads and subprocesses that can outlive it.
 * `capacity.py`: counts the free task slots, and decides when to recycle the process.
+* `forced_stops.py`: the reasons for which a stopping worker cuts off its tasks.
 * `threads.py`: the thread pool for blocking tasks.
 * `django_connections.py`: closes Django's database connections around tasks.
 

@@ -56,7 +56,7 @@ def test_generated_failures__each_record_names_its_task(caplog):
             timeout = 0.01 if kind == "timeout" else None
             worker.task(f"shop.{kind}", retries=1, pause=0, timeout=timeout)(fail)
         await queue.create()
-        for crashes, is_django in product((1, 2), (False, True)):
+        for crashes, is_django in product((2, 1), (False, True)):
             await send("shop.error", ["error"], is_django)
             for _ in range(crashes):
                 held = await queue.receive(10, wait=None, visibility=600)
