@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import pickle
 import random
 import subprocess
@@ -362,7 +363,8 @@ def test_cancel_of_a_prefetched_or_delayed_task__it_never_starts(cluster):
     [
         ("reports", "cancelled"),
         ("reports late", "cancelled"),
-        ("ignores its subprocess's exit code", "cancelled"),
+        ("waits for a subprocess", "cancelled"),
+        ("ignores an exit code", "cancelled"),
         ("fails", "cancelled"),
         ("returns", "succeeded"),
     ],
@@ -376,6 +378,8 @@ def test_cancel_of_a_thread__it_ends_once_and_is_not_retried(cluster, kind, stat
             starts.append(kind)
             if "subprocess" in kind:
                 return subprocess.run(["sleep", "600"]).returncode
+            if "exit code" in kind:
+                return os.system("sleep 600")
             if kind != "reports":
                 gate.wait(PATIENCE_S)
             while "reports" in kind:
