@@ -66,7 +66,7 @@ def run(
     if not operation.audit_event or not caller.is_audited(operation.audit_event):
         return work
     fields = {
-        name: value
+        "id_kind" if name == "by" else name: value  # In an audit line, `by` names the token.
         for name, value in msgspec.to_builtins(args).items()
         if value or name == "paused"
     }
