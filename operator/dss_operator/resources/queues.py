@@ -17,7 +17,8 @@ from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
-from dss.base.levels import MANAGED_LEVEL
+from dss.base.error_text import is_unknown_field
+from dss.base.levels import HISTORY_LEVEL, MANAGED_LEVEL
 from dss.base.limits import LIST_ITEMS_MAX, QUEUES_MAX
 from dss.base.names import has_dot_segment
 from dss.deploy.queue_defaults import QUEUE_DEFAULTS, RATE_DEFAULTS
@@ -34,6 +35,7 @@ from dss_operator.status.ready import State
 FINALIZER: Final = "dss.io/delete-queue"
 RETAIN_ADVICE: Final = ". To keep the queue instead of waiting, set spec.reclaim to Retain"
 _REFUSALS: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY)
+_HISTORY_SETTINGS: Final = ("history_ms", "history_max_bytes")
 _NO_TARGET: Final = "spec.settings.deadLetterQueue does not exist: create a DSSQueue for it"
 
 
@@ -121,7 +123,13 @@ class Queues:
         if problem := admission_problem(self._view, item.namespace, CLIENT, targets):
             raise NotReady("Forbidden", f"spec.settings.deadLetterQueue: {problem}")
         live = await self._call("GET", _path(name))
-        dropped = {"paused", "max_deliveries"} & {*(live.get("managed") or {}).get("settings", ())}
+        was_managed = {*(live.get("managed") or {}).get("settings", ())}
+        if self._view.feature_level < HISTORY_LEVEL:
+            # An older node refuses these settings even if they are null.
+            for key in _HISTORY_SETTINGS:
+                if declared[key] is None and key not in was_managed:
+                    del declared[key]
+        dropped = {"paused", "max_deliveries"} & was_managed
         desired = {key: QUEUE_DEFAULTS[key] for key in sorted(dropped)} | declared
         before = QUEUE_DEFAULTS | live
         if live and before["partitions"] is None:  # an older queue, which uses all partitions
@@ -192,6 +200,8 @@ def _path(name: str) -> str:
 
 def _with_spec_path(refusal: str) -> str:
     """Replace the HTTP API's name for a refused setting with its path in the resource."""
+    if is_unknown_field(refusal) and "history_" in refusal:
+        return f"a history needs feature level {HISTORY_LEVEL}: upgrade the cluster first"
     return re.sub(r"^field '([\w.]+)'", lambda m: f"spec.settings.{camel_case(m[1])}", refusal)
 
 

@@ -230,3 +230,18 @@ async def test_mistakes__are_reported_with_the_resources_field_names():
     await lab.steps(1)
     assert lab.ready(QUEUES, "loop").message.startswith("spec.settings.deadLetterQueue: ")
     assert "spec.clusterNamespace" in lab.ready(QUEUES, "mail", "team").message
+
+
+@scenario
+async def test_nodes_without_histories__are_sent_no_setting_that_they_would_refuse():
+    lab = await resources_lab()
+    bodies = []
+
+    async def change(method, host, path, token, body=None):
+        bodies.append(body)
+        return await lab.queues(method, host, path, token, body)
+
+    lab.nodes.change = change
+    lab.declare(QUEUES, "mail", settings=LIMITED)
+    await lab.steps(1)
+    assert (lab.queues.settings("mail").rate, "history" in str(bodies)) == (RATE, False)

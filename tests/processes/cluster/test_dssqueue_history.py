@@ -1,0 +1,79 @@
+"""The history settings of a DSSQueue, applied by the operator to real queue nodes."""
+
+import signal
+from contextlib import contextmanager
+from unittest.mock import patch
+from urllib.parse import urlsplit
+
+import pytest
+
+from dss_operator.clients.node_client import HttpNodeClient
+from helpers.in_process.operator.resources import ResourcesLab
+from helpers.processes.dss_up import request
+from helpers.processes.nodes import NodeProcesses
+from helpers.waiting import run
+
+pytestmark = pytest.mark.slow
+
+QUEUES = "dssqueues"
+HISTORY = {"historyMs": 3_600_000, "historyMaxBytes": 1_000_000}
+
+
+@contextmanager
+def queue_node(path, **env):
+    nodes = NodeProcesses(path, (1, 1, 0), {"PARTITIONS": "1", **env})
+    try:
+        nodes.start()
+        url = nodes.url("queue-1")
+        with patch("dss_operator.clients.node_client.HTTP_PORT", urlsplit(url).port):
+            yield url
+    finally:
+        nodes.stop(signal.SIGKILL)
+
+
+async def apply_each(url, level, *specs):
+    """Declare each of the settings in turn. Yield the resource's condition, and the queue's."""
+    lab, client = ResourcesLab(), HttpNodeClient()
+    lab.nodes.data_level = level
+    await lab.converge()
+    host = urlsplit(url).hostname
+    lab.nodes.change = lambda method, _, *more: client.change(method, host, *more)
+    lab.declare(QUEUES, "mail")
+    try:
+        for settings in specs:
+            lab.change(QUEUES, "mail", settings=settings)
+            await lab.steps(2, every_s=40)
+            live = request("GET", f"{url}/v1/queues/mail").body
+            yield lab.ready(QUEUES, "mail"), (live.get("history_ms"), live.get("history_max_bytes"))
+    finally:
+        await client.close()
+
+
+def test_history_settings__are_applied_changed_kept_from_workers_and_reset(tmp_path):
+    async def scenario(url):
+        found = []
+        async for ready, history in apply_each(url, 7, HISTORY, {"historyMs": 60_000}, {}):
+            changed = request("PATCH", f"{url}/v1/queues/mail", {"history_ms": 5_000}).body
+            assert (ready.reason, changed.get("history_ms")) == ("AsDeclared", history[0])
+            found.append(history)
+        assert found == [(3_600_000, 1_000_000), (60_000, None), (None, None)]
+
+    with queue_node(tmp_path) as url:
+        run(scenario(url), 120)
+
+
+@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
+@pytest.mark.parametrize("is_older", [False, True], ids=["level 6", "older release"])
+def test_cluster_without_histories__refuses_only_a_resource_that_declares_one(
+    released, tmp_path, is_older
+):
+    async def scenario(url):
+        specs = ({"maxLength": 5}, HISTORY, {"maxLength": 6})
+        before, refused, after = [ready async for ready, _ in apply_each(url, 6, *specs)]
+        assert (before.reason, after.reason) == ("AsDeclared", "AsDeclared"), (before, after)
+        assert refused.reason == "Refused"
+        assert "feature level 7" in refused.message, refused
+
+    env = {"PYTHONPATH": str(released)} if is_older else {"FEATURE_LEVEL_MAX": "6"}
+    with queue_node(tmp_path / "data", **env) as url:
+        run(scenario(url), 120)
