@@ -18,6 +18,9 @@ from dss.cli.backup.target_queue import TargetQueue
 from dss.cli.common.http import CliError
 from dss.cli.main import main
 from dss.client import sync
+from dss.server.backup.locations import Folder
+from dss.server.backup.restore import write_seed
+from dss.server.config.config import load_node_config
 from helpers.processes.dss_up import request
 from helpers.processes.nodes import NodeProcesses
 
@@ -47,6 +50,14 @@ class Nodes(NodeProcesses):
             self.call("POST", f"{queue}/{then}", {"receipts": receipts, **options})
         return taken
 
+    def history(self, queue):
+        items, cursor = [], ""
+        while cursor is not None:
+            page = self.call("GET", f"{queue}/tasks/history?limit=1000{cursor}")
+            items += page["items"]
+            cursor = page["next"] and f"&cursor={page['next']}"
+        return items
+
     def drain(self, queue):
         taken = []
         while self.call("GET", f"{queue}/stats")["ready"]:
@@ -55,9 +66,11 @@ class Nodes(NodeProcesses):
 
 
 @contextmanager
-def started(path, counts, **env):
+def started(path, counts, backup=None, **env):
     nodes = Nodes(path, counts, env)
     try:
+        for name in nodes.all_names() if backup else ():
+            write_seed(Folder(Path(backup)), load_node_config(nodes.env_of(name)))
         nodes.start()
         yield nodes
     finally:
@@ -218,14 +231,14 @@ def test_interruption_failover_and_fewer_partitions__each_key_returns_once_in_or
         key = msgspec.msgpack.decode(raw)[0]["message"]["key"]
         return point(f"wide\0{key}".encode()) % 3 == 0
 
-    def faulty(self, incarnation, batch):
+    def faulty(self, incarnation, batch, history):
         sizes.append(len(batch))
         if len(sizes) == 2:
             cli.nodes.kill("queue-1")
         if len(sizes) == 4:
-            add(self, incarnation, list(filter(is_for_first_partition, batch)))
+            add(self, incarnation, list(filter(is_for_first_partition, batch)), history)
             raise CliError("interrupted")
-        return add(self, incarnation, batch)
+        return add(self, incarnation, batch, history)
 
     monkeypatch.setattr(TargetQueue, "add", faulty)
     with started(tmp_path / "new", (1, 3, 0), PARTITIONS="3") as cli.nodes:
@@ -247,3 +260,108 @@ def test_settings_of_keys__are_restored_unless_the_queue_has_its_own(nodes, caps
     cli("queue", "restore", "tenants", "--from", cli.backup, "--as", "tenants-2")
     assert [one["key"] for one in nodes.receive("tenants-2", 9)] == ["b", "c"]
     assert nodes.call("GET", "tenants-2/key?key=a")["rate"]["count"] == 3
+
+
+def task(number):
+    return {"task": "export", "args": [number, "x" * 2_000]}
+
+
+def fill_history(nodes, queue, **settings):
+    """End 1,204 tasks in all ways. Leave one waiting, and one leased but cancelled."""
+    messages = [{"body": task(number), "headers": {"n": str(number)}} for number in range(1_206)]
+    nodes.fill(queue, messages, history_ms=3_600_000, **settings)
+    [cancelled] = nodes.receive(queue)
+    nodes.call("POST", f"{queue}/tasks/cancel", {"id": cancelled["id"], "wait_ms": 0})
+    report = {"traceback": "stack", "host": "web-1", "pid": 7}
+    nodes.receive(queue, 1, "nack", reason="OSError: once", report=report)
+    nodes.receive(queue, 600, "ack", outcome="succeeded")
+    nodes.receive(queue, 2, "ack", outcome="failed", reason="KeyError: vat", report=report)
+    nodes.receive(queue, 600, "ack")
+    first, second, last = nodes.call("GET", f"{queue}/messages")["items"][1:]
+    nodes.call("POST", f"{queue}/tasks/cancel", {"id": first["id"]})
+    nodes.call("POST", f"{queue}/withdraw", {"id": second["id"]})
+    assert last["body"] == task(1_205)
+
+
+def without_ids(entries):
+    return [without(one, "id") | {"task": without(one["task"], "id")} for one in entries]
+
+
+def check_restored_history(nodes, queue, before):
+    *entries, cancelled = nodes.history(queue)
+    assert without_ids(entries) == without_ids(before)
+    assert (cancelled["state"], cancelled["task"]["args"][:3]) == ("cancelled", "[0,")
+    assert cancelled["sent_at_ms"] == entries[-1]["sent_at_ms"] <= cancelled["ended_at_ms"]
+    assert nodes.call("GET", f"{queue}/stats")["history"] == 1_205
+    nodes.call("POST", f"{queue}/tasks/rerun", {"id": entries[-1]["id"]})
+    found = [(one["body"], one["headers"]["n"]) for one in nodes.drain(queue)]
+    assert found == [(task(1_205), "1205"), (task(1), "1")]
+
+
+@pytest.mark.smoke
+def test_history__returns_with_the_queue_or_the_cluster_and_is_never_delivered(
+    nodes, cli, tmp_path
+):
+    fill_history(nodes, "audited")
+    before = nodes.history("audited")
+    states = {"succeeded", "failed", "acknowledged", "cancelled", "deleted"}
+    assert {one["state"] for one in before} == states
+    cli.back_up()
+    kept = cli.restore("audited", "--append")
+    assert (kept["history"], kept["history_added"], kept["added"]) == (1_205, 0, 0)
+    nodes.call("DELETE", "audited")
+    result = cli.restore("audited")
+    assert (result["messages"], result["added"], result["history_added"]) == (1, 1, 1_205)
+    check_restored_history(nodes, "audited", before)
+    assert cli.restore("audited")["history_added"] == 0
+    result = cli.restore("audited", "--again")
+    assert (result["added"], result["history_added"]) == (1, 0)
+
+    with started(tmp_path / "new", (1, 1, 0), cli.backup, PARTITIONS="4") as new:
+        assert new.history("audited")[:-1] == before
+        check_restored_history(new, "audited", before)
+        new.kill("queue-1")
+        new.start_node("queue-1")
+        new.wait_ready()
+        assert new.history("audited")[2:-1] == before
+
+
+def test_interrupted_restore_of_a_history__adds_each_entry_once(nodes, cli, monkeypatch):
+    fill_history(nodes, "resumed")
+    cli.back_up()
+    add, calls = TargetQueue.add, []
+
+    def faulty(self, *batch):
+        calls.append(add(self, *batch))
+        if len(calls) == 5:
+            raise CliError("interrupted")
+        return calls[-1]
+
+    monkeypatch.setattr(TargetQueue, "add", faulty)
+    cli.restore("resumed", "--as", "resumed-2", code=1)
+    cli.restore("resumed", "--as", "resumed-2")
+    check_restored_history(nodes, "resumed-2", nodes.history("resumed"))
+
+
+@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
+def test_target_without_a_history__gets_only_the_waiting_messages(nodes, cli, tmp_path, released):
+    fill_history(nodes, "narrowed")
+    nodes.fill("plain", [{"body": "cancelled"}])
+    nodes.call("POST", "plain/tasks/cancel", {"id": nodes.receive("plain")[0]["id"], "wait_ms": 0})
+    cli.back_up()
+    result = cli.restore("plain", "--as", "plain-2")
+    assert (result["messages"], result["history"], nodes.drain("plain-2")) == (0, 0, [])
+
+    def check():
+        result = cli.restore("narrowed", "--as", "bare")
+        assert (result["history_added"], result["different_settings"]["history_ms"]) == (
+            0,
+            3_600_000,
+        )
+        assert bodies(cli.nodes.drain("bare")) == [task(1_205)]
+
+    nodes.fill("bare", [])
+    check()
+    for number, env in enumerate([{"FEATURE_LEVEL_MAX": "6"}, {"PYTHONPATH": str(released)}]):
+        with started(tmp_path / str(number), (1, 1, 0), PARTITIONS="1", **env) as cli.nodes:
+            check()

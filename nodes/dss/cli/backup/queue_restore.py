@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import sys
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
 
+from dss.base.levels import HISTORY_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.cli.backup.large_messages import LargeMessages
 from dss.cli.backup.target_queue import TargetQueue
@@ -23,7 +26,7 @@ from dss.cli.common.progress import progress_printer
 from dss.server.backup.locations import open_location
 from dss.server.backup.saved_queue import SavedQueue
 from dss.server.core.queues.commands import QueueSettings
-from dss.server.services.queues.admin.restore import RestoreStatus, SavedMessage
+from dss.server.services.queues.admin.restore import RestoreStatus, SavedEntry, SavedMessage
 from dss.server.storage.manifest import digest
 
 BATCH_BYTES: Final = BODY_BYTES_MAX // 2
@@ -31,6 +34,11 @@ ROUND_POSITIONS: Final = 2**36
 """With --again, positions start at the next multiple of this, so the partitions skip nothing."""
 
 _Item = TypeVar("_Item")
+
+
+class _Batch(NamedTuple):
+    messages: list[msgspec.Raw]
+    history: list[msgspec.Raw]
 
 
 def restore(args: argparse.Namespace) -> int:
@@ -41,28 +49,39 @@ def restore(args: argparse.Namespace) -> int:
     target = TargetQueue(connect.http_client(args), name, restore_id, args.wait)
     _check_empty(name, target.status(), args)
     large = LargeMessages(saved, name)
-    total, dead = _verify(saved, large)
+    total, dead, history = _verify(saved, large)
     status = target.create(saved.entry.settings)
     _check_empty(name, status, args)
     settings = target.settings()
     if args.again or not status.position:
         _check_dead_letter_limit(name, settings, status.dead, dead)
     different = _report_differences(name, saved.entry.settings, settings)
+    if history and settings.history_ms is None:
+        print(
+            f"warning: {name!r} has no history, so the backup's history is not restored. To get "
+            f"it, restore with --as OTHER into a cluster at feature level {HISTORY_LEVEL}",
+            file=sys.stderr,
+        )
     try:
         if saved.key_settings and settings.fair and (args.again or not status.position):
             target.add_key_settings(saved.key_settings)  # First, so that a paused key runs nothing.
-        added = _send(saved, large, target, status, args.again)
+        added, history_added = _send(saved, large, target, status, settings.history_ms, args.again)
     except CliError as error:
         advice = "To resume, run the command again" + (" without --again" if args.again else "")
         message = f"the restore of {name!r} is incomplete: {error}. {advice}"
         raise CliError(message, error.exit_code, error.code) from error
     counts = {"messages": total - dead, "dead": dead, "added": added, "skipped": total - added}
+    counts |= {"history": history, "history_added": history_added}
     lines = [
         f"in {backup}: messages {total - dead:,}, dead letters {dead:,}",
         f"restored {added:,} into {name}",
     ]
     if added < total:
         lines.append(f"skipped {total - added:,}, which the queue still holds or got earlier")
+    if history:
+        lines.append(f"history: restored {history_added:,} of {history:,} entries")
+    if history_added < history and settings.history_ms is not None:
+        lines.append("The queue still has the others, got them earlier, or keeps none that old")
     if status.position and not args.again:
         lines.append("To repeat what an earlier run has restored, add --again")
     summary = {"queue": name, "backup": backup, **counts, "different_settings": different}
@@ -91,10 +110,16 @@ def _check_dead_letter_limit(name: str, settings: QueueSettings, held: int, new:
         )
 
 
-def _verify(saved: SavedQueue, large: LargeMessages) -> tuple[int, int]:
-    """Read all that the restore needs. Return the number of messages, and how many are dead."""
-    total = dead = 0
+def _verify(saved: SavedQueue, large: LargeMessages) -> tuple[int, int, int]:
+    """Read all that the restore needs.
+
+    Return the number of messages, how many of them are dead, and the length of the history.
+    """
+    total = dead = history = 0
     for one in _with_progress(saved, "messages verified"):
+        if isinstance(one, SavedEntry):
+            history += 1
+            continue
         total += 1
         dead += one.item.dead
         large.add(one.item)
@@ -104,7 +129,7 @@ def _verify(saved: SavedQueue, large: LargeMessages) -> tuple[int, int]:
             "dead letters, unless the cache still has their bodies",
             file=sys.stderr,
         )
-    return total, dead
+    return total, dead, history
 
 
 def _report_differences(name: str, saved: QueueSettings, live: QueueSettings) -> dict[str, object]:
@@ -121,17 +146,26 @@ def _report_differences(name: str, saved: QueueSettings, live: QueueSettings) ->
 
 
 def _send(
-    saved: SavedQueue, large: LargeMessages, target: TargetQueue, status: RestoreStatus, again: bool
-) -> int:
-    """Send what earlier runs have not stored, and return the number of added messages."""
+    saved: SavedQueue,
+    large: LargeMessages,
+    target: TargetQueue,
+    status: RestoreStatus,
+    history_ms: int | None,
+    again: bool,
+) -> tuple[int, int]:
+    """Send what earlier runs have not stored. Return how many messages and entries were added."""
     rounds, reached = divmod(status.position, ROUND_POSITIONS)
-    if again:
+    if again and status.position:
         rounds, reached = rounds + 1, 0
+    # A later round omits the history, which would otherwise list each task twice.
+    oldest_end_ms = math.inf if rounds or history_ms is None else 1_000 * time.time() - history_ms
     # Batches are sent one at a time, so only the last one can be missing from a partition.
     done = max(0, reached - BATCH_ITEMS_MAX)
     is_original = (target.name, status.incarnation) == (saved.entry.name, saved.entry.incarnation)
 
-    def encode(one: SavedMessage) -> msgspec.Raw:
+    def encode(one: SavedMessage) -> msgspec.Raw | None:
+        if isinstance(one, SavedEntry) and one.item.ended_at_ms < oldest_end_ms:
+            return None
         item = replace(
             one.item,
             message=large.renamed(one.item.message),
@@ -143,19 +177,33 @@ def _send(
     for chunk in _with_progress(large.chunks(done), "parts of large messages restored"):
         target.add_chunk(chunk)
     remaining = islice(_with_progress(saved, "messages restored"), done, None)
-    return sum(target.add(status.incarnation, batch) for batch in _batches(map(encode, remaining)))
+    added = history_added = 0
+    for batch in _batches(remaining, encode):
+        result = target.add(status.incarnation, batch.messages, batch.history)
+        added += result.added
+        history_added += result.history_added
+    return added, history_added
 
 
-def _batches(messages: Iterable[msgspec.Raw]) -> Iterator[list[msgspec.Raw]]:
-    batch: list[msgspec.Raw] = []
-    size = 0
-    for message in messages:
-        if batch and (len(batch) == BATCH_ITEMS_MAX or size + len(message) > BATCH_BYTES):
+def _batches(
+    items: Iterable[SavedMessage], encode: Callable[[SavedMessage], msgspec.Raw | None]
+) -> Iterator[_Batch]:
+    """Group the items, except those for which `encode` returns None.
+
+    A batch spans at most BATCH_ITEMS_MAX positions, because a resumed restore repeats that many.
+    """
+    batch, size, end = _Batch([], []), 0, 0
+    for one in items:
+        if (encoded := encode(one)) is None:
+            continue
+        if size and (one.item.position >= end or size + len(encoded) > BATCH_BYTES):
             yield batch
-            batch, size = [], 0
-        batch.append(message)
-        size += len(message)
-    if batch:
+            batch, size = _Batch([], []), 0
+        if not size:
+            end = one.item.position + BATCH_ITEMS_MAX
+        (batch.history if isinstance(one, SavedEntry) else batch.messages).append(encoded)
+        size += len(encoded)
+    if size:
         yield batch
 
 

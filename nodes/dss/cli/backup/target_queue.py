@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from dss.base import error_text
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.escapes import escape_controls
 from dss.base.limits import CACHE_TTL_MS_MIN
@@ -20,6 +21,7 @@ from dss.server.storage.cache_files import SavedValue
 
 _RETRY_DELAY_S: Final = 0.5
 _BAD_DEAD_LETTER_QUEUE: Final = ("unknown_queue", "ordered_target", "limited_target")
+_HISTORY_SETTINGS: Final = ("history_ms", "history_max_bytes")
 
 _Value = TypeVar("_Value")
 
@@ -59,9 +61,12 @@ class TargetQueue:
             body = {name: value for name, value in msgspec.to_builtins(saved[key]).items() if value}
             self._retry(partial(request, "PATCH", f"{self._path}/key", {"key": key, **body}))
 
-    def add(self, incarnation: int, messages: Sequence[msgspec.Raw]) -> int:
-        """Store a batch of encoded `SavedMessage`s, and return how many were new."""
-        return self._retry(partial(self._post, incarnation=incarnation, messages=messages)).added
+    def add(
+        self, incarnation: int, messages: Sequence[msgspec.Raw], history: Sequence[msgspec.Raw]
+    ) -> RestoreStatus:
+        """Store a batch of encoded `SavedMessage`s and `SavedEntry`s."""
+        fields = {"messages": messages} | ({"history": history} if history else {})
+        return self._retry(partial(self._post, incarnation=incarnation, **fields))
 
     def add_chunk(self, chunk: SavedValue) -> None:
         """Store a part of a large message in the cache, unless its key exists."""
@@ -98,6 +103,11 @@ class TargetQueue:
             field = problem.document.get("field")
             if field == "partitions":
                 fields[field] = problem.document["limit"]
+            elif fields.keys() & _HISTORY_SETTINGS and (
+                problem.code == "feature_level" or error_text.is_unknown_field(str(problem))
+            ):
+                for name in _HISTORY_SETTINGS:
+                    fields.pop(name, None)
             elif "dead_letter_queue" in fields and (
                 field == "dead_letter_queue" or problem.code in _BAD_DEAD_LETTER_QUEUE
             ):

@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Final
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from dss.base.errors import ConfigProblem, CorruptData, NotFound
 from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
@@ -18,11 +19,25 @@ from dss.server.backup.archive import read_manifest, read_part
 from dss.server.backup.locations import Location
 from dss.server.core.metadata.machine import MetaMachine
 from dss.server.core.payloads import Payloads
-from dss.server.core.queues.commands import KeySettings, RestoredMessage, decode_payload
+from dss.server.core.queues.commands import (
+    KeySettings,
+    RestoredEntry,
+    RestoredMessage,
+    decode_payload,
+)
 from dss.server.core.queues.machine import QueueMachine
-from dss.server.core.queues.records import DEAD, DELAYED, LEASED, Record, with_dead_headers
+from dss.server.core.queues.records import (
+    DEAD,
+    DELAYED,
+    ENDED,
+    LEASED,
+    PROVISIONAL,
+    Record,
+    with_dead_headers,
+)
+from dss.server.core.queues.unix_clock import UnixClock
 from dss.server.core.restoring import loaded
-from dss.server.services.queues.admin.restore import SavedMessage
+from dss.server.services.queues.admin.restore import SavedEntry, SavedMessage
 from dss.server.storage.manifest import Part
 from dss.server.storage.payloads import decode_file
 
@@ -32,8 +47,9 @@ NAMES_LISTED_MAX: Final = 50
 class SavedQueue:
     """A queue in a backup. Raises NotFound if the backup has no queue of that name.
 
-    Iterating yields the messages and dead letters, always in the same order, with positions from 1.
-    It verifies each file that it needs, and raises CorruptData if one is damaged.
+    Iterating yields the messages, the dead letters and the entries of the history, always in the
+    same order, with positions from 1. It verifies each file that it needs, and raises CorruptData
+    if one is damaged.
     """
 
     def __init__(self, folder: Location, name: str) -> None:
@@ -81,8 +97,12 @@ class SavedQueue:
             hashes = dict(queue.unique_ids.save())
             file: Payloads = {}
             # Dead letters keep their place among the messages, to which a redrive returns them.
-            rows = merge(queue.messages.records(), queue.dead.records(), key=attrgetter("sequence"))
+            rows = merge(*(index.records() for index in queue.indexes), key=attrgetter("sequence"))
             for row in rows:
+                if row.state == LEASED and row.outcome:
+                    _end_cancelled(row, part.log_ms, machine.unix_clock)
+                if row.state == ENDED and self.entry.settings.history_ms is None:
+                    continue
                 [payload] = machine.payloads.get((row.sequence,))
                 if payload is None:
                     if row.sequence not in file:
@@ -90,7 +110,10 @@ class SavedQueue:
                         file = self._read_file(part, row.sequence)
                     payload = file[row.sequence]
                 item = _item(row, payload, part.log_ms, next(positions), hashes.get(row.sequence))
-                yield SavedMessage(item, machine.partition, row.visible_at_ms)
+                if row.state == ENDED:
+                    yield SavedEntry(_entry(row, item), machine.partition, 0)
+                else:
+                    yield SavedMessage(item, machine.partition, row.visible_at_ms)
 
     def _read_file(self, part: Part, sequence: int) -> Payloads:
         """Return the payloads of the file that holds a message."""
@@ -101,6 +124,25 @@ class SavedQueue:
                 if sequence in payloads:
                     return payloads
         raise ValueError(f"message {sequence} has no payload")
+
+
+def _end_cancelled(row: Record, log_ms: int, clock: UnixClock) -> None:
+    """Turn a cancelled lease into an entry of the history, because it must never run again."""
+    row.state = ENDED
+    row.sent_ms = clock.unix_ms(row.sent_ms)
+    row.due_ms = clock.unix_ms(log_ms)
+    if row.lease_kind == PROVISIONAL:
+        row.discount_tries(1)
+
+
+def _entry(row: Record, item: RestoredMessage) -> RestoredEntry:
+    return RestoredEntry(
+        **asdict(replace(item, delay_ms=0, ttl_ms=None)),
+        outcome=row.outcome,
+        sent_at_ms=row.sent_ms,
+        started_at_ms=row.started_at_ms,
+        ended_at_ms=row.due_ms,
+    )
 
 
 def _item(

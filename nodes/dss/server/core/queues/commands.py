@@ -49,7 +49,7 @@ from dss.base.limits import (
     VISIBILITY_MS_MAX,
 )
 from dss.server.core.machine import CommandCodec
-from dss.server.core.queues.endings import Ending
+from dss.server.core.queues.endings import MOVED, Ending
 from dss.server.core.queues.reports import FailureReport
 
 DEAD_LETTER_HEADERS_ADDED: Final = 4
@@ -366,15 +366,29 @@ class RestoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, gc=False)
     """`Failure.incarnation`, if the message was moved to this queue after failing in another."""
 
 
+class RestoredEntry(RestoredMessage, frozen=True, omit_defaults=True, gc=False, kw_only=True):
+    """An entry of a backup's history. Its times, also that in `original`, are Unix times."""
+
+    outcome: Annotated[int, msgspec.Meta(ge=0, le=MOVED)]
+    sent_at_ms: Annotated[int, msgspec.Meta(ge=1, lt=2**53)]
+    started_at_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**53)] = 0
+    ended_at_ms: Annotated[int, msgspec.Meta(ge=1, lt=2**53)]
+
+
 class Restore(msgspec.Struct, frozen=True, omit_defaults=True):
     """Append those messages whose position the restore `id` has not reached in this partition."""
 
     since_level: ClassVar[int] = RESTORE_LEVEL
+    field_levels: ClassVar[dict[str, int]] = {"history": HISTORY_LEVEL}
 
     queue: Name
     incarnation: Counter
     id: DedupId
     messages: Annotated[tuple[RestoredMessage, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
+    history: Annotated[tuple[RestoredEntry, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
+    """Entries whose positions lie between those of `messages`. They are ignored if the queue has no
+    history, and below feature level 7, because an older leader does not refuse them.
+    """
 
 
 Sequences = Annotated[tuple[Counter, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
@@ -775,13 +789,14 @@ class SentWithOptions(msgspec.Struct, frozen=True, gc=False):
     """The positions in the request of the messages that were duplicates."""
 
 
-class Restored(msgspec.Struct, frozen=True, gc=False):
+class Restored(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The result of `Restore`, with the position reached and what the queue now holds."""
 
     added: int
     position: int
     messages: int
     dead: int
+    history_added: int = 0
 
 
 DeadHeaders = tuple[tuple[str, str], ...]

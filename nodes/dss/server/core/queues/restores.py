@@ -1,4 +1,4 @@
-"""The command that adds a backup's messages and dead letters to a queue of a running cluster.
+"""The command that adds a backup's messages, dead letters and history to a running queue.
 
 A restore numbers its messages, and sends them in that order. Each partition remembers the highest
 position that it has seen, and skips everything up to it. Unlike a `dedup_id`, that record does not
@@ -7,18 +7,28 @@ expire, and takes no memory per message.
 
 from __future__ import annotations
 
+from heapq import merge
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
+from dss.base.levels import HISTORY_LEVEL
 from dss.server.core.machine import Result
 from dss.server.core.queues import blocks
-from dss.server.core.queues.commands import Restore, Restored, RestoredMessage, encode_payloads
+from dss.server.core.queues.commands import (
+    Restore,
+    Restored,
+    RestoredEntry,
+    RestoredMessage,
+    encode_payloads,
+)
 from dss.server.core.queues.partition import ROW_EFFORT
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.records import (
     DEAD,
+    ENDED,
     NO_FAILURE,
+    READY,
     UNKNOWN_MS,
     Failure,
     Record,
@@ -43,25 +53,35 @@ class Restores(Sends):
             return self._wrong_incarnation(command)
         self._allocate(queue)
         position, new = queue.restores.get(command.id, 0), []
-        for item in command.messages:
+        has_history = self.level >= HISTORY_LEVEL and queue.settings.history_ms is not None
+        history = command.history if has_history else ()
+        # The lookup of a retried task relies on its later messages having higher sequence numbers.
+        for item in merge(command.messages, history, key=attrgetter("position")):
             if item.position > position:
                 position = item.position
                 if not self._holds(queue, item):
                     new.append(item)
-        for is_dead, items in groupby(new, attrgetter("dead")):
-            (self._add_letters if is_dead else self._add_messages)(queue, list(items))
+        for state, items in groupby(new, _state):
+            (self._add_messages if state == READY else self._add_settled)(queue, list(items))
         if position:
             queue.restores[command.id] = position
             if len(queue.restores) > QUEUE_RESTORES_MAX:
                 del queue.restores[next(iter(queue.restores))]
-        self.effort += ROW_EFFORT * len(command.messages)
-        return 200, Restored(len(new), position, len(queue.messages), len(queue.dead))
+        self.effort += ROW_EFFORT * (len(command.messages) + len(history))
+        ended = sum(isinstance(item, RestoredEntry) for item in new)
+        return 200, Restored(
+            len(new) - ended, position, len(queue.messages), len(queue.dead), ended
+        )
 
     def _holds(self, queue: Queue, item: RestoredMessage) -> bool:
         """Return True if the queue has the original message, or one with its unique id."""
         if item.original is not None:
             sequence, sent_ms = item.original
             found = queue.messages.get(sequence) or queue.dead.get(sequence)
+            if isinstance(item, RestoredEntry):
+                if found:  # The backup has it as a cancelled lease.
+                    found.sent_ms = self.unix_clock.unix_ms(found.sent_ms)
+                found = found or queue.history.get(sequence)
             if found and (found.sent_ms, found.size) == (sent_ms, len(item.message.body)):
                 return True
         return bool(item.unique_hash and self._find_waiting(queue, item.unique_hash))
@@ -85,27 +105,39 @@ class Restores(Sends):
             if item.unique_hash and not item.tries + item.uncounted:
                 queue.unique_ids.add(sequence, item.unique_hash)
 
-    def _add_letters(self, queue: Queue, items: list[RestoredMessage]) -> None:
+    def _add_settled(self, queue: Queue, items: list[RestoredMessage]) -> None:
+        """Add either dead letters or entries of the history."""
         sequences = range(self._sequence + 1, self._sequence + 1 + len(items))
-        queue.dead.extend(
-            Record(
-                sequence,
-                self._log_ms,
-                len(item.message.body),
-                metadata_size(item.message),
-                due_ms=self._log_ms or UNKNOWN_MS,
-                tries=item.tries,
-                priority=item.priority,
-                key=key_hash(item.message.key),
-                uncounted=item.uncounted,
-                state=DEAD,
-                failure=_failure(item),
-            )
-            for sequence, item in zip(sequences, items, strict=True)
-        )
+        index = queue.dead if _state(items[0]) == DEAD else self._history_of(queue)
+        index.extend(map(self._settled_record, sequences, items))
         self.payloads.add(sequences, encode_payloads([item.message for item in items]))
         self._sequence += len(items)
         self._in_use[queue.name] = queue
+
+    def _settled_record(self, sequence: int, item: RestoredMessage) -> Record:
+        record = Record(
+            sequence,
+            self._log_ms,
+            len(item.message.body),
+            metadata_size(item.message),
+            due_ms=self._log_ms or UNKNOWN_MS,
+            tries=item.tries,
+            priority=item.priority,
+            key=key_hash(item.message.key),
+            uncounted=item.uncounted,
+            state=_state(item),
+            failure=_failure(item),
+        )
+        if isinstance(item, RestoredEntry):
+            record.outcome = item.outcome
+            record.sent_ms = item.sent_at_ms
+            record.started_at_ms = item.started_at_ms
+            record.due_ms = item.ended_at_ms
+        return record
+
+
+def _state(item: RestoredMessage) -> int:
+    return ENDED if isinstance(item, RestoredEntry) else DEAD if item.dead else READY
 
 
 def _failure(item: RestoredMessage) -> Failure:

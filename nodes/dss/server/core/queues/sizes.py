@@ -159,6 +159,8 @@ def send_memory(command: Send | SendBodies | SendWithOptions | Restore) -> int:
     """Estimate the memory of a send's messages."""
     if isinstance(command, SendBodies):
         command = command.expand()
+    if isinstance(command, Restore):
+        return messages_memory((*command.messages, *command.history))
     return messages_memory(command.messages)
 
 

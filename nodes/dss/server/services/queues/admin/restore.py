@@ -16,7 +16,14 @@ from msgspec.structs import replace
 from dss.base.errors import Conflict, NotFound, RemoteError
 from dss.base.limits import BATCH_ITEMS_MAX, DELAY_MS_MAX
 from dss.server.core.metadata.commands import QueueEntry
-from dss.server.core.queues.commands import Counter, DedupId, Restore, Restored, RestoredMessage
+from dss.server.core.queues.commands import (
+    Counter,
+    DedupId,
+    Restore,
+    Restored,
+    RestoredEntry,
+    RestoredMessage,
+)
 from dss.server.core.queues.flow import limited_target
 from dss.server.core.queues.records import DEAD_QUEUE
 from dss.server.engine.levels import is_too_new
@@ -37,15 +44,23 @@ class SavedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The Unix time at which the message's delay ends. If it is 0, `item.delay_ms` applies."""
 
 
+class SavedEntry(SavedMessage, frozen=True, array_like=True, gc=False):
+    """An entry of a queue's history, as it was read from a backup."""
+
+    item: RestoredEntry
+
+
 class RestoreRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The next messages of a restore. A request without messages only reads the status."""
+    """The next messages of a restore. A request without any only reads the status."""
 
     id: DedupId
     incarnation: Counter = 0
     messages: Annotated[list[SavedMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
+    history: Annotated[list[SavedEntry], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = []
+    """An older node refuses this field, whereas it would deliver an entry of `messages`."""
 
 
-class RestoreStatus(msgspec.Struct, frozen=True):
+class RestoreStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """The state of a restore in the request's partitions, or in all if it had no messages."""
 
     incarnation: int
@@ -58,6 +73,8 @@ class RestoreStatus(msgspec.Struct, frozen=True):
     """The number of messages that the queue holds."""
     dead: int
     """The number of dead letters that the queue holds."""
+    history_added: int = 0
+    """The number of entries that this request has added to the queue's history."""
 
 
 class Restorer:
@@ -82,7 +99,7 @@ class Restorer:
         entry = await self._entry(queue, request)
         self._maintenance.before_send(entry)
         groups: dict[int, list[RestoredMessage]] = {}
-        for saved in request.messages:
+        for saved in (*request.messages, *request.history):
             partition = self._partition_for(entry, saved)
             groups.setdefault(partition, []).append(self._adapted(saved, partition))
         results = await asyncio.gather(
@@ -97,6 +114,7 @@ class Restorer:
             max(result.position for result in results),
             sum(result.messages for result in results),
             sum(result.dead for result in results),
+            sum(result.history_added for result in results),
         )
 
     async def _entry(self, queue: str, request: RestoreRequest) -> QueueEntry:
@@ -111,13 +129,14 @@ class Restorer:
             if is_too_new(*result):
                 raise RemoteError(*result) from None
             raise
-        if request.messages and entry.incarnation != request.incarnation:
+        if (request.messages or request.history) and entry.incarnation != request.incarnation:
             raise Conflict("queue_changed", f"queue {queue!r} was deleted and recreated")
         return entry
 
     def _partition_for(self, entry: QueueEntry, saved: SavedMessage) -> int:
         layout, key = self._partitions.layout(entry), saved.item.message.key
-        if saved.item.moved_from is not None and not entry.settings.ordered:
+        can_be_redriven = saved.item.moved_from is not None and not isinstance(saved, SavedEntry)
+        if can_be_redriven and not entry.settings.ordered:
             # A redrive can return the message to its original queue only within a partition.
             partition = saved.partition % self._partitions.count
             if entry.settings.has_flow_control and partition not in layout:
@@ -148,7 +167,9 @@ class Restorer:
     async def _submit(
         self, entry: QueueEntry, partition: int, restore_id: str, items: list[RestoredMessage]
     ) -> Restored:
-        command = Restore(entry.name, entry.incarnation, restore_id, tuple(items))
+        messages = tuple(item for item in items if not isinstance(item, RestoredEntry))
+        history = tuple(item for item in items if isinstance(item, RestoredEntry))
+        command = Restore(entry.name, entry.incarnation, restore_id, messages, history)
         status, body = await self._partitions.submit(partition, command)
         if status >= 400:
             if body.get("code") == "not_configured":

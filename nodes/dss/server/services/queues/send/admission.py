@@ -238,7 +238,7 @@ def _is_duplicate(
     if isinstance(command, Restore):
         queue = machine.queue(command.queue) if machine else None
         reached = queue.restores.get(command.id, 0) if queue else 0
-        return all(item.position <= reached for item in command.messages)
+        return all(item.position <= reached for item in (*command.messages, *command.history))
     return (
         machine is not None
         and isinstance(command, SendWithOptions)
