@@ -9,6 +9,7 @@ task, the notifications queue a *notice*, from which a worker stores the results
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64encode
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -63,6 +64,11 @@ class ResultWrite(msgspec.Struct, frozen=True, omit_defaults=True):
     """A regular expression. An existing value is kept if its start, read as Latin-1, matches, and
     is otherwise replaced with a compare-and-swap. Absent if any existing value is kept.
     """
+
+    def keeps(self, stored: bytes) -> bool:
+        """Return True if an existing value must not be replaced."""
+        pattern = self.keep_pattern
+        return pattern is None or bool(re.match(pattern, stored[:256].decode("latin-1")))
 
 
 class Notice(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+from itertools import product
 from urllib.parse import quote
 
 import aiohttp
@@ -60,6 +61,7 @@ SESSION = {"session": 32 * "0"}
 HOLD = SESSION | {"token": 1}
 HEARTBEAT = {"worker": "w", "framework": "worker", "slots": 1}
 DELIVERY = {"id": "0-1", "deliveries": 1}
+TASK = {"id": "0-1", "by": "message"}
 RECEIPT = {"receipt": "0-1-1"}
 BATCH = ["own/first", NAME]
 ON_ANY_NAME = (
@@ -128,6 +130,9 @@ ROUTES = {
     **{f"GET /v1/queues:{one}?queue=NAME": ("queue.peek", None) for one in ("running", "finished")},
     "POST /v1/queues/{name}/heartbeat": ("queue.receive", HEARTBEAT),
     "POST /v1/queues/{name}/interrupt": ("queue.manage", DELIVERY),
+    "GET /v1/queues/{name}/tasks/status?id=0-1&by=message": ("queue.describe", None),
+    "GET /v1/queues/{name}/tasks/history": ("queue.peek", None),
+    **{f"POST /v1/queues/{{name}}/tasks/{op}": ("queue.manage", TASK) for op in ("cancel", "rerun")},
     "POST /v1/queues/{name}/promote": ("queue.manage", {"ids": ["0-1"]}),
     "POST /v1/queues/{name}/withdraw": ("queue.manage", {"id": "0-1"}),
     "POST /v1/queues/{name}/dead/redrive": ("queue.manage", {"all": True}),
@@ -191,6 +196,9 @@ STREAMS = {
         ("resume", "queue.manage", QUEUE),
         ("heartbeat", "queue.receive", QUEUE | HEARTBEAT),
         ("interrupt", "queue.manage", QUEUE | DELIVERY),
+        ("task.status", "queue.describe", QUEUE | TASK),
+        ("task.history", "queue.peek", QUEUE),
+        *((op, "queue.manage", QUEUE | TASK) for op in ("task.cancel", "task.rerun")),
         ("promote", "queue.manage", QUEUE | {"ids": ["0-1"]}),
         ("withdraw", "queue.manage", QUEUE | {"id": "0-1"}),
         *((op, "queue.manage", QUEUE | {"all": True}) for op in ("dead.redrive", "dead.drop")),
@@ -356,3 +364,53 @@ def test_every_stream_operation__allows_exactly_the_documented_tokens(guarded, r
             return [wrong for token in tokens async for wrong in try_stream(http, token)]
 
     assert run(main(), 300) == []
+
+
+@pytest.mark.smoke
+def test_status_of_a_task__shows_its_contents_only_to_a_token_that_may_peek(guarded):
+    base, queue = guarded.url("queue-1"), "own/contents"
+
+    def call(method, path, body=None, token="admin"):
+        url = f"{base}/v1/queues/{quote(queue, safe='')}{path}"
+        reply = request(method, url, body, headers=bearer_of(token))
+        assert reply.status < 300, reply
+        return reply.body
+
+    def received():
+        message = {"body": {"task": "secret", "args": ["secret"]}, "key": "secret"}
+        call("POST", "/messages", message)
+        return call("POST", "/receive", {"visibility_ms": 600_000})["messages"][0]
+
+    call("PUT", "", {"history_ms": 600_000})
+    failure = {"reason": "Secret: secret", "report": {"traceback": "secret"}}
+    settlements = {
+        "ack": failure | {"outcome": "failed"},
+        "reject": failure,
+        "nack": failure | {"delay_ms": 600_000},
+        "release": {"reason": "secret", "delay_ms": 600_000},
+    }
+    ids = []
+    for op, fields in settlements.items():
+        message = received()
+        call("POST", f"/{op}", {"receipt": message["receipt"], **fields})
+        ids.append(message["id"])
+    ids.append(received()["id"])
+    attempt = {"id": ids[-1], "deliveries": 1, "running_ms": 1, "progress_json": '"secret"'}
+    call("POST", "/heartbeat", HEARTBEAT | {"running": [attempt | {"name": "secret"}]})
+
+    async def over_stream(token, args):
+        async with (
+            aiohttp.ClientSession(headers=bearer_of(token)) as http,
+            http.ws_connect(f"{base}/v1/queues:stream") as ws,
+        ):
+            return (await RawStream(ws).one("task.status", **args))[1]
+
+    for task_id, token in product(ids, (token for token in GRANTED_BY if "queue" in token)):
+        args = {"queue": queue, "id": task_id, "notifications": True}
+        for status in (
+            call("GET", f"/tasks/status?id={task_id}&notifications=true", token=token),
+            run(over_stream(token, args)),
+        ):
+            may_peek = token in GRANTED_BY["queue.peek"]
+            assert status["state"] in ("failed", "waiting", "running")
+            assert ("secret" in str(status).lower(), "notifications" in status) == (may_peek,) * 2

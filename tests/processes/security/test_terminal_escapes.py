@@ -64,6 +64,12 @@ queue workers TEXT
 queue running TEXT
 queue finished TEXT
 queue interrupt TEXT 0-1
+task status TEXT TEXT
+task status TEXT DEAD
+task watch TEXT DEAD
+task history TEXT
+task cancel TEXT TEXT --wait 0
+task rerun TEXT TEXT
 queue run-now TEXT TEXT
 queue cancel TEXT TEXT
 queue withdraw TEXT TEXT
@@ -156,10 +162,11 @@ def test_every_command__escapes_the_text_of_clients(
     clock = SimpleNamespace(**vars(time) | {"sleep": interrupt})
     monkeypatch.setattr("dss.cli.queues.admin.time", clock)  # This ends `dss queue tail`.
     outputs = []
+    dead = call(hostile, "queue-1", "GET", f"queues/{NAME}/dead")["items"][-1]["id"]
     for line in COMMANDS:
         if line.startswith(("queue workers", "queue running", "queue interrupt")):
             heartbeat(hostile)
-        words = [word.replace("TEXT", TEXT) for word in line.split()]
+        words = [word.replace("TEXT", TEXT).replace("DEAD", dead) for word in line.split()]
         cut = words.index("--") if "--" in words else len(words)
         own = [] if line.startswith("lock run") else options
         terminal = Terminal()
@@ -172,6 +179,7 @@ def test_every_command__escapes_the_text_of_clients(
     assert [line for line, text in outputs if CONTROL.search(text)] == []
     showing = {line for line, text in outputs if "evil" in text}
     assert {"lock show TEXT", "queue interrupt TEXT 0-1", "queue finished TEXT"} <= showing
+    assert {"task status TEXT DEAD", "task watch TEXT DEAD", "task history TEXT"} <= showing
     if options:
         assert json.loads(outputs[COMMANDS.index("cache get TEXT")][1])["value"] == TEXT
 
@@ -183,6 +191,6 @@ def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentP
 
 def test_list_of_commands__is_complete() -> None:
     covered = {" ".join(line.split()[:2]) for line in COMMANDS} | NOT_RUN
-    for group in ("lock", "queue", "cache"):
+    for group in ("lock", "queue", "task", "cache"):
         parsers = subcommands(subcommands(build_parser())[group])
         assert {f"{group} {name}" for name in parsers.keys() - ALIASES} <= covered

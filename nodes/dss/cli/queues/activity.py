@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 import sys
-from typing import Any
+import time
+from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
 from dss.cli.common.http import CliError, query
@@ -13,16 +14,27 @@ from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient
 from dss.cli.queues.peek import Item
 
+REPORT_S: Final = 3.0
+"""How long a worker may need to report a task's start: two heartbeats, and some delay."""
+POLL_S: Final = 0.1
+
+
+def _request(client: QueueClient, queue: str | None, listing: str) -> dict[str, Any]:
+    return dict(client.request("GET", "", f":{listing}{query(queue=queue)}").json())
+
 
 def _read(args: argparse.Namespace, listing: str) -> dict[str, Any]:
-    path = f":{listing}{query(queue=args.queue)}"
-    found: dict[str, Any] = QueueClient(args).request("GET", "", path).json()
+    found = _request(QueueClient(args), args.queue, listing)
+    _warn_of_omissions(found)
+    return found
+
+
+def _warn_of_omissions(found: dict[str, Any]) -> None:
     if nodes := ", ".join(found["missing_nodes"]):
         warning = f"warning: this omits the workers of {nodes} (down, or of an older release)"
         print(escape_controls(warning), file=sys.stderr)
     if found.get("total", 0) > len(found.get("items", ())):
         print(f"warning: showing {len(found['items']):,} of {found['total']:,}", file=sys.stderr)
-    return found
 
 
 def workers(args: argparse.Namespace) -> int:
@@ -51,7 +63,7 @@ def running(args: argparse.Namespace) -> int:
 
 def _interruptible(task: Item) -> str:
     if task.get("cancelling"):
-        return Styled("interrupted, and not ended yet", PENDING)
+        return Styled("being cancelled", PENDING)
     return f"no: {task['uninterruptible']}" if "uninterruptible" in task else "yes"
 
 
@@ -78,14 +90,27 @@ def finished(args: argparse.Namespace) -> int:
     return 0
 
 
+def find_running(args: argparse.Namespace) -> list[Item]:
+    """Return the running attempts that have the given id. Wait for the report of a recent start."""
+    client, deadline_s = QueueClient(args), time.monotonic() + REPORT_S
+    while True:
+        is_last = time.monotonic() >= deadline_s
+        found = _request(client, args.queue, "running")
+        tasks = [
+            one
+            for one in found["items"]
+            if (args.by != "task" and one["id"] == args.id)
+            or (args.by != "message" and one.get("task_id", one["id"]) == args.id)
+        ]
+        if tasks or is_last:
+            _warn_of_omissions(found)
+            return tasks
+        time.sleep(POLL_S)
+
+
 def interrupt(args: argparse.Namespace) -> int:
     """Cancel the running attempt of a task."""
-    tasks = [
-        one
-        for one in _read(args, "running")["items"]
-        if (args.by != "task" and one["id"] == args.id)
-        or (args.by != "message" and one.get("task_id", one["id"]) == args.id)
-    ]
+    tasks = find_running(args)
     if not tasks:
         raise CliError(
             f"no worker reports a running task with the id {args.id}. To cancel a waiting task: "

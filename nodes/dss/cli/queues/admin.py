@@ -20,9 +20,11 @@ from dss.cli.common.suggestions import command
 from dss.cli.queues import keys
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, dead_match, summary_of
 from dss.cli.queues.rates import format_setting, with_timed_pause
+from dss.cli.queues.states import count_label
 
 _LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
 _PURGED_STATES: Final = ("ready", "delayed", "behind")
+_NOUNS: Final = {"dead": "dead letter", "history": "ended task"}
 _INTERNAL: Final = "this internal queue records which queues Celery's exchanges route to"
 _SOURCE_QUEUE_HEADER: Final = "dss-dead-queue"
 """The header that names the source queue of a message in a dead-letter queue."""
@@ -40,7 +42,7 @@ def list_(args: argparse.Namespace) -> int:
         empty = f'no queue name starts with "{args.prefix}"'
     else:
         empty = f"no queues yet. Create one: {command(args, 'queue', 'create', 'NAME')}"
-    Output(args.json).table({"items": items}, ("queue", *columns), rows, empty)
+    Output(args.json).table({"items": items}, ("queue", *map(count_label, columns)), rows, empty)
     if any(item.get("leaderless_partitions") for item in items):
         print(f"warning: {_NO_QUORUM}", file=sys.stderr)
     return 0
@@ -54,12 +56,13 @@ def show(args: argparse.Namespace) -> int:
         consumers = client.request("GET", args.queue, "/consumers").json()["items"]
     except UnsupportedRoute:
         consumers = []
-    counts = [f"{stats[state]} {state}" for state in _LIVE_STATES if stats.get(state)]
+    counts = [f"{stats[state]} {count_label(state)}" for state in _LIVE_STATES if stats.get(state)]
     shown = with_timed_pause(settings, stats.get("pause_left_ms"))
     rows = [
         ("messages", ", ".join(counts) or "none"),
         ("oldest", duration(stats.get("oldest_age_ms"))),
-        ("dead letters", stats["dead"]),
+        (count_label("dead"), stats["dead"]),
+        *_history_size(settings, stats),
         *(
             (name.removesuffix("_ms").replace("_", " "),
              duration(value) if name.endswith("_ms") else format_setting(name, value))
@@ -74,6 +77,15 @@ def show(args: argparse.Namespace) -> int:
     found = {"name": args.queue, "settings": settings, "stats": stats, "consumers": consumers}
     Output(args.json).table(found, ("", args.queue), rows, "")
     return 0
+
+
+def _history_size(settings: dict[str, Any], stats: dict[str, Any]) -> list[tuple[str, int]]:
+    if not (settings.get("history_ms") or stats.get("history")):
+        return []
+    return [
+        ("history entries", stats.get("history", 0)),
+        ("history bytes", stats.get("history_bytes", 0)),
+    ]
 
 
 def _consumer(one: dict[str, Any]) -> str:
@@ -213,7 +225,7 @@ def purge(args: argparse.Namespace) -> int:
 
 
 def delete(args: argparse.Namespace) -> int:
-    if can_ask(args) and (held := _contents(args, (*_LIVE_STATES, "dead"))):
+    if can_ask(args) and (held := _contents(args, (*_LIVE_STATES, "dead", "history"))):
         warning = f" ({_INTERNAL})" if is_internal_queue(args.queue) else ""
         confirm(f'delete queue "{args.queue}" with its {held}{warning}?')
     QueueClient(args).request("DELETE", args.queue)
@@ -228,7 +240,7 @@ def _contents(args: argparse.Namespace, states: tuple[str, ...]) -> str:
         return "unknown number of messages"
     counts: Counter[str] = Counter()
     for state in states:
-        counts["dead letter" if state == "dead" else "message"] += stats.get(state, 0)
+        counts[_NOUNS.get(state, "message")] += stats.get(state, 0)
     return " and ".join(_count({"count": count}, noun) for noun, count in counts.items() if count)
 
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from dss.base.error_text import managed_settings
+from dss.base.error_text import is_unknown_field, managed_settings
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
 from dss.cli.common.http import CliError, Problem
@@ -20,6 +20,7 @@ from dss.cli.queues.input import BodyParser, check_message_ids
 from dss.cli.queues.keys import with_burst
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, announce_created, body_of, sent_line
 from dss.cli.queues.rates import format_setting
+from dss.cli.queues.states import count_label
 
 _LIMITS: Final = ("max_in_flight", "rate", "fair", "key_max_in_flight", "key_rate")
 _REJECTED_STATUSES: Final = (413, 422, 429)
@@ -43,9 +44,16 @@ def create(args: argparse.Namespace) -> int:
         fair=args.fair,
         key_max_in_flight=args.key_max_in_flight,
         key_rate=with_burst(args.key_rate, args.key_burst, "--key-"),
+        history_ms=args.history,
+        history_max_bytes=args.history_max_bytes,
     )
     settings = {name: None if value == "" else value for name, value in given.items()}
-    result = _create(QueueClient(args), args.queue, settings)
+    try:
+        result = _create(QueueClient(args), args.queue, settings)
+    except Problem as problem:
+        if is_unknown_field(str(problem)):
+            problem.args = (f"{problem}: the queue node runs an older release. Upgrade it first",)
+        raise
     managed = result.get("managed", {})
     if kept := [name for name in settings if name in managed.get("settings", ())]:
         warning = managed_settings(args.queue, managed["by"], kept)
@@ -186,7 +194,7 @@ def stats(args: argparse.Namespace) -> int:
     client = QueueClient(args)
     if args.queue:
         result = client.request("GET", args.queue, "/stats").json()
-        rows = [(name, value) for name, value in result.items() if name != "name"]
+        rows = [(count_label(name), value) for name, value in result.items() if name != "name"]
         result |= _flow_control(client, args.queue)
         rows += [(name, format_setting(name, result[name])) for name in _LIMITS if name in result]
         rows += [("busiest_key", _key_line(one)) for one in result.get("busiest_keys", ())]
@@ -197,7 +205,7 @@ def stats(args: argparse.Namespace) -> int:
     names = list(dict.fromkeys(name for item in items for name in item))
     rows = [[item.get(name) for name in names] for item in items]  # type: ignore[misc]
     empty = f"no queues yet. Create one: {command(args, 'queue', 'create', 'NAME')}"
-    Output(args.json).table(listed, names, rows, empty)
+    Output(args.json).table(listed, list(map(count_label, names)), rows, empty)
     return 0
 
 
@@ -218,7 +226,7 @@ def _flow_control(client: QueueClient, queue: str) -> dict[str, Any]:
 def _key_line(one: dict[str, Any]) -> str:
     key = "(no key)" if one["key"] is None else dumps(one["key"])
     limit = f", throttled by {one['throttled_by']}" if one["throttled_by"] else ""
-    return f"{key}: {one['ready']} ready, {one['leased']} leased{limit}"
+    return f"{key}: {one['ready']} waiting, {one['leased']} running{limit}"
 
 
 def _create(client: QueueClient, queue: str, given: dict[str, Any]) -> Any:

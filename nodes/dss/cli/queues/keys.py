@@ -12,6 +12,7 @@ from dss.cli.common.http import CliError, query
 from dss.cli.common.output import Output, duration
 from dss.cli.queues.nodes import QueueClient
 from dss.cli.queues.rates import format_setting, with_timed_pause
+from dss.cli.queues.states import count_label
 
 
 def pause(args: argparse.Namespace) -> int:
@@ -73,7 +74,7 @@ def stats(args: argparse.Namespace) -> int:
         raise CliError("--key needs the name of a queue", EXIT_USAGE)
     found = _stats(args)
     shown = with_timed_pause(found, found["pause_left_ms"])
-    rows = [(name, format_setting(name, value)) for name, value in shown.items()]
+    rows = [(count_label(name), format_setting(name, value)) for name, value in shown.items()]
     Output(args.json).table(found, ("", args.queue), rows, "")
     return 0
 

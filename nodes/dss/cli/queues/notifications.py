@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import argparse
-import re
+import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.task_formats import Notice, Notifications, ResultWrite
+from dss.cli.common.cache_requests import cache_request
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, Problem, query
+from dss.cli.common.output import escape_controls
 from dss.cli.queues.nodes import QueueClient
 
 NOTIFY_S: Final = 15.0
@@ -20,30 +24,59 @@ NOTIFY_S: Final = 15.0
 command.
 """
 NOTIFY_BACKOFF_S: Final = 0.5
+SWAP_ATTEMPTS_MAX: Final = 5
+_IF_ABSENT: Final = {"If-None-Match": "*"}
+_WORKFLOW_ENDS: Final = "the rest of the task's chain or chord does not run"
+_DRAMATIQ: Final = "Dramatiq is not notified, so a caller that waits for the result times out"
 
 
-def notify(args: argparse.Namespace, notifications: Notifications) -> Iterator[str]:
-    """Execute the notifications, and yield a warning for each one that fails."""
+def notifications_in(status: dict[str, Any]) -> Notifications:
+    """Return the notifications in a task's status."""
+    return msgspec.convert(status.get("notifications", {}), Notifications)
+
+
+def notify_callers(
+    args: argparse.Namespace, task: dict[str, Any] | None, notifications: Notifications
+) -> None:
+    """Execute the notifications. The task is already cancelled, so a failure is only a warning."""
     steps = [partial(_send, args, notice) for notice in notifications.notices]
     steps += [partial(_write, args, write) for write in notifications.writes]
-    return filter(None, map(_retry, steps))
+    warnings = list(map(_retry, steps))
+    if task and task["framework"] == "dramatiq":
+        warnings.append(_DRAMATIQ)
+    if any(notice.message["body"]["message"] for notice in notifications.notices):
+        warnings.append(_WORKFLOW_ENDS)
+    for warning in filter(None, warnings):
+        print(escape_controls(f"warning: {warning}"), file=sys.stderr)
 
 
 def _write(args: argparse.Namespace, write: ResultWrite) -> None:
-    client, headers = http_client(args), {"Content-Type": write.content_type}
-    if write.keep_pattern is None:
-        headers["If-None-Match"] = "*"
-    else:
+    """Store a result with a compare-and-swap, because a worker may be storing a success."""
+    request = partial(cache_request, http_client(args))
+    path = "/v1/cache:value" + query(key=write.key, ttl_ms=write.ttl_ms)
+    condition = _IF_ABSENT
+    for _ in range(SWAP_ATTEMPTS_MAX):
         try:
-            stored = client.request("cache", "GET", "/v1/cache:value" + query(key=write.key)).body
+            headers = {"Content-Type": write.content_type, **condition}
+            request("PUT", path, raw=write.value.encode(), headers=headers)
+            return
+        except Problem as problem:
+            if problem.status != 412:
+                raise
+        if write.keep_pattern is None:
+            return
+        try:
+            stored = request("GET", "/v1/cache:value" + query(key=write.key))
         except Problem as problem:
             if problem.status != 404:
                 raise
-            stored = b""
-        if re.match(write.keep_pattern, stored.decode("latin-1")):
+            condition = _IF_ABSENT
+            continue
+        if write.keeps(stored.body):
             return
-    path = "/v1/cache:value" + query(key=write.key, ttl_ms=write.ttl_ms)
-    client.request("cache", "PUT", path, raw=write.value.encode(), headers=headers)
+        # A compressing proxy marks the ETag as weak, and a weak one never matches.
+        condition = {"If-Match": stored.headers.get("etag", "").removeprefix("W/")}
+    raise CliError("its result keeps changing")
 
 
 def _send(args: argparse.Namespace, notice: Notice) -> None:
@@ -64,8 +97,6 @@ def _retry(step: Callable[[], None]) -> str:
             step()
         except CliError as error:
             status = error.status if isinstance(error, Problem) else 503
-            if status == 412:
-                return ""
             if (status < 500 and status != 429) or time.monotonic() >= deadline_s:
                 return f"a caller that waits for the result is not notified: {error}"
             time.sleep(NOTIFY_BACKOFF_S)

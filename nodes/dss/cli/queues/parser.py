@@ -11,6 +11,7 @@ from dss.base.limits import (
     BATCH_ITEMS_MAX,
     DEDUP_WINDOW_MS_DEFAULT,
     FLOW_LIMIT_MAX,
+    HISTORY_BYTES_DEFAULT,
     LIST_ITEMS_MAX,
     QUEUE_LENGTH_MAX,
     VISIBILITY_MS_DEFAULT,
@@ -28,19 +29,22 @@ from dss.cli.common.options import (
     size,
 )
 from dss.cli.queues.rates import rate_or_empty
+from dss.cli.queues.times import retention_or_empty
 
 if TYPE_CHECKING:
     from dss.cli.common.options import Commands
 
 _COMMANDS = {
-    "list": ("admin:list_", "list the queues and their message counts", ""),
+    "list": ("admin:list_", "list the queues and their message counts",
+             "`running` counts all messages that consumers have received, even if they have not "
+             "started them yet. `failed` counts the dead letters."),
     "show": ("admin:show", "show a queue's message counts and settings", ""),
     "stats": ("commands:stats", "show the statistics of one queue or of all queues",
               "For one queue, this includes its limits and, if it is fair, its busiest keys."),
     "create": ("commands:create", "create a queue, or update its settings",
                "The options' defaults apply only to a new queue. An existing queue keeps every "
                "setting that is not specified."),
-    "delete": ("admin:delete", "delete a queue and all its messages",
+    "delete": ("admin:delete", "delete a queue with all its messages and its history",
                "On a terminal, this asks for confirmation unless the queue is empty."),
     "pause": ("keys:pause", "stop delivering the messages of a queue or of one key",
               "Producers can still send while the queue is paused."),
@@ -67,12 +71,14 @@ _COMMANDS = {
     "withdraw": ("commands:withdraw", "delete messages by id, unless they are leased", ""),
     "cancel": ("tasks:cancel", "cancel a task that is not running",
                "The result of a Worker or Django task becomes a failure, and that of a Celery task "
-               "becomes REVOKED. Dramatiq is not notified."),
+               "becomes REVOKED. Dramatiq is not notified. `dss task cancel` also stops a running "
+               "task."),
     "run-now": ("tasks:run_now", "end the delay of a task or message",
                 "This also ends the backoff before a retry. Limits and pauses still apply."),
     "interrupt": ("activity:interrupt", "cancel a running task",
                   "The task is not retried, and its result becomes a failure. `dss queue running` "
-                  "shows which tasks can be interrupted."),
+                  "shows which tasks can be interrupted. `dss task cancel` also cancels a waiting "
+                  "task."),
     "workers": ("activity:workers", "list the workers with their queues and slots", ""),
     "running": ("activity:running", "list the running tasks with their processes", ""),
     "finished": ("activity:finished", "show the counts and durations of finished tasks",
@@ -80,7 +86,8 @@ _COMMANDS = {
     "schedules": ("tasks:schedules", "list the schedules of Worker and Django tasks",
                   "A schedule is overdue if no worker has sent its next run."),
     "purge": ("admin:purge", "delete all messages that are not leased",
-              "Dead letters are kept. With --dead, only the dead letters are deleted."),
+              "Dead letters are kept. With --dead, only the dead letters are deleted. A queue's "
+              "history keeps the deleted messages."),
     "redrive": ("admin:redrive", "requeue dead letters", ""),
     "drop": ("admin:drop", "delete dead letters by id or by reason",
              "To delete all dead letters, use `dss queue purge --dead`."),
@@ -155,6 +162,16 @@ def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
         "--expires", type=_seconds_or_empty, metavar="SECONDS",
         help="delete the queue after it has been unused for this long; '' unsets it "
         "(default: never)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--history", type=retention_or_empty, metavar="DURATION",
+        help="keep ended messages and their outcomes for dss task history, for this long, such as "
+        "12h or 7d; '' deletes the history (default: no history)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--history-max-bytes", type=_size_or_empty, metavar="SIZE",
+        help="size of the history above which its oldest entries are deleted; '' restores the "
+        f"default (default: {HISTORY_BYTES_DEFAULT // 2**30}GiB)",
     )  # fmt: skip
     parser.add_argument(
         "--ordered", action="store_true", default=None,
@@ -284,7 +301,8 @@ def _add_admin_arguments(parsers: Parsers) -> None:
     peek.add_argument("--newest", action="store_true", help="show the newest messages instead")
     peek.add_argument("--dead", action="store_true", help="show the dead letters instead")
     peek.add_argument("--state", choices=("ready", "leased", "delayed", "behind"),
-                      help="show only the messages in this state")  # fmt: skip
+                      help="show only the messages that consumers hold (leased), or that wait for "
+                      "a consumer, a delay or their key")  # fmt: skip
     peek.add_argument(
         "--search", metavar="TEXT",
         help="show only the tasks whose name, id, key or arguments contain this text, and the "
@@ -330,8 +348,9 @@ def _add_restore(commands: Commands) -> None:
     restore = add_command(
         commands, "restore", "dss.cli.backup.queue_restore:restore",
         "restore one queue from a backup into the running cluster",
-        "Existing messages and settings are kept. If the command is interrupted, run it again: it "
-        "adds no message twice. It needs an admin token.",
+        "It restores the messages, the dead letters and the history, with new ids. Existing "
+        "messages and settings are kept. If the command is interrupted, run it again: it adds no "
+        "message twice. It needs an admin token.",
     )  # fmt: skip
     restore.add_argument("queue", metavar="QUEUE", help="the queue's name in the backup")
     restore.add_argument("--from", dest="source", required=True, metavar="LOCATION/NAME",
@@ -342,7 +361,8 @@ def _add_restore(commands: Commands) -> None:
                          help="allow a queue that holds messages or dead letters")  # fmt: skip
     restore.add_argument(
         "--again", action="store_true",
-        help="also add the messages that an earlier restore from this backup has added",
+        help="also add the messages that an earlier restore from this backup has added, but "
+        "not its history",
     )  # fmt: skip
     add_wait(restore, 30.0, "how long to retry a request while the cluster is unavailable or full")
 

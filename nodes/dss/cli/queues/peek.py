@@ -10,8 +10,9 @@ from typing import Any, Final
 from dss.base import error_text
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.cli.common.http import CliError, Problem, query
-from dss.cli.common.output import GOOD, Output, Styled, duration, escape_controls, truncate
+from dss.cli.common.output import Output, duration, escape_controls, truncate
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, body_of, dead_match, summary_of
+from dss.cli.queues.states import state_cell, waiting_reason
 
 SEARCH_REQUESTS_MAX: Final = 10
 """How many requests a search makes before it stops. Each one reads thousands of messages."""
@@ -131,10 +132,14 @@ def _shared_cells(message: Item) -> dict[str, object]:
 
 
 def _state(message: Item) -> str:
-    """Format a message's state with the time left in that state, such as `leased, 12 s`."""
+    """Format a message's state with the time left in it, such as `waiting (retry, 12 s)`."""
     due_ms = message.get("due_ms")
-    text = message["state"] if due_ms is None else f"{message['state']}, {duration(due_ms)}"
-    return Styled(text, GOOD if message["state"] == "ready" else "")
+    left = None if due_ms is None else duration(due_ms)
+    if message["state"] != "leased":
+        return state_cell("waiting", waiting_reason(message) or message["state"], left)
+    if reason := waiting_reason(message):
+        return state_cell("waiting", reason)
+    return state_cell("running", left and f"lease ends in {left}")
 
 
 def _cause(message: Item) -> str | None:
@@ -152,7 +157,7 @@ def _details(message: Item) -> Iterator[str]:
     task, report = message.get("task", {}), message.get("report", {})
     facts = {
         "id": message["id"],
-        "state": _state(message) if "state" in message else "dead",
+        "state": _state(message) if "state" in message else "failed",
         "status": _status(message),
         "throttled by": message.get("throttled_by"),
         "attempts": message["tries"],

@@ -8,15 +8,9 @@ from typing import Any, Final
 
 from dss.base.limits import FLOW_LIMIT_MAX, RATE_PERIOD_MS_MAX
 from dss.cli.common.output import duration
+from dss.cli.queues.times import UNIT_MS
 
-_UNIT_MS: Final = {
-    **dict.fromkeys(("d", "day"), 86_400_000),
-    **dict.fromkeys(("h", "hour"), 3_600_000),
-    **dict.fromkeys(("min", "m", "minute"), 60_000),
-    **dict.fromkeys(("s", "sec", "second"), 1_000),
-    "ms": 1,
-}
-_RATE: Final = re.compile(rf"([0-9]{{1,10}})/([0-9]{{0,10}})({'|'.join(_UNIT_MS)})")
+_RATE: Final = re.compile(rf"([0-9]{{1,10}})/([0-9]{{0,10}})({'|'.join(UNIT_MS)})")
 
 
 def rate_or_empty(text: str) -> dict[str, int] | str:
@@ -24,12 +18,12 @@ def rate_or_empty(text: str) -> dict[str, int] | str:
     if not text:
         return text
     if found := _RATE.fullmatch(text):
-        count, per_ms = int(found[1]), int(found[2] or 1) * _UNIT_MS[found[3]]
+        count, per_ms = int(found[1]), int(found[2] or 1) * UNIT_MS[found[3]]
         if 1 <= count <= FLOW_LIMIT_MAX and 1 <= per_ms <= RATE_PERIOD_MS_MAX:
             return {"count": count, "per_ms": per_ms}
     raise argparse.ArgumentTypeError(
         f"expected a rate such as 10/s, 600/min or 1/2h, with 1 to {FLOW_LIMIT_MAX} messages in up "
-        f"to {RATE_PERIOD_MS_MAX // _UNIT_MS['d']}d, or '' for no limit; got {text}"
+        f"to {RATE_PERIOD_MS_MAX // UNIT_MS['d']}d, or '' for no limit; got {text}"
     )
 
 
@@ -37,8 +31,8 @@ def format_setting(name: str, value: Any) -> Any:
     """Format a rate as the command line takes it. Return any other setting unchanged."""
     if name not in ("rate", "key_rate") or value is None:
         return value
-    unit = next(unit for unit, ms in _UNIT_MS.items() if value["per_ms"] % ms == 0)
-    units = value["per_ms"] // _UNIT_MS[unit]
+    unit = next(unit for unit, ms in UNIT_MS.items() if value["per_ms"] % ms == 0)
+    units = value["per_ms"] // UNIT_MS[unit]
     burst = f", burst {value['burst']}" if value.get("burst") else ""
     return f"{value['count']}/{units if units > 1 else ''}{unit}{burst}"
 

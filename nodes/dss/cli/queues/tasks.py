@@ -8,54 +8,101 @@ import re
 import sys
 import time
 from base64 import b64decode
-from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from dss.base import task_formats
 from dss.base.control_keys import SCHEDULES_PREFIX
-from dss.base.errors import EXIT_FAILED, Invalid
+from dss.base.errors import EXIT_FAILED, Invalid, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX, LIST_ITEMS_MAX
+from dss.base.task_formats import Notifications
 from dss.cli.common.connect import http_client
 from dss.cli.common.http import CliError, Problem, query
-from dss.cli.common.output import BAD, Output, Styled, duration, escape_controls
+from dss.cli.common.output import BAD, Output, Styled, duration
 from dss.cli.common.suggestions import command
+from dss.cli.queues.activity import find_running
 from dss.cli.queues.nodes import QueueClient, UnsupportedRoute
-from dss.cli.queues.notifications import notify
+from dss.cli.queues.notifications import notifications_in, notify_callers
 from dss.cli.queues.peek import Item, read_page
+from dss.cli.queues.states import UNFINISHED
+from dss.cli.queues.task_status import read_status
+from dss.cli.queues.times import local_time
 
 OVERDUE_S: Final = 60.0
 """A schedule is overdue once its next run is this late."""
 _MESSAGE_ID: Final = re.compile(r"[0-9]+-[0-9]+")
-_RUNNING: Final = "a worker has received it. Once it is running, you can cancel it with"
-_WORKFLOW_ENDS: Final = "the rest of the task's chain or chord does not run"
-_DRAMATIQ: Final = "Dramatiq is not notified, so a caller that waits for the result times out"
 
 
 def cancel(args: argparse.Namespace) -> int:
-    """Delete a waiting task, and store a final result for the callers that wait for it."""
-    message = _find(args)
-    if task_formats.WORKFLOW_HEADER in (message.get("headers") or {}):
-        size = str(task_formats.NOTICE_MESSAGE_BYTES_MAX)
-        page = read_page(args, "/messages", 1, None, id=message["id"], body_bytes_max=size)
-        message = next(iter(page["items"]), message)
-    client = QueueClient(args)
+    """Cancel a waiting task, and store a final result for the callers that wait for it."""
+    message, client = _find(args), QueueClient(args)
     try:
         if message.get("waiting", {}).get("reason") == "prefetched":
             recall = {"id": message["id"], "deliveries": message["deliveries"], "prefetched": True}
             client.request("POST", args.queue, "/interrupt", recall, wait_ms=10_000)
-        client.request("POST", args.queue, "/withdraw", {"id": message["id"]})
+        notifications = _cancel_waiting(args, client, message) or _withdraw(args, client, message)
     except Problem as problem:
         if problem.code in ("leased", "not_prefetched"):
-            advice = command(args, "queue", "interrupt", args.queue, message["id"])
-            problem.args = (f"message {message['id']} was not cancelled: {_RUNNING}: {advice}",)
+            problem.args = (
+                f"message {message['id']} was not cancelled: a worker has received it, and may be "
+                f"running it. To stop it: {_stop_command(args, client, message['id'])}",
+            )
         raise
     task = message.get("task")
     what = f"task {task['name']} (message {message['id']})" if task else f"message {message['id']}"
     Output(args.json).show({"id": message["id"], "task": task}, f"cancelled {what}")
-    for warning in _notify_callers(args, message) if task else ():
-        print(escape_controls(f"warning: {warning}"), file=sys.stderr)
+    notify_callers(args, task, notifications)
     return 0
+
+
+def _cancel_waiting(
+    args: argparse.Namespace, client: QueueClient, message: Item
+) -> Notifications | None:
+    """Cancel a message that is not leased. Return None if that needs newer nodes."""
+    body = {"id": message["id"], "by": "message", "leased": False}
+    try:
+        status = client.request("POST", args.queue, "/tasks/cancel", body).json(exact=True)
+    except UnsupportedRoute:
+        return None
+    except Problem as problem:
+        if problem.code != Unavailable.code:  # The partition's leader may run an older release.
+            raise
+        return None
+    if status["state"] != "cancelled":
+        text = f"message {message['id']} was not cancelled: its state is now {status['state']}"
+        raise CliError(text, EXIT_FAILED, "unknown_message")
+    return notifications_in(status)
+
+
+def _withdraw(args: argparse.Namespace, client: QueueClient, message: Item) -> Notifications:
+    """Delete a message from older nodes, which do not derive the notifications."""
+    task, headers = message.get("task"), message.get("headers") or {}
+    if task_formats.WORKFLOW_HEADER in headers:
+        size = str(task_formats.NOTICE_MESSAGE_BYTES_MAX)
+        page = read_page(args, "/messages", 1, None, id=message["id"], body_bytes_max=size)
+        message = next(iter(page["items"]), message)
+    client.request("POST", args.queue, "/withdraw", {"id": message["id"]})
+    queue = message.get("source", args.queue)
+    if task and task["framework"] in ("worker", "django"):
+        return task_formats.worker_notifications(queue, message["id"], time.time())
+    if task and task["framework"] == "celery" and "id" in task:
+        body = b64decode(message.get("body_base64", ""))
+        return task_formats.celery_notifications(
+            queue, task["name"], task["id"], headers, body, time.time(), is_ordered=False
+        )
+    return Notifications()
+
+
+def _stop_command(args: argparse.Namespace, client: QueueClient, task_id: str) -> str:
+    """Return the command that stops a running task on the cluster's release."""
+    try:
+        read_status(client, args.queue, "0-0", "message")
+    except UnsupportedRoute:
+        return command(args, "queue", "interrupt", args.queue, task_id)
+    except CliError:  # The node has the route.
+        pass
+    return command(args, "task", "cancel", args.queue, task_id)
 
 
 def run_now(args: argparse.Namespace) -> int:
@@ -92,13 +139,27 @@ def _find(args: argparse.Namespace) -> Item:
         raise CliError(f"several messages have this task id: name each of {ids}", EXIT_FAILED)
     if message or tasks:
         return message or tasks[0]
-    dead = command(args, "queue", "peek", args.queue, "--dead", "--search", args.id)
-    raise CliError(
-        f'queue "{args.queue}" has no waiting message or task with the id {args.id}: it may have '
-        f"ended. To look for a dead letter, which `drop` deletes: {dead}",
-        EXIT_FAILED,
-        "unknown_message",
-    )
+    raise _not_waiting(args)
+
+
+def _not_waiting(args: argparse.Namespace) -> CliError:
+    """Explain why no message has the id. Celery acknowledges a task at its start, by default."""
+    client, state = QueueClient(args), "unknown"
+    try:
+        state = read_status(client, args.queue, args.id, args.by)["state"]
+    except CliError:
+        with suppress(CliError):
+            state = "running" if find_running(args) else state
+    if state in UNFINISHED:
+        stop = _stop_command(args, client, args.id)
+        text = f"nothing was changed: task {args.id} is {state}. To stop it: {stop}"
+        return CliError(text, EXIT_FAILED, "leased")
+    text = f'queue "{args.queue}" has no waiting message or task with the id {args.id}: '
+    text += "it may have ended" if state == "unknown" else f"it has ended as {state}"
+    if state in ("unknown", "failed"):
+        dead = command(args, "queue", "peek", args.queue, "--dead", "--search", args.id)
+        text += f". To look for a dead letter, which `drop` deletes: {dead}"
+    return CliError(text, EXIT_FAILED, "unknown_message")
 
 
 def _message_with_id(args: argparse.Namespace) -> Item | None:
@@ -127,35 +188,16 @@ def _tasks_with_id(args: argparse.Namespace) -> list[Item]:
         cursor = page["next"]
 
 
-def _notify_callers(args: argparse.Namespace, message: Item) -> Iterator[str]:
-    """Store the results for which callers wait, if DSS can. Yield the warnings."""
-    task, headers = message["task"], message.get("headers") or {}
-    queue = message.get("source", args.queue)
-    if task["framework"] == "dramatiq":
-        yield _DRAMATIQ
-    elif task["framework"] != "celery":
-        yield from notify(
-            args, task_formats.worker_notifications(queue, message["id"], time.time())
-        )
-    elif "id" in task:
-        body = b64decode(message.get("body_base64", ""))
-        notifications = task_formats.celery_notifications(
-            queue, task["name"], task["id"], headers, body, time.time(), is_ordered=False
-        )
-        yield from notify(args, notifications)
-        if task_formats.WORKFLOW_HEADER in headers:
-            yield _WORKFLOW_ENDS
-
-
 def schedules(args: argparse.Namespace) -> int:
     """Print the schedules of `Worker` and Django tasks, from the markers that workers store."""
     prefix = SCHEDULES_PREFIX + (f"{args.queue}/" if args.queue else "")
     described = (_schedule(key, text) for key, text in sorted(_values(args, prefix).items()))
     items = [one for one in described if one and args.queue in (None, one["queue"])]
     rows = [
-        (one["queue"], one["name"], one["task"], one["cron"], _time(one["last_run_s"]), _next(one))
+        (one["queue"], one["name"], one["task"], one["cron"], local_time(one["last_run_s"]),
+         _next(one))
         for one in items
-    ]
+    ]  # fmt: skip
     header = ("queue", "schedule", "task", "cron", "last run", "next run")
     empty = "no schedules: a schedule is listed once a worker that has it has started"
     Output(args.json).table({"items": items}, header, rows, empty)
@@ -187,7 +229,7 @@ def _schedule(key: str, text: str) -> dict[str, Any] | None:
         marker = json.loads(text)
         last_s = marker.get("sent_s", marker["run_s"] if marker["handled"] else None)
         next_s = marker.get("next_s")
-        _time(last_s), _time(next_s)
+        local_time(last_s), local_time(next_s)
         return {
             "queue": marker.get("queue", queue),
             "name": marker.get("name", name),
@@ -213,8 +255,4 @@ def _next(schedule: dict[str, Any]) -> str | None:
     next_s = schedule["next_run_s"]
     if schedule["overdue"]:
         return Styled(f"overdue by {duration(1_000 * (time.time() - next_s))}", BAD)
-    return _time(next_s)
-
-
-def _time(time_s: float | None) -> str | None:
-    return None if time_s is None else time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(time_s))
+    return local_time(next_s)

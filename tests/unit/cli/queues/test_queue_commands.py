@@ -61,7 +61,7 @@ def test_list__long_names_and_control_characters_do_not_break_the_table(
             long: ["0"] * 4,
         }
         assert len(header) < 80
-        assert rows[0].index("2") == header.index("ready")
+        assert rows[0].index("2") == header.index("waiting (ready)")
         _, out, _ = await dss("queue", "list", "jo", "--json")
         assert [item["name"] for item in json.loads(out)["items"]] == ["jobs"]
 
@@ -153,7 +153,7 @@ def test_messages__can_be_peeked_nacked_rejected_and_redriven(
         await dss("queue", "reject", "jobs", two, "--reason", "no such mailbox")
         _, out, _ = await dss("queue", "show", "jobs")
         lines = [line.split(maxsplit=1) for line in out.splitlines()]
-        assert ["messages", "1 delayed"] in lines
+        assert ["messages", "1 waiting (delayed)"] in lines
         assert ["visibility", "30 s"] in lines
         _, out, _ = await dss("queue", "peek", "jobs", "--dead")
         assert "rejected  no such mailbox  1" in out

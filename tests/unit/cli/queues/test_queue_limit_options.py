@@ -78,8 +78,8 @@ def test_throttled_key__appears_in_stats_and_peek(queue_command):
         dss("receive q")
         dss("send q d")
         assert dss("stats q").splitlines()[-2:] == [
-            r'busiest_key "big\u001b[2J": 2 ready, 1 leased, throttled by key_max_in_flight',
-            "busiest_key (no key): 1 ready, 0 leased",
+            r'busiest_key "big\u001b[2J": 2 waiting, 1 running, throttled by key_max_in_flight',
+            "busiest_key (no key): 1 waiting, 0 running",
         ]
         stats = json.loads(dss("stats q --json"))
         assert (stats["throttled"], stats["demand"], len(stats["busiest_keys"])) == (2, 2, 2)

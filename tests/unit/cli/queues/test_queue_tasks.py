@@ -57,7 +57,7 @@ def test_celery_task__is_listed_by_name_and_cancelled_by_its_id(
         code, out, err = await dss("cancel", "celery", "id-1")
         assert (code, "cancelled task remind" in out, "chain" in err) == (0, True, False)
         code, _, err = await dss("cancel", "celery", "id-1")
-        assert (code, "it may have ended" in err) == (1, True)
+        assert (code, "it has ended as cancelled" in err) == (1, True)
         [left] = json.loads((await dss("peek", "celery", "--json"))[1])["items"]
         assert (left["task"]["id"], "body_base64" in left) == ("id-10", True)
 
@@ -114,6 +114,7 @@ def test_cancel__retries_the_result_while_the_cache_fails_over(serve, capsys, st
     node = serve(
         {
             "GET /v1/queues/shop/messages.*": (200, {"items": [message]}),
+            "POST /v1/queues/shop/tasks/cancel": (404, {"code": "unknown_route"}),
             "POST /v1/queues/shop/withdraw": (200, {}),
             "PUT /v1/cache:value.*": lambda _: replies.pop(0),
         }

@@ -1,0 +1,89 @@
+"""The argument parsers of the `dss task` commands."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from dss.base.limits import LIST_ITEMS_MAX
+from dss.cli.common.options import add_command, add_group, add_wait, bounded_int, seconds
+from dss.cli.queues.times import unix_ms
+
+if TYPE_CHECKING:
+    from dss.cli.common.options import Commands
+
+_COMMANDS: Final = {
+    "status": ("task_commands:status", "show the state of a task",
+               "Exits with 1 if the task is unknown. Example: `dss task status shop 3-1042`."),
+    "watch": ("task_commands:watch", "follow a task's state and progress until it ends",
+              "Each change is one line, also with --json. Exits with 0 only if the task has "
+              "succeeded. Example: `dss task watch shop 3-1042 --wait 600`."),
+    "cancel": ("task_commands:cancel", "cancel a task, whether it is waiting or running",
+               "Exits with 0 only once the task has ended as cancelled, with 75 if its worker has "
+               "not stopped it within --wait, and with 1 if it has ended otherwise or cannot be "
+               "interrupted. Example: `dss task cancel shop 3-1042`."),
+    "history": ("task_history:history", "search the tasks that have ended",
+                "The most recently sent come first. A queue without a history (`dss queue create "
+                "--history`) keeps only its dead letters. Example: `dss task history shop --name "
+                "invoice --search 42 --since 2h`."),
+    "rerun": ("task_commands:rerun", "run an ended task again",
+              "A dead letter is requeued, and an entry of the history is sent as a new message. "
+              "Example: `dss task rerun shop 3-1042`."),
+}  # fmt: skip
+"""For each command: its `module:function`, its summary, and further help text."""
+_ENDED: Final = (
+    "succeeded", "failed", "cancelled", "expired", "deleted", "retried", "acknowledged",
+)  # fmt: skip
+_ID_HELP: Final = "the id of the task or of its message"
+
+
+def add_task(commands: Commands) -> None:
+    """Add `dss task` and its subcommands."""
+    group = add_group(commands, "task", "look up, watch, cancel and rerun tasks")
+    parsers = {
+        name: add_command(group, name, f"dss.cli.queues.{function}", summary, details)
+        for name, (function, summary, details) in _COMMANDS.items()
+    }
+    for name, parser in parsers.items():
+        parser.add_argument("queue", metavar="QUEUE", help="queue name")
+        if name != "history":
+            parser.add_argument("id", type=_text, metavar="ID", help=_ID_HELP)
+            parser.add_argument("--by", choices=("task", "message"),
+                                help="the kind of ID (default: its form decides)")  # fmt: skip
+    parsers["watch"].add_argument(
+        "--wait", type=seconds, metavar="SECONDS",
+        help="exit with 75 if the task has not ended by then (default: no limit)",
+    )  # fmt: skip
+    add_wait(parsers["cancel"], 10.0, "how long to wait for the end of a running task")
+    _add_history_arguments(parsers["history"])
+
+
+def _add_history_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("id", nargs="?", type=_text, metavar="ID", help=f"only {_ID_HELP}")
+    parser.add_argument("--name", type=_text, help="only the tasks with exactly this name")
+    parser.add_argument(
+        "--search", type=_text, metavar="TEXT",
+        help="only the tasks whose name, id, key or arguments contain this text; case is ignored",
+    )  # fmt: skip
+    parser.add_argument("--key", help="only the messages with this key")
+    parser.add_argument("--state", choices=_ENDED, help="only the tasks that have ended this way")
+    for option, side in (("--since", "after"), ("--until", "before")):
+        parser.add_argument(
+            option, type=unix_ms, metavar="TIME",
+            help=f"only the tasks that have ended at or {side} this time: an age such as 30min, 2h "
+            "or 7d, or an ISO 8601 time such as 2026-03-01T14:00, which is local unless it has a "
+            "zone",
+        )  # fmt: skip
+    parser.add_argument(
+        "--max", type=partial(bounded_int, low=1, high=LIST_ITEMS_MAX), default=20, metavar="N",
+        help="maximum number of tasks to show (default: 20)",
+    )  # fmt: skip
+    parser.add_argument("--cursor", help="continue where an earlier command has stopped")
+
+
+def _text(text: str) -> str:
+    """Refuse an empty argument, which usually comes from an unset shell variable."""
+    if not text:
+        raise argparse.ArgumentTypeError("must not be empty")
+    return text
