@@ -66,6 +66,10 @@ class QueueItem(msgspec.Struct, omit_defaults=True):
     demand: int
     managed_by: str = ""
     """Where the queue's settings are declared. Absent unless they are `managed`."""
+    history: int = 0
+    """The number of entries in the queue's history. Absent if there are none."""
+    history_bytes: int = 0
+    """The size that `history_max_bytes` limits. Absent if the history is empty."""
 
 
 class QueuePage(msgspec.Struct):
@@ -113,6 +117,7 @@ async def list_queues(service: QueueService, args: ListRequest, caller: Caller) 
                 part.get("oldest_ready_age_ms"), part["dead_from_others"],
                 part.get("leaderless_partitions", 0), part["throttled"], part["demand"],
                 managed_by=settings.managed.by if settings.managed else "",
+                history=part.get("history", 0), history_bytes=part.get("history_bytes", 0),
             )
         )  # fmt: skip
     return QueuePage(items, following, len(names))
