@@ -132,7 +132,8 @@ ROUTES = {
     "POST /v1/queues/{name}/interrupt": ("queue.manage", DELIVERY),
     "GET /v1/queues/{name}/tasks/status?id=0-1&by=message": ("queue.describe", None),
     "GET /v1/queues/{name}/tasks/history": ("queue.peek", None),
-    **{f"POST /v1/queues/{{name}}/tasks/{op}": ("queue.manage", TASK) for op in ("cancel", "rerun")},
+    **{f"POST /v1/queues/{{name}}/tasks/{op}": ("queue.manage", TASK)
+       for op in ("cancel", "rerun")},
     "POST /v1/queues/{name}/promote": ("queue.manage", {"ids": ["0-1"]}),
     "POST /v1/queues/{name}/withdraw": ("queue.manage", {"id": "0-1"}),
     "POST /v1/queues/{name}/dead/redrive": ("queue.manage", {"all": True}),

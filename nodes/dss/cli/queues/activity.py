@@ -77,14 +77,17 @@ def finished(args: argparse.Namespace) -> int:
         for one in found["totals"]
     ]  # fmt: skip
     header = ("queue", "task", *counts, "mean", "longest")
-    output.table(found, header, totals, "no worker has reported a finished task")
+    if totals or args.json or not found["recent"]:
+        output.table(found, header, totals, "no worker has reported a finished task")
     if found["recent"] and not args.json:
         recent = [
             (f"{duration(one['ago_ms'])} ago", one["queue"], one["name"], one["task_id"],
-             one["process"], duration(one["duration_ms"]), one["outcome"], one["reason"])
+             one["process"], one["process"] and duration(one["duration_ms"]), one["outcome"],
+             one["reason"])
             for one in found["recent"]
         ]  # fmt: skip
-        output.show(None, "")
+        if totals:
+            output.show(None, "")
         columns = ("ended", "queue", "task", "id", "worker", "took", "outcome", "reason")
         output.table(None, columns, recent, "")
     return 0

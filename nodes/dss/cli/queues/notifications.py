@@ -42,7 +42,7 @@ def notify_callers(
     steps = [partial(_send, args, notice) for notice in notifications.notices]
     steps += [partial(_write, args, write) for write in notifications.writes]
     warnings = list(map(_retry, steps))
-    if task and task["framework"] == "dramatiq":
+    if task and task["framework"] == "dramatiq" and not steps:
         warnings.append(_DRAMATIQ)
     if any(notice.message["body"]["message"] for notice in notifications.notices):
         warnings.append(_WORKFLOW_ENDS)

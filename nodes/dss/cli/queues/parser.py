@@ -82,7 +82,9 @@ _COMMANDS = {
     "workers": ("activity:workers", "list the workers with their queues and slots", ""),
     "running": ("activity:running", "list the running tasks with their processes", ""),
     "finished": ("activity:finished", "show the counts and durations of finished tasks",
-                 "It counts the attempts since the queue nodes started, and lists the latest."),
+                 "It counts the attempts since the queue nodes started, and lists the latest, "
+                 "with the tasks that were cancelled before they started. To search older tasks, "
+                 "use `dss task history`."),
     "schedules": ("tasks:schedules", "list the schedules of Worker and Django tasks",
                   "A schedule is overdue if no worker has sent its next run."),
     "purge": ("admin:purge", "delete all messages that are not leased",

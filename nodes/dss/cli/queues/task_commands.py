@@ -13,7 +13,7 @@ from typing import Final
 from dss.base.backoff import Backoff
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN
 from dss.base.limits import WAIT_MS_MAX
-from dss.cli.common.http import CliError
+from dss.cli.common.http import CliError, Problem
 from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import Output, escape_controls
 from dss.cli.common.suggestions import command
@@ -150,7 +150,13 @@ def rerun(args: argparse.Namespace) -> int:
     """Requeue a dead letter, or send a copy of an entry of the history."""
     body = {"id": args.id, "by": args.by}
     client = QueueClient(args)
-    found = client.request("POST", args.queue, "/tasks/rerun", body, LOOKUP_WAIT_MS).json()
+    try:
+        found = client.request("POST", args.queue, "/tasks/rerun", body, LOOKUP_WAIT_MS).json()
+    except Problem as problem:
+        is_missing = problem.code == "not_stored"
+        if is_missing and read_status(client, args.queue, args.id, args.by)["state"] == "unknown":
+            raise _unknown(args) from None
+        raise
     Output(args.json).show(found, f"task {args.id} runs again as message {found['id']}")
     return 0
 

@@ -104,6 +104,7 @@ def test_status__describes_a_waiting_a_failed_and_an_invented_task(with_jobs):
             code, out, err = await jobs.dss("task", name, "invented", "--json")
             assert (code, json.loads(out)) == (1, {"state": "unknown"})
             assert json.loads(err)["code"] == "unknown_task"
+        assert "knows no task" in (await jobs.dss("task", "rerun", "invented"))[2]
 
     with_jobs(scenario)
 
@@ -115,6 +116,7 @@ def test_cancelled_waiting_task__is_listed_as_finished_and_in_the_history(with_j
         assert (await jobs.json(group, "cancel", task_id))["id"] == task_id
         [recent] = (await jobs.json("queue", "finished"))["recent"]
         assert (recent["task_id"], recent["outcome"]) == (task_id, "cancelled")
+        assert task_id in (await jobs.dss("queue", "finished"))[1].splitlines()[1]
         [entry] = (await jobs.json("task", "history", "--state", "cancelled"))["items"]
         assert entry["id"] == task_id
         assert "has ended as cancelled" in (await jobs.dss("queue", "cancel", task_id))[2]
@@ -169,6 +171,8 @@ def test_history__filters_pages_and_reruns(with_jobs):
 
         stats = await jobs.json("queue", "stats")
         assert (stats["history"], stats["ready"], stats["history_bytes"] > 0) == (5, 0, True)
+        [listed] = (await jobs.json("queue", "list"))["items"]
+        assert (listed["history"], listed["history_bytes"]) == (5, stats["history_bytes"])
         assert "history entries 5" in " ".join((await jobs.dss("queue", "show"))[1].split())
         again = (await jobs.json("task", "rerun", sent[0]))["id"]
         assert (await jobs.json("task", "status", again))["task"]["args"] == '["order 4"]'
