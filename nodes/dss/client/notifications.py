@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -45,7 +44,7 @@ async def _write(cache: Cache, write: ResultWrite) -> None:
         if (entry := await cache.entry(write.key)) is None:
             continue
         stored = entry.value if isinstance(entry.value, bytes) else str(entry.value).encode()
-        if re.match(write.keep_pattern, stored[:256].decode("latin-1")):
+        if write.keeps(stored):
             return
         with suppress(Conflict):
             await cache.set(write.key, value, ttl=ttl_s, if_version=entry.version)

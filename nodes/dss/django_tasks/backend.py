@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 import msgspec
 from django.core.exceptions import ImproperlyConfigured
 
-from dss.base.errors import Invalid
+from dss.base.errors import DssError, Invalid
 from dss.base.redaction import conceal, scrubbed
 from dss.base.task_formats import DJANGO_HEADER, worker_result_key
 from dss.client.checks import Duration
@@ -179,6 +179,12 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
             record = self._records.load(result_id, [seen.queue, queue]) or record
         if outcome is not None or status is None:
             return record, outcome
+        if status.state == "unknown" and record.status != "FAILED":
+            # `dss queue restore` gives a message a new id, so only a search finds its task.
+            try:
+                status = self.client.queue(seen.queue).status(result_id)
+            except DssError:
+                return record, None
         if not status.is_final:
             record.apply_unfinished(status)
             return record, None

@@ -150,6 +150,14 @@ assert len({backend.message_id(one.id) for one in calls}) == 2
 work(9)
 assert [backend.get_result(one.id).return_value for one in calls] == [9, "invoice"] * 2
 
+# A restore into another cluster leaves a record whose message id was never issued there.
+restored = export.enqueue()
+record = backend._record(restored.id)
+record.message_id += "0"
+backend._records.save(record, 60)
+assert queue.status(record.message_id).state == "unknown"
+assert seen(restored) == ("READY",)
+
 lost = export.enqueue()
 queue.delete()
 assert seen(lost) == ("FAILED", "TaskGone")
