@@ -7,7 +7,8 @@ The queue remembers that id for a few minutes. For longer periods, a marker in t
 schedule's last run. It tells a starting worker whether a run was missed, and keeps a worker with a
 slow clock from repeating one. A run that is on time is sent even if the cache is unavailable.
 
-The marker also describes the schedule for the console and `dss queue schedules`.
+The marker also describes the schedule for the console and `dss queue schedules`. For "Run now", it
+has the request that sends the task, which the console executes with its user's own token.
 """
 
 from __future__ import annotations
@@ -27,11 +28,14 @@ import msgspec
 from dss.base.backoff import Backoff
 from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
+from dss.base.limits import KIB
 from dss.base.names import fitting_key
 from dss.client.cache.values import Entry
 from dss.client.client import Client
 from dss.client.errors import RETRYABLE
+from dss.client.json_text import json_text
 from dss.client.queues.consumer import reason_of
+from dss.client.queues.new_messages import message_arguments
 from dss.client.worker.cron import Cron
 from dss.client.worker.sending import SendableTask
 
@@ -43,6 +47,9 @@ MARKER_WAIT_S: Final = 2.0
 SLEEP_S_MAX: Final = 30.0
 """The longest sleep. After it, the scheduler notices a change of the system's clock."""
 BACKOFF: Final = Backoff(1.0, SLEEP_S_MAX, jitter=True)
+REQUEST_BYTES_MAX: Final = 16 * KIB
+"""A marker omits a larger request, because a backing store's reserve for control state is small."""
+_REQUEST_OPTIONS: Final = ("key", "ttl", "priority", "unique_id", "headers")
 
 _log = logging.getLogger("dss.worker")
 
@@ -73,6 +80,10 @@ class _Marker(msgspec.Struct, frozen=True):
     """The time of the last run that was sent instead of skipped."""
     next_s: float | None = None
     """The time of the run after `run_s`."""
+    message_id: str | None = None
+    """The message of the run at `sent_s`. Release 0.3.0 drops this field and the next one."""
+    request: str | None = None
+    """The body of the HTTP request that sends an extra run. As text, its numbers stay exact."""
 
 
 class Scheduler:
@@ -86,6 +97,8 @@ class Scheduler:
         self._sent_s = 0.0
         """The last run that this scheduler has sent or skipped."""
         self._last_sent_s = 0.0
+        self._last_message_id: str | None = None
+        self._request = _request_of(schedule)
 
     async def run(self) -> None:
         """Send each run when it is due, until cancelled. Several missed runs are sent as one."""
@@ -134,18 +147,21 @@ class Scheduler:
         elif last.run_s < run_s or (last.run_s == run_s and not last.handled and not missed):
             await self._send(run_s, now_s)
             await self._write_marker(self._marker(run_s, True, last), entry)
-        elif last.cron == cron and not last.task:
+        elif last.cron == cron and (not last.task or last.request != self._request):
             await self._write_marker(self._marker(last.run_s, last.handled, last), entry)
 
     def _marker(self, run_s: float, handled: bool, last: _Marker) -> _Marker:
         """Return the marker that follows `last`."""
         name, task, _, cron, _ = self._schedule
         sent_s = last.run_s if last.handled and not last.task else last.sent_s
+        message_id = last.message_id
+        if self._last_sent_s and self._last_sent_s >= (sent_s or 0.0):
+            sent_s = self._last_sent_s
+            message_id = self._last_message_id
         next_s = cron.after(run_s or self._started_s)
         return _Marker(
-            run_s, handled, str(cron), task.queue, name, task.name,
-            max(self._last_sent_s, sent_s or 0.0) or None,
-            next_s if next_s < math.inf else None,
+            run_s, handled, str(cron), task.queue, name, task.name, sent_s or None,
+            next_s if next_s < math.inf else None, message_id, self._request,
         )  # fmt: skip
 
     async def _send(self, run_s: float, now_s: float) -> None:
@@ -158,7 +174,7 @@ class Scheduler:
             digest = hashlib.sha256(schedule.name.encode()).hexdigest()
             # With `at`, the queue node's clock decides, so a fast clock here causes no early run.
             options = {"dedup_id": f"{digest}@{run_s:.0f}", "at": run_s}
-            await schedule.task._send(schedule.body, self._client, options)
+            self._last_message_id = await schedule.task._send(schedule.body, self._client, options)
             self._last_sent_s = run_s
         self._sent_s = run_s
 
@@ -181,6 +197,22 @@ class Scheduler:
                     return
                 if (previous.value.run_s, previous.value.handled) >= (marker.run_s, marker.handled):
                     return
+
+
+def _request_of(schedule: Schedule) -> str | None:
+    """Return the request for an extra run. It has no `dedup_id`, so it replaces no regular run."""
+    options = schedule.task._options
+    try:
+        fields = message_arguments(
+            schedule.body, **{name: options[name] for name in _REQUEST_OPTIONS if name in options}
+        )
+        del fields["body_json"]
+        if options.get("ttl_ms") is not None:
+            fields["ttl_ms"] = options["ttl_ms"]
+        text = json_text({"body": schedule.body, **fields})
+    except (DssError, TypeError, ValueError):
+        return None  # Each run logs the invalid option.
+    return text.decode() if len(text) <= REQUEST_BYTES_MAX else None
 
 
 @asynccontextmanager

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import time
 from asyncio import all_tasks, sleep
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
 from dss.base.errors import Conflict, Forbidden, Unavailable
 from dss.client.worker import schedules
@@ -18,10 +20,12 @@ from helpers.instant_timers import instant
 CRON = Cron("*/5 * * * *", "UTC")
 RUN = 1_800_000_000
 BEFORE, NEXT = RUN - 300, RUN + 300
+REQUEST = '{"body":{}}'
 
 
-def marker(run_s, handled=True, sent_s=None):
-    return _Marker(run_s, handled, str(CRON), "queue", "name", "task", sent_s, run_s + 300)
+def marker(run_s, handled=True, sent_s=None, message_id=None, request=REQUEST):
+    names = "queue", "name", "task"
+    return _Marker(run_s, handled, str(CRON), *names, sent_s, run_s + 300, message_id, request)
 
 
 class Cache:
@@ -52,7 +56,8 @@ class Site:
     name, queue = "task", "queue"
 
     def __init__(self, *markers):
-        self.cache, self._send = Cache(*markers), AsyncMock()
+        self.cache, self._send = Cache(*markers), AsyncMock(return_value="1-7")
+        self._options = {}
         self.schedule = Schedule("name", self, {}, CRON, 100)
 
     @property
@@ -60,18 +65,23 @@ class Site:
         return [call.args[2]["at"] for call in self._send.call_args_list]
 
 
-SENT = marker(RUN, sent_s=RUN)
+SENT = marker(RUN, sent_s=RUN, message_id="1-7")
+SENT_BY_OLDER = marker(RUN, sent_s=RUN)
 CASES = {
     "first run": (None, 0, True, SENT),
     "new schedule": (None, 1, False, marker(RUN, False)),
     "changed schedule": (_Marker(BEFORE, True, "old"), 1, False, marker(RUN, False, BEFORE)),
-    "changed after the run": (_Marker(RUN, True, "old"), 1, False, SENT),
+    "changed after the run": (_Marker(RUN, True, "old"), 1, False, SENT_BY_OLDER),
     "missed run": (marker(BEFORE), 100, True, SENT),
     "missed too long ago": (marker(BEFORE, sent_s=7), 101, False, marker(RUN, sent_s=7)),
     "already sent": (SENT, 0, False, SENT),
     "a later worker skipped it": (marker(RUN, False), 0, True, SENT),
     "before the first start": (marker(RUN, False), 1, False, marker(RUN, False)),
-    "older worker's marker": (_Marker(RUN, True, str(CRON)), 0, False, SENT),
+    "older worker's marker": (_Marker(RUN, True, str(CRON)), 0, False, SENT_BY_OLDER),
+    "marker of 0.3.0": (marker(RUN, sent_s=RUN, request=None), 0, False, SENT_BY_OLDER),
+    "changed arguments": (replace(SENT, request='{"body":1}'), 1, False, SENT),
+    "next message": (marker(BEFORE, True, BEFORE, "1-6"), 0, True, SENT),
+    "skipped run": (marker(BEFORE, True, 7, "1-6"), 101, False, marker(RUN, True, 7, "1-6")),
     "another expression": (_Marker(RUN, True, "old"), 0, False, _Marker(RUN, True, "old")),
     "slightly slow clock": (marker(RUN + 60), 0, False, marker(RUN + 60)),
     "slow clock": (marker(NEXT), 0, False, marker(NEXT)),
@@ -86,6 +96,25 @@ async def test_run__is_sent_only_if_it_is_owed(case, caplog):
     await Scheduler(site, site.schedule, RUN + late_s).handle(RUN, RUN + late_s)
     assert (site.sent, site.cache.value) == ([RUN] * is_sent, after)
     assert ("check the workers' clocks" in caplog.text) == (case == "slow clock")
+
+
+@pytest.mark.parametrize(
+    ("body", "options", "fields"),
+    [
+        ({}, {"queue": "q", "key": "k", "ttl": 2}, {"key": "k", "ttl_ms": 2_000}),
+        ({}, {"ttl_ms": 5, "delay_ms": 9, "unique_id": None}, {"ttl_ms": 5}),
+        ({"args": [2**63]}, {"headers": {"a": "b"}}, {"headers": {"a": "b"}}),
+        ({"args": ["x" * schedules.REQUEST_BYTES_MAX]}, {}, None),
+        ({}, {"ttl": "soon"}, None),
+    ],
+)
+@instant
+async def test_request_for_an_extra_run__has_the_options_and_is_bounded(body, options, fields):
+    site = Site(None)
+    site._options = options
+    await Scheduler(site, site.schedule._replace(body=body), RUN + 1).handle(RUN, RUN + 1)
+    request = site.cache.value.request
+    assert (request and json.loads(request)) == (fields and {"body": body, **fields})
 
 
 @pytest.mark.parametrize("before", [None, marker(BEFORE)])
