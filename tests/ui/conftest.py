@@ -7,7 +7,7 @@ import shutil
 from hashlib import sha256
 
 import pytest
-from console_page import SCOPED_TOKEN, TOKENS, Console
+from console_page import MANAGER_TOKEN, SCOPED_TOKEN, TOKENS, Console
 
 from dss.client.sync import connect
 from helpers.processes.dss_up import Cluster
@@ -31,9 +31,16 @@ def cluster(tmp_path_factory):
         {"name": f"{role}-1", "role": role, "sha256": sha256(token.encode()).hexdigest()}
         for role, token in TOKENS.items()
     ]
-    allow = [{"actions": ["queue.send", "cache.write"], "prefixes": ["team/"]}]
-    digest = sha256(SCOPED_TOKEN.encode()).hexdigest()
-    tokens.append({"name": "team", "role": "client", "sha256": digest, "allow": allow})
+    managing = [
+        {"actions": ["queue.manage"], "prefixes": ["team/"]},
+        {"actions": ["queue.peek"], "prefixes": ["shared/"]},
+        {"actions": ["queue.describe"], "prefixes": ["rival/"]},
+        {"actions": ["cache.read"], "prefixes": ["dss/schedules/"]},
+    ]
+    sending = [{"actions": ["queue.send", "cache.write"], "prefixes": ["team/"]}]
+    for name, token, allow in (("team", SCOPED_TOKEN, sending), ("lead", MANAGER_TOKEN, managing)):
+        digest = sha256(token.encode()).hexdigest()
+        tokens.append({"name": name, "role": "client", "sha256": digest, "allow": allow})
     (folder / "tokens.json").write_text(json.dumps(tokens))
     env = {"AUTH_TOKENS_FILE": str(folder / "tokens.json"), "DSS_TOKEN": TOKENS["admin"]}
     started = Cluster(folder / "data", env=env)
@@ -60,6 +67,22 @@ def new_client(cluster):
 @pytest.fixture
 def client(new_client):
     return new_client("shop")
+
+
+@pytest.fixture
+def new_queue(client):
+    made = []
+
+    def create(name, messages=0, **settings):
+        made.append(client.queue(name))
+        made[-1].create(visibility=600, **settings)
+        for number in range(messages):
+            made[-1].send(number)
+        return made[-1]
+
+    yield create
+    for queue in made:
+        queue.delete()
 
 
 @pytest.fixture

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import threading
+from contextlib import contextmanager
+
 TOKENS = {role: f"{role}-0123456789abcdef0123456789" for role in ("viewer", "client", "admin")}
 SCOPED_TOKEN = "scoped-0123456789abcdef0123456789"
+MANAGER_TOKEN = "manager-0123456789abcdef0123456789"
+"""It may manage the queues of `team/`, and read the schedules, but neither send nor store."""
 HTML = "<img src=x onerror=alert(1)>&amp;\"'#?%"
 
 
@@ -11,6 +16,17 @@ def expect(locator):
     from playwright import sync_api  # Other targets collect this without the ui extra.
 
     return sync_api.expect(locator)
+
+
+@contextmanager
+def running(worker):
+    thread = threading.Thread(target=worker.run, kwargs={"signals": False})
+    thread.start()
+    try:
+        yield
+    finally:
+        worker.stop()
+        thread.join()
 
 
 class Console:
@@ -52,6 +68,27 @@ class Console:
         self.button(name, dialog).click()
         # A closed dialog loses its role before its text leaves the page, so wait for the element.
         self.page.locator("dialog").wait_for(state="detached")
+
+    def submit(self, name, within=None):
+        """Click a button and confirm. Return the dialog, which stays open to report a problem."""
+        self.button(name, within).click()
+        dialog = self.page.get_by_role("dialog")
+        self.button(name, dialog).click()
+        return dialog
+
+    def row(self, text):
+        return self.page.locator("tbody > tr:first-child", has_text=text)
+
+    def check_widths(self, path):
+        """Take screenshots at two widths. Neither the page nor a table may scroll sideways."""
+        overflows = "all => all.filter((one) => one.scrollWidth > one.clientWidth).length"
+        for width in (390, 1280):
+            self.page.set_viewport_size({"width": width, "height": 800})
+            has_dialog = self.page.locator("dialog").count()
+            self.page.screenshot(path=f"{path}-{width}.png", full_page=not has_dialog)
+            assert not self.page.locator("html, dialog, .task-table .scroll").evaluate_all(
+                overflows
+            )
 
     def check(self):
         """Check for script errors, CSP violations, tokens in URLs and HTML from user text."""

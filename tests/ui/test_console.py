@@ -201,7 +201,7 @@ def test_dead_letter_queue__is_shown_and_redriven_from_the_original_queue(consol
     assert message.body == 1
     expect(console.card("Dead letters")).to_contain_text("No dead letters")
     queue.reject(message)
-    console.page.get_by_role("checkbox").check()
+    page.get_by_label("Select all shown").check()
     console.confirm("Delete selected")
     assert client.queue("graveyard").peek() == []
 
@@ -213,7 +213,7 @@ def test_queue__is_sent_to_browsed_paused_and_purged(console, client):
     console.confirm("Send", text='{"id": 9007199254740993}')
     expect(console.card("Messages")).to_contain_text('{"id":9007199254740993}')
     assert [(one.body, one.tries) for one in queue.peek()] == [({"id": 2**53 + 1}, 0)]
-    console.button("Delayed").click()
+    page.get_by_label("State").select_option("delayed")
     expect(console.card("Messages")).to_contain_text("No messages")
     console.confirm("Pause")
     assert queue.settings()["paused"]

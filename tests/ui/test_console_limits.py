@@ -8,22 +8,6 @@ pytestmark = pytest.mark.ui
 HOURLY = {"count": 1, "per_ms": 3_600_000}
 
 
-@pytest.fixture
-def new_queue(client):
-    made = []
-
-    def create(name, messages=0, **settings):
-        made.append(client.queue(name))
-        made[-1].create(visibility=600, **settings)
-        for number in range(messages):
-            made[-1].send(number)
-        return made[-1]
-
-    yield create
-    for queue in made:
-        queue.delete()
-
-
 def test_fair_queue__shows_its_limits_and_its_keys_as_text(console, new_queue):
     rate = {"count": 600, "per_ms": 60_000, "burst": 50}
     queue = new_queue("fair/exports", fair=True, key_max_in_flight=1, rate=rate)
@@ -59,11 +43,11 @@ def test_waiting_messages__say_why(console, new_queue):
         queue.send(key, key=key)
     queue.send("later", delay=7_000)
     console.open("queues/reasons?tab=messages")
-    reasons = console.card("Messages").locator("small")
+    reasons = console.card("Messages").locator(".state small")
     expect(reasons.first).to_have_text("no worker is connected")
     queue.ack(queue.receive()[0])
     queue.send("b", key="b")
-    others = ["an earlier message", "in 1 h"]
+    others = ["an earlier message", "due in 1 h"]
     expect(reasons).to_contain_text(["key's rate limit", *others, "no worker has received it"])
     queue.pause()
     expect(reasons).to_contain_text(["the queue is paused", *others, "the queue is paused"])

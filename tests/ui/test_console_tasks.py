@@ -3,32 +3,19 @@
 from __future__ import annotations
 
 import os
-import threading
 import time
-from base64 import b64encode
-from contextlib import contextmanager
+from base64 import b64decode
 
 import pytest
 from celery import Celery
 from celery.exceptions import TaskRevokedError
-from console_page import HTML, TOKENS, expect
+from console_page import HTML, MANAGER_TOKEN, TOKENS, expect, running
 
-from dss.base.task_formats import notice
-from dss.client.queues.queue import requests_of
+from dss.base.task_formats import NOTICE_HEADER, worker_result_key
 from dss.client.sync import Reject, TaskFailed, Worker
+from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.ui
-
-
-@contextmanager
-def running(worker):
-    thread = threading.Thread(target=worker.run, kwargs={"signals": False})
-    thread.start()
-    try:
-        yield
-    finally:
-        worker.stop()
-        thread.join()
 
 
 def add_vat(order, note=""):
@@ -37,21 +24,34 @@ def add_vat(order, note=""):
     return {}["vat"]
 
 
-def test_failed_tasks__show_why_and_where_and_a_retry_can_be_cancelled(console, client):
+def test_failed_tasks__show_why_and_where_and_a_retry_can_be_cancelled(console, client, tmp_path):
     worker = Worker(client, queue="billing")
     retried = worker.task("invoice", pause=600, result_ttl=60)(add_vat)
     fails = worker.task("refund", retries=0)(add_vat)
     sent, _, _ = retried.send(42, note=HTML), fails.send(43), fails.send(0, "\u202e")
     with running(worker):
         page, messages = console.open("queues/billing?tab=messages"), console.card("Messages")
-        for text in ("invoice [42]", "<img src=x", "Retrying", "Last failure: KeyError: 'vat'"):
+        for text in (
+            "invoice [42]",
+            "<img src=x",
+            "waits for its retry",
+            "Last error: KeyError: 'vat'",
+        ):
             expect(messages).to_contain_text(text)
     console.button(sent).click()
     expect(messages.get_by_label("Traceback")).to_contain_text('return {}["vat"]')
-    expect(messages).to_contain_text(f"(pid {os.getpid()})")
-    for request in ("**/cache:value?*", "**/cache:set"):  # as during a cache failover
-        page.route(request, lambda route: route.fulfill(status=503, json={}), times=1)
+    expect(messages.locator(".facts").first).to_contain_text("Error typeKeyError")
+    console.check_widths(tmp_path / "details")
+
+    def lose_response(route):
+        route.fetch()
+        route.fulfill(status=504, json={})
+
+    page.route("**/tasks/cancel", lose_response, times=1)
+    page.route("**/cache:value?*", lambda route: route.fulfill(status=503, json={}), times=1)
     console.confirm("Cancel task")
+    expect(console.row("invoice")).to_contain_text("Cancelled")
+    assert client.cache.get(worker_result_key("billing", sent))["error"] == "it was cancelled"
     with pytest.raises(TaskFailed, match="it was cancelled"):
         retried.result(sent)
 
@@ -61,9 +61,12 @@ def test_failed_tasks__show_why_and_where_and_a_retry_can_be_cancelled(console, 
         expect(rows.filter(has_text="KeyError")).to_contain_text("Failed every attempt")
         expect(rows.filter(has_text="does not exist")).to_contain_text("Rejected")
     expect(console.card("Dead letters")).to_contain_text('[0, "\\u202e"]')
+    console.check_widths(tmp_path / "dead")
     page.get_by_label("Search tasks").fill("[43]")
-    expect(console.card("Dead letters").get_by_role("checkbox")).to_have_count(1)
-    expect(console.button("Delete selected")).to_be_disabled()
+    expect(console.row("refund")).to_have_count(1)
+    expect(console.button("Delete all")).to_have_count(0)
+    console.row("refund").get_by_role("button", expanded=False).click()
+    expect(console.card("Dead letters")).to_contain_text(f":{os.getpid()}")
 
 
 @pytest.mark.parametrize("prefix", ["", "eu"])
@@ -86,7 +89,58 @@ def test_cancelled_celery_retry__is_revoked(console, client, cluster, monkeypatc
     client.queue("undo/celery").delete()
 
 
-def test_cancelled_celery_task_with_another_backend__queues_the_notice_of_the_cli(
+@pytest.mark.parametrize("arrives", ["before", "between the read and the write"])
+def test_result_of_a_cancelled_task__never_replaces_a_success(
+    console, client, cluster, monkeypatch, arrives
+):
+    monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
+    monkeypatch.setenv("DSS_TOKEN", TOKENS["client"])
+    with Celery(broker="dss:///race", backend="dss://", set_as_current=False) as app:
+        app.conf.broker_transport = "dss.celery:Transport"
+        sent = app.send_task("shop.remind", countdown=3_600)
+        app.backend.mark_as_retry(sent.id, OSError())
+
+        def succeed_before_the_swap(route):
+            if "if-match" in route.request.headers:
+                app.backend.mark_as_done(sent.id, 7)
+            route.continue_()
+
+        if arrives == "before":
+            app.backend.mark_as_done(sent.id, 7)
+        console.page.route("**/cache:value?*", succeed_before_the_swap)
+        console.open("queues/race%2Fcelery?tab=messages")
+        console.confirm("Cancel task")
+        assert b"SUCCESS" in client.cache.get(f"race/task/{sent.id}")
+    client.queue("race/celery").delete()
+
+
+def test_task_that_ends_during_the_confirmation__is_not_reported_as_cancelled(console, new_queue):
+    queue = new_queue("late")
+    queue.send({"task": "mail", "args": [1]})
+    console.open("queues/late?tab=messages")
+    console.button("Cancel task").click()
+    queue.reject(*queue.receive())
+    dialog = console.page.get_by_role("dialog")
+    console.button("Cancel task", dialog).click()
+    expect(dialog).to_contain_text("Could not cancel it")
+    expect(dialog).to_contain_text("Already ended: failed")
+    expect(console.button("Close")).to_be_focused()
+
+
+def test_token_that_may_not_store_results__is_warned_before_and_after(console, new_queue):
+    queue = new_queue("team/jobs")
+    sent = queue.send({"task": "mail", "args": [1]})
+    page = console.open("queues/team%2Fjobs?tab=messages", None)
+    console.sign_in(MANAGER_TOKEN)
+    console.button("Cancel task").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text("This token cannot write dss/results/team/jobs/")
+    console.button("Cancel task", dialog).click()
+    expect(dialog).to_contain_text("Cancelled, but its callers are not notified")
+    assert queue.status(sent).state == "cancelled"
+
+
+def test_cancelled_celery_task_with_another_backend__queues_a_notice(
     console, client, cluster, monkeypatch
 ):
     monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
@@ -95,14 +149,14 @@ def test_cancelled_celery_task_with_another_backend__queues_the_notice_of_the_cl
     queue.create(ordered=True)
     with Celery(broker="dss:///note", backend="cache+memory://", set_as_current=False) as app:
         app.conf.broker_transport = "dss.celery:Transport"
-        app.send_task("shop.remind", ("x" * 20_000,), link=app.signature("shop.log"))
-    [peeked] = client.run(lambda dss: requests_of(dss.queue(queue.name)).call("peek", {}))["items"]
-    expected = notice(peeked | {"body_base64": b64encode(peeked["body_bytes"]).decode()})
+        sent = app.send_task("shop.remind", ("x" * 20_000,), link=app.signature("shop.log"))
+    [peeked] = queue.peek()
     console.open("queues/note%2Fcelery?tab=messages")
     console.confirm("Cancel task")
     expect(console.page.get_by_text("Cancelled task shop.remind")).to_be_visible()
     [message] = queue.receive(wait=20)
-    assert (message.body, message.headers) == (expected["body"], expected["headers"])
+    assert message.headers[NOTICE_HEADER] == sent.id
+    assert b64decode(message.body["message"]) == peeked.body
     queue.delete()
 
 
@@ -143,3 +197,37 @@ def test_schedules__show_their_runs_and_an_overdue_one_can_be_forgotten(console,
     expect(rows.filter(has_text="removed")).to_contain_text("Overdue by 1 h")
     console.confirm("Forget")
     expect(rows).to_have_count(2)
+
+
+def test_schedule__shows_its_last_outcome_and_runs_now(console, client, tmp_path):
+    worker, calls = Worker(client, queue="cron"), []
+    export = worker.task("export")(lambda *args: calls.append(args))
+    worker.schedule(export.with_options(key="k"), "@yearly", args=[2**60 + 1, 1.0, HTML])
+    worker.schedule(worker.task("broken", retries=0)(add_vat), "*/5 * * * * *", args=[1])
+    with running(worker):
+        page = console.open("schedules?queue=cron/", "client")
+        expect(console.row("broken")).to_contain_text("Failed KeyError: 'vat'", use_inner_text=True)
+        before = client.cache.entry("dss/schedules/cron/export")
+        console.confirm("Run now", console.row("export"))
+        wait_until("the task has run", lambda: calls)
+        expect(console.row("export")).to_contain_text("Succeeded your run")
+    assert repr(calls) == repr([(2**60 + 1, 1.0, HTML)])
+    assert client.cache.entry("dss/schedules/cron/export").version == before.version
+    console.check_widths(tmp_path / "schedules")
+    console.row("export").get_by_role("link", name="Succeeded").click()
+    expect(page.get_by_text("1 found in 1 queue")).to_be_visible()
+    client.cache.delete_many(["dss/schedules/cron/export", "dss/schedules/cron/broken"])
+    client.queue("cron").delete()
+
+
+def test_run_now__needs_the_right_to_send_and_a_marker_of_that_queue(console, client):
+    marker = {"run_s": 1, "handled": True, "cron": "@daily", "queue": "team/a", "request": "{}"}
+    markers = {f"dss/schedules/team/{queue}/x": marker | {"name": f"in-{queue}"} for queue in "ab"}
+    client.cache.set_many(markers)
+    console.open("schedules?queue=team/")
+    expect(console.button("Run now", console.row("in-a"))).to_be_enabled()
+    expect(console.button("Run now", console.row("in-b"))).to_be_disabled()
+    console.button("Sign out").click()
+    console.sign_in(MANAGER_TOKEN)
+    expect(console.button("Run now", console.row("in-a"))).to_be_disabled()
+    client.cache.delete_many(markers)

@@ -39,21 +39,14 @@ def reports(cluster, client):
         client.queue(name).delete()
 
 
-def check_widths(page, path):
-    for width in (390, 1280):
-        page.set_viewport_size({"width": width, "height": 800})
-        page.screenshot(path=f"{path}-{width}.png", full_page=True)
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
-
-
 def test_tasks__are_explained_cancelled_and_run_now(console, reports, tmp_path):
     for name, *args in ((HTML, 3_600), ("render",), ("parse", HTML), ("refund",)):
         reports.send({"task": name, "args": args})
     reports.send({"task": "parse", "args": ["17"]}, delay=7_000)
     page, messages = console.open("queues/reports?tab=messages"), console.card("Messages")
-    for text in ("Running", f":{os.getpid()}", "unknown task 'refund'", "Cannot cancel"):
+    for text in ("Running", f":{os.getpid()}", "unknown task 'refund'"):
         expect(messages).to_contain_text(text)
-    check_widths(page, tmp_path / "messages")
+    console.check_widths(tmp_path / "messages")
     console.button("Run now", messages.get_by_role("row").filter(has_text="in 1 h")).click()
 
     console.open("workers", None)
@@ -61,18 +54,23 @@ def test_tasks__are_explained_cancelled_and_run_now(console, reports, tmp_path):
         expect(console.card("Workers")).to_contain_text(text)
     for text in ("Succeeded", "ValueError: invalid literal"):
         expect(console.card("Recent attempts")).to_contain_text(text)
-    page.get_by_text("Cannot cancel").click()
-    expect(console.card("Running tasks")).to_contain_text("it runs in a thread")
-    check_widths(page, tmp_path / "workers")
+    expect(console.card("Running tasks")).to_contain_text("[3600]")
+    expect(console.card("Recent attempts")).to_contain_text('parse ["<img src=x')
+    console.check_widths(tmp_path / "workers")
 
     console.open("queues/reports?tab=workers", None)
     expect(page.get_by_role("heading", level=1)).to_have_text("reports")
-    console.confirm("Cancel task")
+    dialog = console.submit("Cancel task", console.row("render"))
+    expect(dialog).to_contain_text("Still running, but will not be retried: it runs in a thread")
+    console.check_widths(tmp_path / "not-cancelled")
+    console.button("Close").click()
+    expect(console.row("render")).to_contain_text("has not stopped yet")
+    console.confirm("Cancel task", console.row("[3600]"))
     expect(console.card("Recent attempts")).to_contain_text("Cancelled")
     expect(console.card("Workers")).to_contain_text("1 of 4")
 
 
-def test_prefetched_message__can_be_withdrawn(console, client):
+def test_prefetched_message__can_be_cancelled(console, client):
     queue, seen = client.queue("prefetched"), []
     queue.create()
     queue.send_many(["running", "unwanted"])
@@ -80,8 +78,8 @@ def test_prefetched_message__can_be_withdrawn(console, client):
         seen.append(message.body)
         console.open("queues/prefetched?tab=messages")
         expect(console.card("Messages")).to_contain_text("has not started it")
-        console.confirm("Withdraw")
-        wait_until("it is withdrawn", lambda: queue.stats()["withdrawn"])
+        console.confirm("Cancel message", console.row("unwanted"))
+        expect(console.page.get_by_text("Cancelled message")).to_be_visible()
     assert seen == ["running"]
     queue.delete()
 
@@ -102,12 +100,12 @@ def test_key_of_a_queue_made_fair__is_paused_limited_and_purged(console, client,
     console.confirm("Make fair")
     console.card("Busiest keys").get_by_role("link", name=HTML).click()
     console.button("Pause key").click()
-    expect(console.card("Messages").locator("small")).to_have_text(2 * ["its key is paused"])
+    expect(console.card("Messages").locator(".state small")).to_have_text(2 * ["its key is paused"])
     console.button("Limit key").click()
     page.get_by_label("Messages per period").fill("5")
     page.keyboard.press("Enter")
     expect(console.card("Key")).to_contain_text("Paused; 5 per s")
-    check_widths(page, tmp_path / "key")
+    console.check_widths(tmp_path / "key")
     console.button("Resume key").click()
     console.confirm("Purge key")
     assert [one.key for one in queue.peek()] == ["other"]
@@ -119,3 +117,29 @@ def test_key_of_a_queue_made_fair__is_paused_limited_and_purged(console, client,
     console.button("Resume").click()
     wait_until("the timed pause has ended", queue.receive, 30)
     queue.delete()
+
+
+def test_every_slot_hangs__the_overview_points_to_the_tasks(console, reports):
+    def aged(field):
+        def respond(route):
+            found = route.fetch().json()
+            for item in found["items"]:
+                item[field] = (item[field] or 0) + 70_000 * (item.get("name") != young)
+            route.fulfill(json=found)
+
+        return respond
+
+    young = "render"
+    for name, *args in 3 * [(HTML, 3_600)] + 2 * [("render",)]:
+        reports.send({"task": name, "args": args})
+    console.page.route(lambda url: "sort=age" in url, aged("oldest_ready_age_ms"))
+    console.page.route("**/queues:running", aged("running_ms"))
+    console.open()
+    problem = console.card("Problems").get_by_role("listitem").filter(has_text="reports:")
+    expect(problem).to_contain_text("Add more")
+    young = None
+    for text in ("Every slot has been held for at least 1 min", HTML, "render"):
+        expect(problem).to_contain_text(text)
+    problem.get_by_role("link").click()
+    expect(console.card("Running tasks").get_by_text("Running", exact=True)).to_have_count(4)
+    console.page.unroute_all(behavior="wait")

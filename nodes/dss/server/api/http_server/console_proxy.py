@@ -51,7 +51,7 @@ _READ_TIMEOUT: Final = aiohttp.ClientTimeout(
 _WRITE_TIMEOUT: Final = aiohttp.ClientTimeout(connect=_CONNECT_S, sock_read=SWEEP_WAIT_MS / 1_000)
 """A purge or redrive of a large backlog takes minutes."""
 _CHUNK_BYTES: Final = 64 * KIB
-_REQUEST_HEADERS: Final = (hdrs.AUTHORIZATION, hdrs.CONTENT_TYPE)
+_REQUEST_HEADERS: Final = (hdrs.AUTHORIZATION, hdrs.CONTENT_TYPE, hdrs.IF_MATCH, hdrs.IF_NONE_MATCH)
 _RESPONSE_HEADERS: Final = (
     hdrs.CONTENT_TYPE,
     hdrs.CONTENT_LENGTH,

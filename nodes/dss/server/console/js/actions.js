@@ -8,15 +8,18 @@ import { html, useContext, useEffect, useRef, useState } from "./preact.js";
 const TOAST_MS = 6000;
 const ROLES = ["viewer", "client", "admin"];
 const requests = new EventTarget();
+let dialogCount = 0;
 const emit = (type, detail) => requests.dispatchEvent(new CustomEvent(type, { detail }));
 
 /**
- * A button that calls `run(formValues, showProgress)`, which returns a message about its result.
+ * A button that calls `run(formValues, showProgress, signal)`, which returns a message about its
+ * success, or a report `{title, details, text}` if it has done less than was asked. A dialog shows
+ * the report's title and details. Without one, a message shows its text.
  *
- * With `confirm: {title, text, fields, dismiss}`, a dialog asks first. The dialog keeps the `run`
- * from the moment of the click, so live updates cannot change what the user confirms. `needs` is
- * the lowest token role that may use the action. `scope` is the `[action, name]` that a scoped
- * token needs.
+ * With `confirm: {title, text, fields, dismiss, canStop}`, a dialog asks first. The dialog keeps the
+ * `run` from the moment of the click, so live updates cannot change what the user confirms. With
+ * `canStop`, the user can abort `signal`. `needs` is the lowest token role that may use the action.
+ * `scope` is the `[action, name]` that a scoped token needs.
  */
 export function Action({ label, run, confirm, scope, needs = "client", tone = "", disabled }) {
   const role = useContext(ClusterContext).caller?.role ?? "admin";
@@ -25,10 +28,10 @@ export function Action({ label, run, confirm, scope, needs = "client", tone = ""
   const lacking = inScope ? `the role ${needs}` : `the action ${scope[0]} on this name`;
   const [busy, setBusy] = useState(false);
   async function start() {
-    if (confirm) return emit("dialog", { ...confirm, label, tone, run });
+    if (confirm) return emit("dialog", { ...confirm, label, tone, run, key: ++dialogCount });
     if (busy) return;
     setBusy(true);
-    await execute(run).catch((error) => emit("toast", { text: error.message, tone: "bad" }));
+    await execute(run).then(showResult, showFailure);
     setBusy(false);
   }
   return html`<button type="button" class=${tone} disabled=${disabled || !allowed} aria-busy=${busy}
@@ -37,13 +40,20 @@ export function Action({ label, run, confirm, scope, needs = "client", tone = ""
   </button>`;
 }
 
-async function execute(run, values, showProgress) {
+async function execute(run, ...args) {
   try {
-    emit("toast", { text: await run(values, showProgress), tone: "good" });
+    return await run(...args);
   } finally {
     events.dispatchEvent(new Event("refresh"));
   }
 }
+
+const showResult = (result) =>
+  emit(
+    "toast",
+    result.details ? { text: result.text, tone: "warn" } : { text: result, tone: "good" },
+  );
+const showFailure = (error) => emit("toast", { text: error.message, tone: "bad" });
 
 /** A form field for `confirm.fields`. */
 export function field(label, name, attributes = {}) {
@@ -51,35 +61,50 @@ export function field(label, name, attributes = {}) {
   return html`<label>${label}<${tag} name=${name} spellcheck=${false} ...${attributes} /></label>`;
 }
 
-function Dialog({ title, text, fields, dismiss = "Cancel", label, tone, run, onClose }) {
+function Dialog({ title, text, fields, dismiss = "Cancel", canStop, label, tone, run, onClose }) {
   const dialog = useRef();
-  const [{ progress, error }, setState] = useState({});
+  const closeButton = useRef();
+  const [stopper] = useState(() => new AbortController());
+  const [{ progress, error, report }, setState] = useState({});
   useEffect(() => dialog.current.showModal(), []);
+  useEffect(() => {
+    if (report) closeButton.current.focus();
+  }, [report]);
   async function submit(event) {
     event.preventDefault();
-    if (progress) return;
+    if (progress || report) return;
     const values = Object.fromEntries(new FormData(event.target));
     setState({ progress: "Working…" });
-    await execute(run, values, (text) => setState({ progress: text })).then(
-      () => dialog.current?.close(),
-      (failure) =>
-        dialog.current?.open
-          ? setState({ error: failure.message })
-          : emit("toast", { text: failure.message, tone: "bad" }),
-    );
+    try {
+      const result = await execute(
+        run,
+        values,
+        (now) => setState({ progress: now }),
+        stopper.signal,
+      );
+      if (result.details && dialog.current?.open) return setState({ report: result });
+      showResult(result);
+      dialog.current?.close();
+    } catch (failure) {
+      if (dialog.current?.open) setState({ error: failure.message });
+      else showFailure(failure);
+    }
   }
+  const question = html`${text && html`<p>${text}</p>`}${fields}`;
+  const stop = html`<button type="button" onClick=${() => stopper.abort()}>Stop</button>`;
+  const submitButton = html`<button type="submit" class="primary ${tone}" disabled=${!!progress}>${label}</button>`;
   return html`<dialog ref=${dialog} aria-labelledby="dialog-title" onClose=${onClose}>
     <form onSubmit=${submit}>
-      <h2 id="dialog-title">${title}</h2>
-      ${text && html`<p>${text}</p>`}
-      ${fields}
+      <h2 id="dialog-title" aria-live="polite">${report?.title ?? title}</h2>
+      ${report?.details ?? question}
       ${error && html`<p class="notice bad" role="alert">${sentence(error)}</p>`}
       <footer>
         <span class="muted" role="status">${progress}</span>
-        <button type="button" onClick=${() => dialog.current.close()}>
-          ${progress ? "Continue in the background" : dismiss}
+        ${progress && canStop && stop}
+        <button type="button" ref=${closeButton} onClick=${() => dialog.current.close()}>
+          ${report ? "Close" : progress ? "Continue in the background" : dismiss}
         </button>
-        <button type="submit" class="primary ${tone}" disabled=${!!progress}>${label}</button>
+        ${!report && submitButton}
       </footer>
     </form>
   </dialog>`;

@@ -5,6 +5,10 @@ import { useEffect, useState } from "./preact.js";
 export const POLL_MS = 3000;
 const READ_TIMEOUT_MS = 12000;
 const EMPTY_PAGES_MAX = 20;
+const RETRY_MS = 15000;
+const RETRY_BACKOFF_MS = 500;
+const OLDER_NODE =
+  "A node runs an older release, which lacks this operation. Finish the upgrade, or use the dss command";
 const TOKEN_KEY = "dss-token";
 
 /** Emits `refresh` when the data may have changed, and `unauthenticated` for a 401 response. */
@@ -50,10 +54,11 @@ export function parseJson(text) {
   );
 }
 
-async function send(method, url, body) {
+async function send(method, url, body, more) {
   const headers = {};
   if (token.get()) headers.Authorization = `Bearer ${token.get()}`;
   if (body !== undefined) headers["Content-Type"] = "application/json";
+  Object.assign(headers, more);
   const signal = method === "GET" ? AbortSignal.timeout(READ_TIMEOUT_MS) : undefined;
   let response;
   try {
@@ -65,21 +70,23 @@ async function send(method, url, body) {
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));
   if (response.status === 401) events.dispatchEvent(new Event("unauthenticated"));
-  const detail = problem.detail ?? `The server responded with status ${response.status}.`;
+  const stated = problem.code === "unknown_route" ? OLDER_NODE : problem.detail;
+  const detail = stated ?? `The server responded with status ${response.status}.`;
   throw new ApiError(response.status, problem.code, detail, problem);
 }
 
 function client(target) {
   const url = (route, query) => `api/${target}/v1/${route}${queryString(query)}`;
   const json = async (response) => parseJson((await response.text()) || "null");
-  const write = (method) => async (route, body, query) => {
+  const write = (method) => async (route, body, query, headers) => {
     const text = typeof body === "object" ? JSON.stringify(body) : body;
-    return json(await send(method, url(route, query), text));
+    return json(await send(method, url(route, query), text, headers));
   };
   return {
     raw: (route, query) => send("GET", url(route, query)),
     get: async (route, query) => json(await send("GET", url(route, query))),
     post: write("POST"),
+    put: write("PUT"),
     patch: write("PATCH"),
     delete: (route, query) => write("DELETE")(route, undefined, query),
   };
@@ -101,6 +108,29 @@ export async function firstFilledPage(load, cursor, field = "items") {
     page = await load(page.next);
   }
   return page;
+}
+
+/** Retries an idempotent request for long enough to outlast a failover. */
+export async function withRetries(request) {
+  const deadline = performance.now() + RETRY_MS;
+  while (true) {
+    try {
+      return await request();
+    } catch (error) {
+      const isTransient = error.status === 0 || error.status === 429 || error.status >= 500;
+      if (!isTransient || performance.now() >= deadline) throw error;
+    }
+    await new Promise((resolve) => setTimeout(resolve, RETRY_BACKOFF_MS));
+  }
+}
+
+/** Calls `work` for the items in their order, with at most `concurrency` calls at once. */
+export async function forEachLimited(items, concurrency, work) {
+  const shared = items.values();
+  async function consume() {
+    for (const item of shared) await work(item);
+  }
+  await Promise.all(Array.from({ length: concurrency }, consume));
 }
 
 /** Calls `load` for each node, and returns `{...node, data, error}` for each. */

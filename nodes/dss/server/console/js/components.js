@@ -95,7 +95,7 @@ export function Table({ columns, rows, rowKey, detail, empty }) {
 }
 
 /** A search field that sets the route parameter `parameter`. The key `/` focuses it. */
-export function Search({ label, parameter, value = "" }) {
+export function Search({ label, placeholder = label, parameter, value = "" }) {
   const [draft, setDraft] = useState(null);
   useEffect(() => {
     if (draft === null) return;
@@ -104,7 +104,7 @@ export function Search({ label, parameter, value = "" }) {
     const timer = setTimeout(apply, SEARCH_DELAY_MS);
     return () => clearTimeout(timer);
   }, [draft, value]);
-  return html`<input type="search" aria-label=${label} placeholder=${label} maxlength="256"
+  return html`<input type="search" aria-label=${label} placeholder=${placeholder} maxlength="256"
     value=${draft ?? value} onInput=${(event) => setDraft(event.target.value)} />`;
 }
 
@@ -114,6 +114,14 @@ export function Choice({ label, parameter, value = null, options }) {
     html`<button type="button" aria-pressed=${own === value}
       onClick=${() => setParameters({ [parameter]: own, cursor: null })}>${text}</button>`;
   return html`<div class="choice" role="group" aria-label=${label}>${options.map(option)}</div>`;
+}
+
+/** A menu that sets the route parameter `parameter`. The option with the value "" removes it. */
+export function Select({ label, parameter, value = "", options }) {
+  const change = ({ target }) => setParameters({ [parameter]: target.value || null, cursor: null });
+  return html`<select aria-label=${label} value=${value} onChange=${change}>
+    ${options.map(([own, text]) => html`<option value=${own}>${text}</option>`)}
+  </select>`;
 }
 
 /** Links to a page's tabs. Each is `[value of the parameter tab, label, count]`. */

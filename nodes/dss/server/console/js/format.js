@@ -10,6 +10,8 @@ export const rate = orDash((value) => `${compact(value)}/s`);
 export const percent = orDash((share) => `${significant(share * 100)}%`);
 export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString("en-GB");
+export const dateTime = (unixMs) =>
+  new Date(unixMs).toLocaleString("en-GB", { timeZoneName: "short" });
 export const list = (names) => new Intl.ListFormat("en").format(names);
 export const sum = (items, value) => items.reduce((total, item) => total + (value(item) ?? 0), 0);
 
@@ -47,4 +49,12 @@ export function shorten(whole, length) {
   const text = withoutOverrides(whole);
   const characters = [...text];
   return characters.length > length ? `${characters.slice(0, length - 1).join("")}…` : text;
+}
+
+/** Keeps both ends of a long text, because ids and arguments often differ only at the end. */
+export function shortenMiddle(whole, length) {
+  const characters = [...withoutOverrides(whole)];
+  const half = Math.floor((length - 1) / 2);
+  if (characters.length > length) characters.splice(half, characters.length - 2 * half, "…");
+  return characters.join("");
 }

@@ -13,6 +13,7 @@ import { Queue } from "./pages/queue.js";
 import { Queues } from "./pages/queues.js";
 import { Raft } from "./pages/raft.js";
 import { Schedules } from "./pages/schedules.js";
+import { Tasks } from "./pages/tasks.js";
 import { Workers } from "./pages/workers.js";
 import { html, render, useEffect, useRef, useState } from "./preact.js";
 import { nodeProblems } from "./problems.js";
@@ -23,6 +24,7 @@ const SECTIONS = new Map([
   ["overview", ["Overview", Overview, null, "M3 12h4l3-8 4 16 3-8h4"]],
   ["locks", ["Locks", Locks, Lock, "M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3"]],
   ["queues", ["Queues", Queues, Queue, "M4 6h16M4 12h16M4 18h10"]],
+  ["tasks", ["Tasks", Tasks, null, "M11 4a7 7 0 1 0 0 14 7 7 0 0 0 0-14M16 16l4 4"]],
   ["workers", ["Workers", Workers, null, "M4 5h16v6H4zM4 13h16v6H4zM8 8h.01M8 16h.01"]],
   ["schedules", ["Schedules", Schedules, null, "M12 4a8 8 0 1 0 0 16 8 8 0 0 0 0-16M12 8v4l3 2"]],
   ["cache", ["Cache", CachePage, CacheKey, "M13 3 5 13h6l-1 8 8-10h-6z"]],
@@ -147,7 +149,11 @@ function App() {
 
 document.addEventListener("keydown", (event) => {
   const search = document.querySelector("input[type=search]");
-  if (event.key === "/" && search && !event.target.matches("input, textarea")) {
+  if (
+    event.key === "/" &&
+    search &&
+    !event.target.matches("input:not([type=checkbox]), textarea")
+  ) {
     event.preventDefault();
     search.focus();
   }

@@ -1,13 +1,26 @@
 // Turns the cluster's state into problems: `{tone, title, next, href}`, the most severe first.
 
 import { ROLES, withRole } from "./cluster.js";
-import { bytes, clientName, duration, list, number, percent, plural, sum } from "./format.js";
+import {
+  bytes,
+  clientName,
+  duration,
+  list,
+  number,
+  percent,
+  plural,
+  shorten,
+  sum,
+} from "./format.js";
 import { link } from "./router.js";
 
 const FULL = 0.8;
 const LAG_ENTRIES = 10000;
 const OLD_MS = 60000;
 const STALLED_MS = 300000;
+/** More workers are not advised once every slot has been held for this long. */
+const HANGING_MS = 30000;
+const HANGING_NAMES_MAX = 3;
 const LONG_WAIT_MS = 30000;
 const LOCKS_MAX = 5;
 const QUEUES_MAX = 5;
@@ -124,13 +137,17 @@ function* ofRole(role, nodes) {
   }
 }
 
-/** Returns the problems of the queues with the most dead letters and with the oldest messages. */
-export function* queueProblems(mostDead, oldest) {
+/**
+ * Returns the problems of the queues with the most dead letters and with the oldest messages.
+ * `activity` has the `workers` and the `running` tasks of all queues.
+ */
+export function* queueProblems(mostDead, oldest, activity) {
   const backlogs = oldest.filter((queue) => isBacklog(queue) && !isAtLimit(queue));
   for (const queue of backlogs.slice(0, QUEUES_MAX)) {
     const { name, oldest_ready_age_ms: age, ready, paused } = queue;
     const title = `${name}: ${plural(ready, "message")} waiting, the oldest for ${duration(age)}`;
-    yield problem(paused ? "info" : "warn", title, backlogAdvice(queue), link("queues", name));
+    const [next, href = link("queues", name)] = backlogAdvice(queue, activity);
+    yield problem(paused ? "info" : "warn", title, next, href);
   }
   if (backlogs.length > QUEUES_MAX) yield moreQueues("old messages", "age");
   const failed = [...mostDead.filter((queue) => queue.dead), ...oldest.filter(isFailures)];
@@ -164,28 +181,56 @@ const isAtLimit = (queue) =>
   queue.consumers > 0 &&
   !queue.leaderless_partitions &&
   (queue.hasFreeConsumer || queue.demand <= recentlyLeased(queue)) &&
-  !isStalled(queue);
+  !isStalled(queue, STALLED_MS);
 
 /** Returns the recent peak, because a slot is free between each ack and the next receive. */
 const recentlyLeased = ({ leased, samples = [] }) =>
   Math.max(leased, ...samples.filter((one) => one.ago_ms < OLD_MS).map((one) => one.leased));
 
-/** True if the consumers have held messages for STALLED_MS without acknowledging any. */
-function isStalled({ samples = [], acked }) {
-  const start = samples.findLastIndex((one) => one.ago_ms >= STALLED_MS);
+/** True if the consumers have held messages for `ms` without acknowledging any. */
+function isStalled({ samples = [], acked }, ms) {
+  const start = samples.findLastIndex((one) => one.ago_ms >= ms);
   return start >= 0 && samples.slice(start).every((one) => one.leased && one.acked >= acked);
 }
 
-function backlogAdvice(queue) {
-  const { leaderless_partitions: leaderless, paused, consumers } = queue;
-  if (leaderless) return "The queue has no quorum. Restart the queue nodes that are down.";
-  if (paused) return "The queue is paused. Resume it to deliver them.";
-  if (isStalled(queue)) {
-    return `Its consumers have acknowledged nothing for ${duration(STALLED_MS)}. Check whether they hang.`;
+/** Returns the advice for a queue none of whose workers has started a task lately, or nothing. */
+function hangingAdvice({ name }, { workers, running }) {
+  const own = workers.filter((worker) => worker.queues.includes(name));
+  if (!own.length || own.some(({ free }) => free !== 0)) return null;
+  // A worker's slots may be held by the tasks of its other queues.
+  const ids = new Set(own.map(({ id }) => id));
+  const tasks = running.filter(({ worker }) => ids.has(worker));
+  const isHere = tasks.every(({ queue }) => queue === name);
+  const href = isHere ? link("queues", name, { tab: "workers" }) : link("workers");
+  if (own.every(({ state }) => state === "blocked" || state === "unresponsive")) {
+    return ["Its workers are blocked or unresponsive. See which tasks they hang in.", href];
   }
-  return consumers
-    ? "Its consumers are not keeping up. Add more."
-    : "The queue has no consumer. Start one.";
+  const shortestMs = Math.min(...tasks.map(({ running_ms }) => running_ms));
+  if (tasks.length < sum(own, ({ used }) => used) || !tasks.length || shortestMs < HANGING_MS)
+    return null;
+  const names = [...new Set(tasks.map((task) => shorten(task.name || "a message", 60)))];
+  const shown =
+    names.length > HANGING_NAMES_MAX ? [...names.slice(0, HANGING_NAMES_MAX), "others"] : names;
+  const held = `Every slot has been held for at least ${duration(shortestMs)}, by ${list(shown)}.`;
+  return [`${held} If these tasks hang, cancel them and give them a timeout.`, href];
+}
+
+/** Returns `[advice, link]`. Without a link, the problem leads to the queue's page. */
+function backlogAdvice(queue, activity) {
+  const { name, leaderless_partitions: leaderless, paused, consumers } = queue;
+  if (leaderless) return ["The queue has no quorum. Restart the queue nodes that are down."];
+  if (paused) return ["The queue is paused. Resume it to deliver them."];
+  const hanging = hangingAdvice(queue, activity);
+  if (hanging) return hanging;
+  if (isStalled(queue, HANGING_MS)) {
+    const text = `Its consumers have acknowledged nothing for over ${duration(HANGING_MS)}. Check whether they hang.`;
+    return [text, link("queues", name, { tab: "workers" })];
+  }
+  return [
+    consumers
+      ? "Its consumers are not keeping up. Add more."
+      : "The queue has no consumer. Start one.",
+  ];
 }
 
 /** Returns the locks with the longest waits in the wait-for graph. A standby's wait is normal. */

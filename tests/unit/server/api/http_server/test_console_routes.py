@@ -87,11 +87,12 @@ def test_request__keeps_its_path_body_and_token_but_no_other_credentials():
         async with node(None, echo) as http:
             path = "/v1/queues/a%2Fb%25/messages?x=%26"
             url = URL(f"/ui/api/roles/queue{path}", encoded=True)
-            headers = {"Authorization": "Bearer mine", "Cookie": "b=2"}
+            headers = {"Authorization": "Bearer mine", "Cookie": "b=2", "If-Match": '"7"'}
             response = await http.post(url, data="[1]", headers=headers)
             seen = await response.json()
             assert (seen["path"], seen["body"]) == (path, "[1]")
             assert seen["Authorization"] == "Bearer mine"
+            assert seen["If-Match"] == '"7"'
             assert "Cookie" not in seen
             assert "Set-Cookie" not in response.headers
             assert response.headers["Content-Security-Policy"].startswith("sandbox")

@@ -3,10 +3,12 @@
 import { Action } from "../actions.js";
 import { path, queues, usePoll } from "../api.js";
 import { badge, Card, Empty, Loaded, muted, nameLink, Search, Table } from "../components.js";
-import { ago, number, plural, shorten } from "../format.js";
-import { html, useState } from "../preact.js";
+import { number, plural, shorten } from "../format.js";
+import { html } from "../preact.js";
 import { link } from "../router.js";
-import { MessageTable, pageFooter, searchField, usePage } from "./messages.js";
+import { BODY_BYTES_MAX, pageFooter, searchField, usePage } from "../tasks/paging.js";
+import { deadSource, searchFor } from "../tasks/scan.js";
+import { TaskTable } from "../tasks/table.js";
 
 const CAUSES = {
   nacked: "Failed every attempt",
@@ -24,50 +26,45 @@ export function DeadLetters({
   // With a dead-letter queue, the failed messages are stored there.
   const target = queue.settings.dead_letter_queue;
   const moved = target && !queue.stats.dead;
-  const route = moved ? path`queues/${target}` : queue.route;
-  const manage = ["queue.manage", moved ? target : queue.name];
+  const holder = moved ? target : queue.name;
+  const route = path`queues/${holder}`;
+  const manage = ["queue.manage", holder];
   const scope = { source: moved ? queue.name : source };
   const match = { reason, cause, contains, group, ...scope };
   const isFiltered = [reason, cause, contains, group].some((value) => value != null);
   const groups = usePoll(() => queues.get(`${route}/dead/reasons`, scope), [route, scope]);
-  const poll = usePage(`${route}/dead`, { ...match, search, cursor });
-  const [selected, setSelected] = useState([]);
-  const ids = selected.filter((id) => poll.data?.items.some((letter) => letter.id === id));
+  const query = { ...match, search, body_bytes_max: BODY_BYTES_MAX };
+  const poll = usePage(deadSource(holder, query), query, cursor, search);
+  const sourcesFor = (name) => ({
+    sources: [
+      deadSource(holder, { ...query, search: search ?? searchFor(name), body_bytes_max: 0 }),
+    ],
+  });
 
   const run = (operation, body) => async () => {
-    // In a dead-letter queue they are ordinary messages, which are deleted by id with `withdraw`.
-    const withdraws = operation === "drop" && body.ids && scope.source;
-    const result = await queues.post(
-      `${route}/${withdraws ? "withdraw" : `dead/${operation}`}`,
-      body,
-    );
-    const count = result.count ?? result.results.filter(({ ok }) => ok).length;
+    const { count } = await queues.post(`${route}/dead/${operation}`, body);
     return `${operation === "drop" ? "Deleted" : "Redrove"} ${plural(count, "dead letter")}`;
   };
-  const redrive = (label, what, body, disabled) => {
+  const redrive = (label, what, body) => {
     const text = "They return to their queue with a new set of delivery attempts.";
-    const confirm = what && { title: `Redrive ${what}?`, text };
-    return html`<${Action} label=${label} scope=${manage} confirm=${confirm} disabled=${disabled}
+    return html`<${Action} label=${label} scope=${manage} confirm=${{ title: `Redrive ${what}?`, text }}
       run=${run("redrive", body)} />`;
   };
   const everything = isFiltered || match.source ? { match } : { all: true };
-  // The nodes cannot select by a search, so its results must be selected one by one.
-  const needsSelection = !!search && !ids.length;
-  const [suffix, what, body] =
-    ids.length || search
-      ? ["selected", plural(ids.length, "selected dead letter"), { ids }]
-      : isFiltered
-        ? ["matching", "all dead letters that match the filter", everything]
-        : ["all", `all dead letters of ${queue.name}`, everything];
+  const [suffix, what] = isFiltered
+    ? ["matching", "all dead letters that match the filter"]
+    : ["all", `all dead letters of ${queue.name}`];
   const deletion = { title: `Delete ${what}?`, text: "This cannot be undone." };
   const tab = (more) => link("queues", queue.name, { tab: "dead", ...more });
+  const onEverything = html`${redrive(`Redrive ${suffix}`, what, everything)}
+    <${Action} label="Delete ${suffix}" scope=${manage} tone="danger" confirm=${deletion}
+      run=${run("drop", everything)} />`;
+  // The nodes cannot redrive or delete by a search, so its results must be selected.
   const actions = html`
     ${(isFiltered || search) && html`<a href=${tab()}>Clear filter</a>`}
     ${searchField(search)}
     <${Search} label="Search in reasons" parameter="contains" value=${contains} />
-    ${redrive(`Redrive ${suffix}`, what, body, needsSelection)}
-    <${Action} label="Delete ${suffix}" scope=${manage} tone="danger" confirm=${deletion}
-      disabled=${needsSelection} run=${run("drop", body)} />`;
+    ${!search && onEverything}`;
 
   const groupColumns = [
     ["Reason", (one) => html`<a href=${tab(one.match)}>${reasonOf(one)}</a>`],
@@ -79,18 +76,8 @@ export function DeadLetters({
       "number",
     ],
   ];
-  const select = ({ id }) =>
-    html`<input type="checkbox" aria-label="Select ${id}" checked=${ids.includes(id)}
-      onChange=${() => setSelected(ids.includes(id) ? ids.filter((one) => one !== id) : [...ids, id])} />`;
   const letterColumns = [
-    ["Reason", reasonOf],
-    ["Cause", ({ cause, report }) => causeOf(cause, report?.exhausted), "wide"],
-    ["Failed", ({ dead_ms }) => ago(dead_ms), "number wide"],
-    [
-      "Action",
-      ({ id, gone }) => (gone ? badge("Gone") : redrive("Redrive", null, { ids: [id] })),
-      "number",
-    ],
+    ["Cause", ({ message }) => causeOf(message.cause, message.report?.exhausted), "wide"],
   ];
   const nothing = poll.data?.isStopped ? "No match so far" : "No dead letter matches";
   const hasOthers = !scope.source && queue.stats.dead_from_others > 0;
@@ -100,7 +87,8 @@ export function DeadLetters({
     : "A message becomes a dead letter when it is rejected or has used up its delivery attempts.";
   const empty = html`<${Empty} title=${isFiltered || search ? nothing : none}>${hint}<//>`;
   const page = (found) => html`
-    <${MessageTable} items=${found.items} before=${[["Select", select]]} after=${letterColumns} empty=${empty} />
+    <${TaskTable} rows=${found.rows} columns=${letterColumns} empty=${empty}
+      sourcesFor=${sourcesFor} isFiltered=${isFiltered || search} />
     ${pageFooter(found, cursor)}`;
   const { items = [], other } = groups.data ?? {};
   const reasons = html`<${Card} title="By reason" note=${other > 0 && `${number(other)} more have other reasons`}>

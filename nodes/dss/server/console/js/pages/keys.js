@@ -7,6 +7,7 @@ import { duration, number, plural, shorten, withoutOverrides } from "../format.j
 import { html } from "../preact.js";
 import { link } from "../router.js";
 import { causeOf, limitText } from "./limits.js";
+import { waitingCount } from "./queues.js";
 
 /** Counting a key's messages can scan the whole queue. */
 const KEY_POLL_MS = 10000;
@@ -26,10 +27,10 @@ export function Keys({ name, route }) {
   const columns = [
     key,
     ["Throttled by", (one) => causeOf(one) ?? muted("–"), "wide"],
-    ["Ready", ({ ready }) => number(ready), "number"],
-    ["In flight", ({ leased }) => number(leased), "number"],
+    ["Waiting", ({ ready }) => number(ready), "number"],
+    ["Running", ({ leased }) => number(leased), "number"],
   ];
-  const empty = html`<${Empty} title="No key has ready messages or any in flight" />`;
+  const empty = html`<${Empty} title="No key has messages that are ready or running" />`;
   const table = ({ items }) => html`<${Table} columns=${columns} rows=${items} empty=${empty} />`;
   const note = poll.data?.total > 0 && `${poll.data.items.length} of ${number(poll.data.total)}`;
   const own = html`<${Card} title="Paused and limited keys">
@@ -71,10 +72,10 @@ function KeyActions({ queue: { name, route, settings }, stats }) {
       input("Burst", "burst", rate?.burst),
     ],
   };
-  const waiting = plural(stats.ready + stats.delayed + stats.behind, "message");
+  const waiting = plural(waitingCount(stats), "message");
   const purgeDialog = {
     title: `Purge ${what}?`,
-    text: `This permanently deletes its waiting and delayed messages (now ${waiting}), without notifying callers.`,
+    text: `This permanently deletes its waiting messages (now ${waiting}), without notifying callers.`,
   };
   const controls = html`
     <${Action} label=${isPaused ? "Resume key" : "Pause key"} scope=${scope} run=${toggle} />
@@ -91,9 +92,9 @@ export function KeyCard({ queue, name: key }) {
     KEY_POLL_MS,
   );
   const facts = (stats) => [
-    ["Waiting", number(stats.ready + stats.behind)],
-    ["In flight", number(stats.leased)],
-    ["Delayed", number(stats.delayed)],
+    ["Waiting", number(waitingCount(stats))],
+    ["Of these delayed", number(stats.delayed)],
+    ["Running", number(stats.leased)],
     ["Dead letters", number(stats.dead)],
     ["Own settings", settingsOf(stats) || null],
   ];

@@ -11,11 +11,11 @@ import { bySeverity, isBacklog, lockProblems, nodeProblems, queueProblems } from
 const WORKLOAD_POLL_MS = 10000;
 const SEVERITY = { bad: "Critical", warn: "Warning", info: "Note" };
 
-/** Adds what shows whether a limited queue's backlog is due to the limit or to its consumers. */
+/** Adds what shows whether a backlog is due to a limit, to slow consumers or to hanging ones. */
 async function withActivity(queue) {
-  if (!queue.throttled || !queue.consumers || !isBacklog(queue)) return queue;
+  if (!queue.consumers || !isBacklog(queue)) return queue;
   const get = (part) => queues.get(path`queues/${queue.name}/${part}`).catch(() => ({}));
-  const { items } = queue.demand > queue.leased ? await get("consumers") : {};
+  const { items } = queue.throttled && queue.demand > queue.leased ? await get("consumers") : {};
   const { samples } = queue.demand ? await get("history") : {};
   return { ...queue, samples, hasFreeConsumer: items?.some((one) => one.waiting) };
 }
@@ -30,7 +30,14 @@ async function loadWorkloadProblems(allows) {
   // Dead-letter and limited queues have the oldest messages, and must not hide other backlogs.
   const [dead, old, { edges }] = await Promise.all([worst("dead", 20), worst("age", 50), waits]);
   const oldest = await Promise.all(old.items.map(withActivity));
-  return [...queueProblems(dead.items, oldest), ...lockProblems(edges)];
+  const listing = (action, route) =>
+    oldest.some(isBacklog) ? read(action, queues, route) : nothing;
+  const [workers, running] = await Promise.all([
+    listing("queue.describe", "queues:workers"),
+    listing("queue.peek", "queues:running"),
+  ]);
+  const activity = { workers: workers.items, running: running.items };
+  return [...queueProblems(dead.items, oldest, activity), ...lockProblems(edges)];
 }
 
 export function Overview() {

@@ -23,16 +23,18 @@ import { ago, bytes, compact, duration, list, number, plural, rate, sum } from "
 import { html } from "../preact.js";
 import { link } from "../router.js";
 import { DeadLetters } from "./dead_letters.js";
+import { History, HistorySettings, historyText } from "./history.js";
 import { Keys } from "./keys.js";
 import { Limits, limitBadges } from "./limits.js";
 import { Messages } from "./messages.js";
-import { withRates } from "./queues.js";
+import { waitingCount, withRates } from "./queues.js";
 import { Workers } from "./workers.js";
 
 const TABS = new Map([
   ["messages", Messages],
   ["workers", Workers],
   ["dead", DeadLetters],
+  ["history", History],
 ]);
 /** After a longer pause, such as in a hidden tab, the charts are reloaded from the nodes. */
 const GAP_MS = 20000;
@@ -107,6 +109,7 @@ export function Queue({ name, parameters }) {
       ["messages", "Messages"],
       ["workers", "Workers"],
       ["dead", "Dead letters", queue.dead],
+      ["history", "History"],
     ];
     return html`
       ${leaderless && NO_QUORUM}
@@ -126,14 +129,14 @@ function figures({ stats, consumers, settings: { dead_letter_queue: target }, de
     target && !stats.dead
       ? `in ${target}`
       : stats.dead_from_others > 0 && `${number(stats.dead_from_others)} from other queues`;
-  const held = [
+  const reasons = [
+    stats.delayed > 0 && `${number(stats.delayed)} delayed`,
     stats.throttled > 0 && `${number(stats.throttled)} throttled`,
-    stats.behind > 0 && `${number(stats.behind)} more behind a key`,
+    stats.behind > 0 && `${number(stats.behind)} behind a key`,
   ];
   return [
-    ["Ready", number(stats.ready), held.filter(Boolean).join(", ")],
-    ["In flight", number(stats.leased), plural(consumers.total, "consumer")],
-    ["Delayed", number(stats.delayed)],
+    ["Waiting", number(waitingCount(stats)), reasons.filter(Boolean).join(", ")],
+    ["Running", number(stats.leased), `or prefetched, by ${plural(consumers.total, "consumer")}`],
     ["Dead letters", number(dead), whereDead, dead ? "bad" : ""],
     ["Oldest message", duration(stats.oldest_age_ms), `${bytes(stats.bytes)} stored`],
   ];
@@ -164,15 +167,15 @@ function Actions({ name, route, settings, stats }) {
     title: `Pause ${name}?`,
     text: "Consumers get no messages until you resume the queue. Producers can still send.",
   };
-  const waiting = plural(stats.ready + stats.delayed + stats.behind, "message");
+  const waiting = plural(waitingCount(stats), "message");
   const purgeDialog = {
     title: `Purge ${name}?`,
-    text: `This permanently deletes all waiting and delayed messages (now ${waiting}). Messages in flight and dead letters stay.`,
+    text: `This permanently deletes all waiting messages (now ${waiting}). Running or prefetched ones and dead letters stay.`,
   };
-  const stored = stats.ready + stats.delayed + stats.behind + stats.leased;
+  const stored = waitingCount(stats) + stats.leased;
   const deleteDialog = {
     title: `Delete ${name}?`,
-    text: `This permanently deletes the queue, its settings, ${plural(stored, "message")} and ${plural(stats.dead, "dead letter")}.`,
+    text: `This permanently deletes the queue, its settings, ${stats.history ? "its history, " : ""}${plural(stored, "message")} and ${plural(stats.dead, "dead letter")}.`,
   };
   async function remove() {
     await queues.delete(route);
@@ -215,6 +218,7 @@ function Summary({ queue: { name, route, settings, stats, consumers, history } }
     ["Deduplication window", duration(settings.dedup_window_ms)],
     ["Partitions", settings.partitions ?? "all"],
     ["Dead-letter queue", target && nameLink("queues", target)],
+    ["History", historyText(settings)],
     ["Expires when unused for", settings.expires_ms && duration(settings.expires_ms)],
   ];
   async function makeFair() {
@@ -229,7 +233,7 @@ function Summary({ queue: { name, route, settings, stats, consumers, history } }
   const fair = html`<${Action} label="Make fair" scope=${["queue.manage", name]} confirm=${fairDialog} run=${makeFair} />`;
   return html`
     <div class="columns">
-      ${chart("Depth", compact, { ready: "ready", "in flight": "leased", dead: "dead", delayed: "delayed" })}
+      ${chart("Depth", compact, { ready: "ready", delayed: "delayed", running: "leased", dead: "dead" })}
       ${chart("Rates", rate, { sent: "sentRate", acked: "ackRate" })}
     </div>
     <${Limits} settings=${settings} stats=${stats} />
@@ -237,5 +241,5 @@ function Summary({ queue: { name, route, settings, stats, consumers, history } }
     <${Card} title="Consumers" note=${missing.length > 0 && `Without those of ${list(missing)}`}>
       <${Table} columns=${CONSUMERS} rows=${rows} empty=${noConsumer} />
     <//>
-    <${Card} title="Settings" actions=${!settings.fair && fair}><${Facts} items=${facts} /><//>`;
+    <${Card} title="Settings" actions=${[html`<${HistorySettings} queue=${{ name, route, settings }} />`, !settings.fair && fair]}><${Facts} items=${facts} /><//>`;
 }

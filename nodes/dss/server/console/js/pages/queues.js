@@ -30,6 +30,11 @@ const SORTS = [
   ["dead", "Dead letters"],
 ];
 const count = (value) => (value ? number(value) : muted(0));
+export const waitingCount = ({ ready, delayed = 0, behind = 0 }) => ready + delayed + behind;
+const waitingCell = (queue) => [
+  count(waitingCount(queue)),
+  queue.delayed > 0 && html`<div class="muted process">${number(queue.delayed)} delayed</div>`,
+];
 const deadLink = ({ name, dead }) =>
   html`<a href=${link("queues", name, { tab: "dead" })}>${badge(number(dead), "bad")}</a>`;
 const stateBadge = ({ leaderless_partitions, paused, throttled, dead_from_others: moved }) =>
@@ -39,9 +44,8 @@ const stateBadge = ({ leaderless_partitions, paused, throttled, dead_from_others
   (moved > 0 && badge("Dead-letter queue"));
 const COLUMNS = [
   ["Queue", (queue) => [nameLink("queues", queue.name), " ", stateBadge(queue)]],
-  ["Ready", ({ ready }) => count(ready), "number"],
-  ["In flight", ({ leased }) => count(leased), "number wide"],
-  ["Delayed", ({ delayed }) => count(delayed), "number wide"],
+  ["Waiting", waitingCell, "number"],
+  ["Running", ({ leased }) => count(leased), "number wide"],
   ["Dead", (queue) => (queue.dead ? deadLink(queue) : muted(0)), "number"],
   ["Sent", ({ sentRate }) => rate(sentRate), "number wide"],
   ["Acked", ({ ackRate }) => rate(ackRate), "number wide"],

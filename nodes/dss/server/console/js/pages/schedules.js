@@ -1,7 +1,8 @@
 // The schedules of Worker and Django tasks, from the markers of client/worker/schedules.py.
 
 import { Action } from "../actions.js";
-import { cache, usePoll } from "../api.js";
+import { cache, forEachLimited, path, queues, usePoll } from "../api.js";
+import { useScope } from "../cluster.js";
 import {
   badge,
   Card,
@@ -14,11 +15,17 @@ import {
   Search,
   Table,
 } from "../components.js";
-import { ago, duration } from "../format.js";
-import { html } from "../preact.js";
+import { ago, dateTime, duration, shorten, withoutOverrides } from "../format.js";
+import { html, useState } from "../preact.js";
+import { link } from "../router.js";
+import { statusOf } from "../tasks/operations.js";
+import { errorText, isUnfinished, stateBadge } from "../tasks/rows.js";
 
 const PREFIX = "dss/schedules/";
 const POLL_MS = 15000;
+const STATUS_POLL_MS = 5000;
+/** A final state changes only by a redrive. */
+const SETTLED_POLL_MS = 60000;
 const OVERDUE_MS = 60000;
 const SCHEDULES_MAX = 200;
 /** Redis scans all of its keys for the prefix, so a large cache takes several polls. */
@@ -36,7 +43,14 @@ async function read(key) {
   const { cron, task, sent_s = marker.handled ? marker.run_s : null, next_s } = marker;
   const text = (value) => (typeof value === "string" ? value : null);
   const names = { queue: text(marker.queue) ?? queue ?? "", name: text(marker.name) ?? name };
-  return [{ key, ...names, task: text(task), cron, last: sent_s * 1000, next: next_s * 1000 }];
+  // Whoever may write one queue's markers must not direct a user's send to another queue.
+  const isOwn = key.startsWith(`${PREFIX}${names.queue}/`);
+  const sending = {
+    messageId: text(marker.message_id),
+    request: isOwn ? text(marker.request) : null,
+  };
+  const times = { last: sent_s * 1000, next: next_s * 1000 };
+  return [{ key, ...names, task: text(task), cron, ...times, ...sending }];
 }
 
 async function load(prefix, previous) {
@@ -58,7 +72,7 @@ async function load(prefix, previous) {
 
 const isOverdue = ({ next }) => next > 0 && next < Date.now() - OVERDUE_MS;
 const time = (unixMs, relative) =>
-  html`<div class="lines nowrap">${relative}<small class="wide">${new Date(unixMs).toLocaleString("en-GB", { timeZoneName: "short" })}</small></div>`;
+  html`<div class="lines nowrap">${relative}<small class="wide">${dateTime(unixMs)}</small></div>`;
 
 function nextRun(schedule) {
   const left = schedule.next - Date.now();
@@ -81,17 +95,100 @@ function forget(schedule) {
   );
 }
 
-const COLUMNS = [
-  [
-    "Schedule",
-    ({ name, task }) =>
-      html`<div class="lines"><strong>${name}</strong>${task !== name && html`<small>${task}</small>`}</div>`,
-  ],
-  ["Queue", ({ queue }) => nameLink("queues", queue), "wide"],
-  ["Cron", ({ cron }) => code(cron), "wide"],
-  ["Last run", ({ last }) => (last ? time(last, ago(Date.now() - last)) : muted("None yet"))],
-  ["Next run", nextRun],
-];
+function runNow({ key, queue, name, request }, onSent) {
+  if (!request) {
+    const why = "Its worker runs an older release, or its arguments are too large";
+    return html`<button type="button" disabled title=${why}>Run now</button>`;
+  }
+  async function run() {
+    const { id, duplicate } = await queues.post(path`queues/${queue}/messages`, request);
+    onSent(key, id);
+    return duplicate
+      ? `Sent nothing, because message ${id} with the same unique_id is waiting`
+      : `Sent ${name} as message ${id}`;
+  }
+  const confirm = {
+    title: `Run ${shorten(name, 80)} now?`,
+    text: `This sends the following to ${queue}. The schedule's own runs stay as they are.`,
+    fields: html`<pre tabindex="0" aria-label="Message">${withoutOverrides(request)}</pre>`,
+  };
+  return html`<${Action} label="Run now" scope=${["queue.send", queue]} confirm=${confirm} run=${run} />`;
+}
+
+/** Polls the statuses of messages, each given as `{queue, id}`. Returns the lookup of one. */
+function useStatuses(messages) {
+  const allows = useScope();
+  const keyOf = ({ queue, id }) => `${id} ${queue}`;
+  // The statuses outlast a change of `messages`, after which `usePoll` discards its data.
+  const [known] = useState(() => new Map());
+  async function load() {
+    const wanted = new Set(messages.map(keyOf));
+    for (const key of known.keys()) if (!wanted.has(key)) known.delete(key);
+    await forEachLimited(messages, CONCURRENT_READS, async (message) => {
+      const { status, at } = known.get(keyOf(message)) ?? {};
+      const isSettled = status && !isUnfinished(status) && at > Date.now() - SETTLED_POLL_MS;
+      if (isSettled || !allows("queue.describe", message.queue)) return;
+      const found = await statusOf(message).catch((error) => ({
+        state: "unknown",
+        problem: error.message,
+      }));
+      known.set(keyOf(message), { status: found, at: Date.now() });
+    });
+    return true;
+  }
+  usePoll(load, [messages], STATUS_POLL_MS);
+  return (message) => known.get(keyOf(message))?.status;
+}
+
+function outcome(queue, status, label) {
+  if (!status) return null;
+  const { id, state, error, problem } = status;
+  const forgotten = state === "unknown" && (problem ?? "Only a queue with a history remembers it");
+  const note = forgotten || (error && state !== "succeeded" && errorText(error));
+  const href = id
+    ? link("tasks", "", { search: id, prefix: queue })
+    : link("queues", queue, { tab: "history" });
+  return html`<span><a href=${href}>${stateBadge(status)}</a> ${label && html`<small>${label}</small>`}</span>
+    ${note && html`<small>${shorten(note, 120)}</small>`}`;
+}
+
+const nameOf = ({ name, task }) =>
+  html`<div class="lines"><strong>${name}</strong>${task !== name && html`<small>${task}</small>`}</div>`;
+
+function ScheduleTable({ rows, empty }) {
+  const [extraRuns, setExtraRuns] = useState({});
+  const onSent = (key, id) => setExtraRuns((runs) => ({ ...runs, [key]: id }));
+  const messagesOf = ({ key, queue, messageId }) =>
+    [messageId, extraRuns[key]].map((id) => ({ queue, id }));
+  const statusFor = useStatuses(rows.flatMap(messagesOf).filter(({ id }) => id));
+  function outcomes(schedule) {
+    const [regular, extra] = messagesOf(schedule).map(statusFor);
+    if (!regular && !extra) return muted("–");
+    return html`<div class="lines">
+      ${outcome(schedule.queue, regular)}${outcome(schedule.queue, extra, "your run")}
+    </div>`;
+  }
+  const columns = [
+    ["Schedule", nameOf],
+    ["Queue", ({ queue }) => nameLink("queues", queue), "wide"],
+    ["Cron", ({ cron }) => code(cron), "wide nowrap"],
+    [
+      "Last run",
+      ({ last }) => (last ? time(last, ago(Date.now() - last)) : muted("None yet")),
+      "last",
+    ],
+    ["Outcome", outcomes],
+    ["Next run", nextRun, "next"],
+    [
+      "Action",
+      (one) => html`<div class="row-actions">${runNow(one, onSent)}${forget(one)}</div>`,
+      "number",
+    ],
+  ];
+  return html`<div class="schedule-table">
+    <${Table} columns=${columns} rows=${rows} rowKey=${({ key }) => key} empty=${empty} />
+  </div>`;
+}
 
 export function Schedules({ parameters: { queue } }) {
   const prefix = PREFIX + (queue ?? "");
@@ -100,12 +197,11 @@ export function Schedules({ parameters: { queue } }) {
     const empty = html`<${Empty} title=${isScanned ? "No schedules" : "No schedules found so far"}>
       A schedule of ${code("worker.schedule()")} or of Django tasks appears once its worker has started.
     <//>`;
-    const columns = [...COLUMNS, rows.some(isOverdue) && ["Action", forget, "number"]];
     const partial = isCut
       ? `Only ${SCHEDULES_MAX} schedules are shown. Search for a queue to see others.`
       : !isScanned && "The search through the cache's keys continues.";
     return html`
-      <${Table} columns=${columns} rows=${rows} rowKey=${({ key }) => key} empty=${empty} />
+      <${ScheduleTable} rows=${rows} empty=${empty} />
       ${partial && html`<p class="notice info search-stopped">${partial}</p>`}`;
   };
   const search = html`<${Search} label="Search by queue" parameter="queue" value=${queue} />`;

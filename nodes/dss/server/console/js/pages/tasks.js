@@ -1,176 +1,183 @@
-// Shows and cancels the tasks that the queue nodes recognize in messages.
+// Searches the tasks of all queues: waiting, running, dead and ended.
 
-import { Action } from "../actions.js";
-import { cache, path, queues } from "../api.js";
+import { events, queues } from "../api.js";
 import { useScope } from "../cluster.js";
-import { shorten, withoutOverrides } from "../format.js";
-import { html } from "../preact.js";
+import { Card, Empty, Header, nameLink, Search, Select } from "../components.js";
+import { list, number, plural, sentence, shorten } from "../format.js";
+import { html, useEffect, useRef, useState } from "../preact.js";
+import { statusOf } from "../tasks/operations.js";
+import { BODY_BYTES_MAX } from "../tasks/paging.js";
+import { ENDINGS, fromDeadLetter, fromMessage, isUnfinished, stateOptions } from "../tasks/rows.js";
+import { historySource, messageSource, runningSource, Scan, searchFor } from "../tasks/scan.js";
+import { TaskTable } from "../tasks/table.js";
 
-const FRAMEWORKS = { worker: "Worker", django: "Django", celery: "Celery", dramatiq: "Dramatiq" };
-const NO_ARGUMENTS = ["[]", "()", "{}"];
-const NOT_SHOWN = "Not shown, because the message is large or not JSON";
-/** Only a task's worker knows its `result_ttl`. `dss queue cancel` uses the same time. */
-const CANCELLED_TTL_MS = 86400000;
-const NOTIFY_MS = 15000;
-const NOTIFY_BACKOFF_MS = 500;
-const PRIORITY_MAX = 9;
-const NOTICE_MESSAGE_BYTES_MAX = 700000;
-const NOTICE_TTL_MS = 7 * 86400000;
-const CAVEATS = {
-  celery: "The rest of its chain or chord does not run.",
-  dramatiq: "Dramatiq is not notified, so a caller that waits for the result times out.",
-};
+/** The limits of a search, and of each continuation. */
+const ROUND = { rowsMax: 100, requestsMax: 200, pageSize: 25 };
+const ROWS_MAX = 1000;
+const QUEUES_PER_REQUEST = 1000;
+const NAMED_MAX = 3;
+/** Only a text of this form can be a message's id. */
+const ID_FORM = /^\d+-\d+$/;
+const STATE_OPTIONS = [["", "All states"], ...stateOptions(["waiting", "running", ...ENDINGS])];
+const COLUMNS = [["Queue", ({ queue }) => nameLink("queues", queue), "queue"]];
 
-export const frameworkName = (id) => (Object.hasOwn(FRAMEWORKS, id) ? FRAMEWORKS[id] : id);
-
-function argumentsOf({ args, kwargs }) {
-  if (!args && !kwargs) return "(arguments not shown)";
-  return [args, kwargs].filter((text) => text && !NO_ARGUMENTS.includes(text)).join(" ");
+async function queueNames(prefix, allows) {
+  const names = [];
+  let cursor;
+  do {
+    const page = await queues.get("queues", { prefix, cursor, limit: QUEUES_PER_REQUEST });
+    names.push(...page.items.map(({ name }) => name));
+    cursor = page.next;
+  } while (cursor);
+  const readable = names.filter((name) => allows("queue.peek", name));
+  return { names: readable, denied: names.length - readable.length };
 }
 
-/** The lines that describe a task in a table. */
-export function taskLines({ id, task }) {
-  return html`
-    <span><strong>${shorten(task.name, 80)}</strong>${" "}
-      <code class="preview wide">${shorten(argumentsOf(task), 70)}</code></span>
-    ${task.id && task.id !== id && html`<small class="wide">${shorten(task.id, 70)}</small>`}`;
+/** Looks up an id. Even a queue without a history remembers how its latest messages have ended. */
+function idSource(queue, id) {
+  async function load() {
+    const status = await statusOf({ queue, id });
+    const isStored = status.attempts != null && !isUnfinished(status);
+    return { rows: status.state === "unknown" ? [] : [{ ...status, queue, isStored }] };
+  }
+  return { queue, what: "ids", load };
 }
 
-export function taskFacts(task) {
-  return [
-    ["Task", `${task.name} (${frameworkName(task.framework)})`],
-    ["Task id", task.id],
-    ["Retries", task.retries],
-    ["Arguments", withoutOverrides(task.args) ?? (task.kwargs ? null : NOT_SHOWN)],
-    ["Keyword arguments", task.kwargs === "{}" ? null : withoutOverrides(task.kwargs)],
+const fromStored = (queue, message) =>
+  (message.source ? fromDeadLetter : fromMessage)(queue, message);
+
+function sourcesOf(names, { search, state }, bodyBytesMax) {
+  const hasUnfinished = !state || isUnfinished({ state });
+  const hasEnded = !state || !hasUnfinished;
+  const stage = state === "running" ? "leased" : null;
+  const query = { search, state: stage, body_bytes_max: bodyBytesMax };
+  const [searched, text] = [new Set(names), search?.toLowerCase() ?? ""];
+  const isRunningMatch = ({ queue, id, task }) =>
+    searched.has(queue) &&
+    (id === search || [task?.name, task?.id].some((one) => one?.toLowerCase().includes(text)));
+  const ofQueue = (name) => [
+    hasUnfinished && messageSource(name, query, fromStored),
+    hasEnded && historySource(name, { search, state }), // It includes the dead letters.
+    ID_FORM.test(search) && idSource(name, search),
   ];
+  // A task that Celery has acknowledged before running it is known only to its worker.
+  const running = names.length > 0 && hasUnfinished && runningSource(null, isRunningMatch);
+  return [running, ...names.flatMap(ofQueue)].filter(Boolean);
 }
 
-/** The outcome of a cancelled task in the format of client/worker/results.py. */
-function workerOutcome(queue, id) {
-  return {
-    key: `dss/results/${queue}/${id}`,
-    type: "application/json",
-    keeps: () => true,
-    value: () => ({ finished_s: Date.now() / 1000, error: "it was cancelled" }),
-  };
-}
-
-/** The same for a Celery task, by the rules of client_common/celery_results.py. */
-function celeryOutcome(queue, id, headers) {
-  const namespace = `${queue.split("/")[0]}/`;
-  const prefix = headers?.["dss-result-prefix"];
-  return {
-    key: `${prefix?.startsWith(namespace) ? prefix : namespace}task/${id}`,
-    type: "application/octet-stream",
-    keeps: (stored) => stored.slice(0, 40).includes("SUCCESS") || stored.startsWith("\0"),
-    value: () => ({
-      dss_cancelled: true,
-      status: "REVOKED",
-      result: {
-        exc_type: "TaskRevokedError",
-        exc_module: "celery.exceptions",
-        exc_message: ["cancelled"],
-      },
-      traceback: null,
-      children: [],
-      date_done: new Date().toISOString(),
-      task_id: id,
-    }),
-  };
-}
-
-/** Queues the notice from which a Celery worker stores the results. */
-async function sendNotice(queue, { task, headers, body_base64 }) {
-  const send = (priority) =>
-    queues.post(path`queues/${queue}/messages`, {
-      body: { cancelled: task.name, message: body_base64 ?? "" },
-      headers: { "dss-cancelled-task": task.id, "dss-reply-to": headers["dss-reply-to"] ?? "" },
-      priority,
-      ttl_ms: NOTICE_TTL_MS,
-    });
-  await send(PRIORITY_MAX).catch((error) => {
-    if (error.status !== 422) throw error;
-    return send(0); // An ordered queue refuses priorities.
-  });
-}
-
-/** Returns the steps that notify a task's callers, with their scopes on a queue or a key. */
-function notifiersOf(queue, { id, task, headers }) {
-  if (!task?.id || task.framework === "dramatiq") return [];
-  const store = (outcome) => ({
-    target: outcome.key,
-    scopes: ["cache.read", "cache.write"],
-    notify: () => storeFailure(outcome),
-  });
-  if (task.framework !== "celery") return [store(workerOutcome(queue, id))];
-  const notify = (message) => sendNotice(queue, message);
-  const notice = { target: queue, scopes: ["queue.send"], notify };
-  if (headers?.["dss-reply-to"] != null) return [notice];
-  const result = store(celeryOutcome(queue, task.id, headers));
-  return headers?.["dss-workflow"] == null ? [result] : [result, notice];
-}
-
-/** Returns the message with its body, if a notice needs that. */
-async function withWorkflow(queue, message) {
-  if (message.headers?.["dss-workflow"] == null) return { ...message, body_base64: "" };
-  const query = { id: message.id, body_bytes_max: NOTICE_MESSAGE_BYTES_MAX };
-  return (await queues.get(`${queue.route}/messages`, query)).items[0] ?? message;
-}
-
-/** Stores the outcome for which callers wait, unless the stored one must be kept. */
-async function storeFailure({ key, type, keeps, value }) {
-  const stored = await cache.raw("cache:value", { key, peek: true }).catch((error) => {
-    if (error.code !== "not_found") throw error;
-  });
-  if (stored && keeps(await stored.text())) return;
-  const text = JSON.stringify(value());
-  const item = { key, value: text, content_type: type, ttl_ms: CANCELLED_TTL_MS };
-  const [result] = (await cache.post("cache:set", { items: [item] })).results;
-  if (!result.ok) throw new Error(result.message);
-}
-
-/** Retries through a failover, because a message cannot be cancelled a second time. */
-async function notifyCallers({ notify }, message) {
-  const deadline = performance.now() + NOTIFY_MS;
-  while (true) {
-    try {
-      return await notify(message);
-    } catch (error) {
-      const isFinal = error.status >= 400 && error.status < 500 && error.status !== 429;
-      if (isFinal || performance.now() >= deadline) throw error;
-    }
-    await new Promise((resolve) => setTimeout(resolve, NOTIFY_BACKOFF_MS));
-  }
-}
-
-/** A button that deletes a message which no consumer has started. */
-export function Cancel({ queue, message }) {
-  const { id, deliveries, state, task, source } = message;
-  const notifiers = notifiersOf(source ?? queue.name, message);
+/** Runs a search, and repeats it after each action. `extend` continues it, and `stop` pauses it. */
+function useSearch({ search, state, prefix }) {
   const allows = useScope();
-  const isAllowed = ({ scopes, target }) => scopes.every((scope) => allows(scope, target));
-  const denied = notifiers.find((one) => !isAllowed(one));
-  const what = task ? `task ${shorten(task.name, 80)} (message ${id})` : `message ${id}`;
-  const result = denied
-    ? `This token cannot write ${denied.target}, so a caller that waits for the result times out.`
-    : "A caller that waits for its result gets a failure.";
-  const effect = [notifiers.length && result, CAVEATS[task?.framework]].filter(Boolean).join(" ");
-  async function run() {
-    const whole = await withWorkflow(queue, message);
-    if (state === "leased") {
-      await queues.post(`${queue.route}/interrupt`, { id, deliveries, prefetched: true });
+  const [view, setView] = useState({});
+  const controller = useRef();
+  const stop = () => controller.current?.abort();
+  const matches = (row) => !state || row.state === state;
+  async function run(earlier, keepsRows) {
+    stop();
+    const own = new AbortController();
+    controller.current = own;
+    const show = (changes) =>
+      controller.current === own && setView((shown) => ({ ...shown, ...changes }));
+    show({ isRunning: true, error: null });
+    try {
+      const { names, denied } = earlier ?? (await queueNames(prefix, allows));
+      const scan =
+        earlier?.scan ?? new Scan(sourcesOf(names, { search, state }, BODY_BYTES_MAX), matches);
+      const onProgress = () =>
+        show({ names, denied, scan, ...(!keepsRows && { rows: scan.rows }) });
+      onProgress();
+      await scan.run({ ...ROUND, signal: own.signal, onProgress });
+      show({ isRunning: false, rows: scan.rows });
+    } catch (error) {
+      show({ isRunning: false, error });
     }
-    await queues.post(`${queue.route}/withdraw`, { id });
-    const steps = notifiers.filter(isAllowed).map((one) => notifyCallers(one, whole));
-    const failure = (await Promise.allSettled(steps)).find((step) => step.reason)?.reason;
-    return `Cancelled ${what}${failure ? `, but could not notify callers: ${failure.message}` : ""}`;
   }
-  const confirm = {
-    title: `Cancel ${what}?`,
-    text: `This permanently deletes the message. ${effect}`,
-    dismiss: "Keep it",
-  };
-  return html`<${Action} label=${task ? "Cancel task" : "Withdraw"} tone="danger" confirm=${confirm}
-    scope=${["queue.manage", queue.name]} run=${run} />`;
+  useEffect(() => {
+    const repeat = () => run(null, true);
+    run();
+    events.addEventListener("refresh", repeat);
+    return () => {
+      stop();
+      events.removeEventListener("refresh", repeat);
+    };
+  }, []);
+  const sourcesFor = (name) => ({
+    sources: sourcesOf(view.names, { search: search ?? searchFor(name), state }, 0),
+    matches,
+  });
+  return { ...view, stop, sourcesFor, extend: () => run(view), repeat: () => run(null, true) };
+}
+
+function some(texts) {
+  const more = texts.length - NAMED_MAX;
+  const named = texts.slice(0, NAMED_MAX).map((text) => shorten(text, 60));
+  return list(more > 0 ? [...named, `${number(more)} more`] : named);
+}
+
+/** Says how far the search is, and what it has not covered. */
+function Coverage({ isRunning, error, scan, names, denied, rows = [], stop, extend, repeat }) {
+  const button = (label, onClick) =>
+    html`<button type="button" onClick=${onClick}>${label}</button>`;
+  const line = (tone, text, action) =>
+    html`<div class="notice coverage ${tone}"><span role="status">${text}</span>${action}</div>`;
+  if (error) return line("bad", sentence(error.message), button("Search again", repeat));
+  if (!scan) return line("", "Listing the queues…");
+  const queuesOf = (sources) => [...new Set(sources.flatMap(({ queue }) => queue ?? []))];
+  const left = queuesOf(scan.unfinished);
+  const all = plural(names.length, "queue");
+  if (isRunning) {
+    const text = `Searching… ${number(names.length - left.length)} of ${all} done, ${number(scan.rows.length)} found.`;
+    return line("", text, button("Stop", stop));
+  }
+  const found = `${number(rows.length)} found`;
+  const others = denied ? ` This token may not read ${plural(denied, "other queue")}.` : "";
+  if (scan.isComplete)
+    return line("", `${found} in ${all}.${others}`, button("Search again", repeat));
+  const failed = scan.failed.map(({ source }) =>
+    [source.what, source.queue].filter(Boolean).join(" of "),
+  );
+  const isFull = rows.length >= ROWS_MAX;
+  const text = [
+    `The search is incomplete: ${found} so far.`,
+    left.length > 0 && `It has not reached the end of ${some(left)}.`,
+    failed.length > 0 &&
+      `It could not read the ${some(failed)}: ${sentence(scan.failed[0].problem)}`,
+    isFull && "Narrow it to see others.",
+  ];
+  return line(
+    "warn",
+    text.filter(Boolean).join(" ") + others,
+    !isFull && button("Continue", extend),
+  );
+}
+
+function Results(parameters) {
+  const search = useSearch(parameters);
+  const { rows = [], isRunning, scan, sourcesFor } = search;
+  const empty =
+    !isRunning &&
+    scan?.isComplete &&
+    html`<${Empty} title="No task matches">
+      A task that has ended is found only if it is a dead letter, or its queue keeps a history.
+    <//>`;
+  return html`<${Coverage} ...${search} />
+    <${TaskTable} rows=${rows} columns=${COLUMNS} empty=${empty} sourcesFor=${sourcesFor} isFiltered />`;
+}
+
+export function Tasks({ parameters: { search, state, prefix } }) {
+  const query = { search: search?.trim() || undefined, state, prefix };
+  const start = html`<${Empty} title="Find a task in any queue">
+    Enter its id, or a part of its name, arguments or key. The search covers waiting and running
+    tasks, dead letters and histories.
+  <//>`;
+  return html`
+    <${Header} title="Tasks" />
+    <${Card} title="Search in all queues">
+      <div class="search-fields">
+        <${Search} label="Id, name, argument or key" parameter="search" value=${search} />
+        <${Search} label="Queue prefix" parameter="prefix" value=${prefix} />
+        <${Select} label="State" parameter="state" value=${state} options=${STATE_OPTIONS} />
+      </div>
+      ${query.search || state ? html`<${Results} key=${JSON.stringify(query)} ...${query} />` : start}
+    <//>`;
 }

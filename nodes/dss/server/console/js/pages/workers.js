@@ -1,7 +1,6 @@
 // The workers with their running and finished tasks, for one queue or for all.
 
-import { Action } from "../actions.js";
-import { path, queues, usePoll } from "../api.js";
+import { forEachLimited, queues, usePoll } from "../api.js";
 import { useScope } from "../cluster.js";
 import {
   badge,
@@ -17,7 +16,10 @@ import {
 } from "../components.js";
 import { ago, duration, list, number, shorten } from "../format.js";
 import { html } from "../preact.js";
-import { frameworkName } from "./tasks.js";
+import { statusOf } from "../tasks/operations.js";
+import { frameworkName, fromRunning, STATES as TASK_STATES, taskLines } from "../tasks/rows.js";
+import { historySource, runningSource } from "../tasks/scan.js";
+import { TaskTable } from "../tasks/table.js";
 
 const STATES = {
   running: ["Running", "good"],
@@ -26,18 +28,17 @@ const STATES = {
   unresponsive: ["Unresponsive", "bad", "It is stuck or cut off"],
   unknown: ["Connected", "", "It sends no heartbeats"],
 };
-const OUTCOMES = {
-  succeeded: ["Succeeded", "good"],
-  retried: ["Retried", "warn"],
-  snoozed: ["Snoozed", "info"],
-  failed: ["Failed", "bad"],
-  cancelled: ["Cancelled", ""],
-};
+/** The outcomes of an attempt. After a snooze, its task waits again. */
+const OUTCOMES = { ...TASK_STATES, snoozed: ["Snoozed", "info"] };
+const LOOKUPS_PER_POLL = 20;
+const CONCURRENT_LOOKUPS = 3;
+/** The search for an ended task starts this long before its attempt did, in case clocks differ. */
+const CLOCK_SLACK_MS = 60000;
 
 const text = (value) => shorten(value, 200);
 const lines = (first, second) =>
   html`<div class="lines">${first}${second && html`<small>${text(second)}</small>`}</div>`;
-const task = (name, id) => lines(html`<strong>${shorten(name || "Message", 80)}</strong>`, id);
+const taskName = (name) => lines(html`<strong>${shorten(name || "Message", 80)}</strong>`);
 const queueLink = (name) => nameLink("queues", name, { tab: "workers" });
 
 function stateOf({ state, free }) {
@@ -45,34 +46,42 @@ function stateOf({ state, free }) {
   return lines(badge(label, tone), hint);
 }
 
+const outcomeOf = ({ outcome, reason, ago_ms }) =>
+  lines([badge(...OUTCOMES[outcome]), html`<small class="narrow">${ago(ago_ms)}</small>`], reason);
+
 const slotsOf = ({ slots, used }) =>
   slots ? meter(used / slots, `${number(used)} of ${number(slots)}`, false) : muted("–");
 
-/** A button that cancels a running task, or the reason why there is none. */
-export function interruptAction({ queue, id, deliveries, name = "", process, ...attempt }) {
-  if (attempt.cancelling) return badge("Cancelling", "warn");
-  if (attempt.uninterruptible) {
-    return html`<details class="why-not">
-      <summary>Cannot cancel</summary>${text(attempt.uninterruptible)}
-    </details>`;
-  }
-  const what = `task ${shorten(name, 80)} (message ${id})`;
-  async function run() {
-    await queues.post(path`queues/${queue}/interrupt`, { id, deliveries });
-    return `Interrupted ${what}`;
-  }
-  const confirm = {
-    title: `Cancel the running ${what}?`,
-    text: `This interrupts the task in ${text(process)}, which can leave its work half done. It is not retried, and a caller that waits for its result gets a failure.`,
-    dismiss: "Let it run",
-  };
-  return html`<${Action} label="Cancel task" tone="danger" confirm=${confirm}
-    scope=${["queue.manage", queue]} run=${run} />`;
-}
-
 const useListing = (name, queue) => usePoll(() => queues.get(`queues:${name}`, { queue }), [queue]);
 
-function Listing({ title, note, poll, field = "items", columns, rowKey, empty }) {
+/** Returns the status or history entry that has the arguments of an attempt, if there is one. */
+async function lookUp({ queue, id, task_id, ago_ms, duration_ms }) {
+  const status = await statusOf({ queue, id: id ?? task_id });
+  if (id || status.state !== "unknown") return status;
+  // A finished attempt has only the id that its framework has chosen.
+  const since_ms = Math.round(Date.now() - ago_ms - duration_ms - CLOCK_SLACK_MS);
+  return (await historySource(queue, { id: task_id, since_ms }).load(null, 1)).rows[0];
+}
+
+/** Polls a listing of attempts. Workers report no arguments, so `taskOf` has them from lookups. */
+function useAttempts(name, field, queue) {
+  const keyOf = (attempt) => `${attempt.id ?? attempt.task_id} ${attempt.queue}`;
+  async function load(previous) {
+    const listing = await queues.get(`queues:${name}`, { queue });
+    const attempts = new Map(listing[field].map((attempt) => [keyOf(attempt), attempt]));
+    const tasks = new Map([...(previous?.tasks ?? [])].filter(([key]) => attempts.has(key)));
+    const missing = [...attempts].filter(([key]) => !tasks.has(key)).slice(0, LOOKUPS_PER_POLL);
+    await forEachLimited(missing, CONCURRENT_LOOKUPS, async ([key, attempt]) => {
+      // A row is useful without its arguments, so a failed lookup is not retried.
+      tasks.set(key, (await lookUp(attempt).catch(() => null))?.task);
+    });
+    return { ...listing, tasks, taskOf: (attempt) => tasks.get(keyOf(attempt)) };
+  }
+  return usePoll(load, [queue]);
+}
+
+/** A card for one of the listings. `children(data)` replaces the plain table. */
+function Listing({ title, note, poll, field = "items", columns, empty, children }) {
   const { missing_nodes: missing = [], total, items } = poll.data ?? {};
   const notes = [
     note,
@@ -80,25 +89,32 @@ function Listing({ title, note, poll, field = "items", columns, rowKey, empty })
     missing.length > 0 && `Without those of ${list(missing)}.`,
   ];
   const table = (found) =>
-    html`<${Table} columns=${columns} rows=${found[field]} rowKey=${rowKey}
-      empty=${html`<${Empty} title=${empty} />`} />`;
+    html`<${Table} columns=${columns} rows=${found[field]} empty=${html`<${Empty} title=${empty} />`} />`;
   return html`<${Card} title=${title} note=${notes.filter(Boolean).join(" ")}>
-    <${Loaded} poll=${poll}>${table}<//>
+    <${Loaded} poll=${poll}>${children ?? table}<//>
   <//>`;
 }
 
 function Tasks({ name }) {
-  const [running, finished] = [useListing("running", name), useListing("finished", name)];
+  const running = useAttempts("running", "items", name);
+  const finished = useAttempts("finished", "recent", name);
   const queue = !name && ["Queue", (one) => queueLink(one.queue), "wide"];
-  const runningColumns = [
-    ["Task", (one) => task(one.name, one.task_id ?? one.id)],
-    queue,
-    ["Running", (one) => lines(`for ${duration(one.running_ms)}`, `in ${one.process}`)],
-    ["Action", interruptAction, "number"],
-  ];
+  function runningTable({ items, taskOf }) {
+    const rows = items.map((one) => ({
+      ...fromRunning(one),
+      ...(taskOf(one) && { task: taskOf(one) }),
+    }));
+    return html`<${TaskTable} rows=${rows} columns=${[queue]}
+      sourcesFor=${() => ({ sources: [runningSource(name)] })}
+      empty=${html`<${Empty} title="No worker reports a running task" />`} />`;
+  }
+  function finishedTask(one) {
+    const task = finished.data.taskOf(one) ?? { name: one.name || "Message" };
+    return taskLines({ task: { ...task, id: one.task_id } });
+  }
   const count = (outcome, kind) => [OUTCOMES[outcome][0], (one) => number(one[outcome]), kind];
   const totalColumns = [
-    ["Task", (one) => task(one.name)],
+    ["Task", (one) => taskName(one.name)],
     queue,
     count("succeeded", "number"),
     count("retried", "number wide"),
@@ -109,18 +125,17 @@ function Tasks({ name }) {
     ["Longest", (one) => duration(one.max_ms), "number wide"],
   ];
   const recentColumns = [
-    ["Task", (one) => task(one.name, one.task_id)],
+    ["Task", finishedTask],
     queue,
-    ["Outcome", (one) => lines(badge(...OUTCOMES[one.outcome]), one.reason)],
+    ["Outcome", (one) => outcomeOf(one)],
     ["Worker", (one) => text(one.process), "wide"],
     ["Took", (one) => duration(one.duration_ms), "number wide"],
-    ["Ended", (one) => ago(one.ago_ms), "number"],
+    ["Ended", (one) => ago(one.ago_ms), "number wide"],
   ];
   const recent = html`<${Listing} title="Recent attempts" poll=${finished} field="recent"
     note="The last ten that succeeded, and the last ten that did not." columns=${recentColumns} />`;
   return html`
-    <${Listing} title="Running tasks" note="Longest first." poll=${running} columns=${runningColumns}
-      rowKey=${(one) => `${one.id}/${one.deliveries}`} empty="No worker reports a running task" />
+    <${Listing} title="Running tasks" note="Longest first." poll=${running}>${runningTable}<//>
     <${Listing} title="Finished tasks" note="Attempts since the queue nodes started." poll=${finished}
       field="totals" columns=${totalColumns} empty="No worker has reported a finished task" />
     ${finished.data?.recent.length > 0 && recent}`;
