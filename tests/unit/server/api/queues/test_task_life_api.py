@@ -490,3 +490,12 @@ def test_unique_id__still_merges_with_a_task_that_was_sent_before_the_upgrade():
         assert await jobs.send("a", unique_id="order-42") == waiting
 
     with_jobs(scenario, level=6)
+
+
+def test_cancel_with_the_kind_of_its_id__is_audited(caplog):
+    async def scenario(jobs):
+        assert (await jobs.cancel(await jobs.send(), by="message"))["state"] == "cancelled"
+
+    with caplog.at_level("INFO", "dss.audit"):
+        with_jobs(scenario, {})
+    assert "task_cancelled" in caplog.text
