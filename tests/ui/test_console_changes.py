@@ -65,6 +65,10 @@ def test_one_upgraded_node__names_the_older_ones_and_shows_their_data(
         ):
             console.open(route, None)
             expect(console.card(card)).to_contain_text(text)
+        console.open("tasks?search=hello", None)
+        expect(console.row("hello")).to_contain_text("Waiting")
+        console.confirm("Cancel message")
+        assert client.queue("mails").peek() == []
 
 
 def test_redis_pair_fails__the_console_shows_each_stage(new_console, tmp_path, request):

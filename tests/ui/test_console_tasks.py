@@ -114,6 +114,24 @@ def test_result_of_a_cancelled_task__never_replaces_a_success(
     client.queue("race/celery").delete()
 
 
+def test_task_that_is_sent_again_during_the_confirmation__is_still_cancelled(
+    console, new_queue, cluster
+):
+    queue = new_queue("resent")
+    envelope = b'["application/json", "utf-8", {"task": "mail", "id": "a1"}]\n[[], {}, {}]'
+    queue.send(envelope)
+    console.open("queues/resent?tab=messages")
+    console.button("Cancel task").click()
+    [message], retry = queue.receive(), queue.send(envelope, delay=600)
+    ack = {"receipt": message.receipt, "outcome": "retried"}
+    url = f"{cluster.url('queue-1')}/v1/queues/resent/ack"
+    headers = {"Authorization": f"Bearer {TOKENS['client']}"}
+    assert console.page.request.post(url, data=ack, headers=headers).ok
+    console.button("Cancel task", console.page.get_by_role("dialog")).click()
+    expect(console.page.get_by_text("Cancelled task mail")).to_be_visible()
+    assert queue.status(retry).state == "cancelled"
+
+
 def test_task_that_ends_during_the_confirmation__is_not_reported_as_cancelled(console, new_queue):
     queue = new_queue("late")
     queue.send({"task": "mail", "args": [1]})

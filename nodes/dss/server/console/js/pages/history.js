@@ -4,7 +4,7 @@ import { Action, field } from "../actions.js";
 import { queues } from "../api.js";
 import { Card, code, Empty, Loaded, Search, Select } from "../components.js";
 import { bytes, duration, number } from "../format.js";
-import { html } from "../preact.js";
+import { html, useEffect, useRef, useState } from "../preact.js";
 import { link, setParameters } from "../router.js";
 import { pageFooter, searchField, usePage } from "../tasks/paging.js";
 import { ENDINGS, stateOptions } from "../tasks/rows.js";
@@ -69,15 +69,21 @@ export function HistorySettings({ queue: { name, route, settings } }) {
 
 /** A field that sets the route parameter `parameter` to a Unix time in ms. */
 function TimeField({ label, parameter, value }) {
-  const date = new Date(Number(value));
-  const local = new Date(date - date.getTimezoneOffset() * 60000);
+  const input = useRef();
+  // The field is not controlled, because a render would discard a half-typed time.
+  useEffect(() => {
+    if (document.activeElement === input.current) return;
+    const date = new Date(Number(value));
+    const local = new Date(date - date.getTimezoneOffset() * 60000);
+    input.current.value = local.toJSON()?.slice(0, 16) ?? "";
+  }, [value]);
   function change({ target }) {
     const unixMs = new Date(target.value).getTime();
     // While a year is being typed, it is still before 1970.
     if (!target.value || unixMs >= 0) setParameters({ [parameter]: unixMs || null, cursor: null });
   }
   return html`<label>${label}
-    <input type="datetime-local" defaultValue=${local.toJSON()?.slice(0, 16) ?? ""} onChange=${change} />
+    <input type="datetime-local" ref=${input} onChange=${change} />
   </label>`;
 }
 
@@ -89,6 +95,7 @@ export function History({ queue, parameters }) {
   const sourcesFor = (wanted) => ({
     sources: [historySource(queue.name, { ...query, name: wanted })],
   });
+  const [startsOpen] = useState([name, id, key, since_ms, until_ms].some(Boolean));
   const isOn = !!queue.settings.history_ms;
   const page = (found) => {
     const nothing = found.next ? "No match so far" : "No ended task matches";
@@ -111,10 +118,10 @@ export function History({ queue, parameters }) {
   const { history = 0, history_bytes = 0 } = queue.stats;
   const note =
     isOn &&
-    `Most recently sent first. It has ${number(history)} (${bytes(history_bytes)}), and keeps ${historyText(queue.settings)}.`;
+    `Most recently sent first. Stored: ${number(history)} (${bytes(history_bytes)}). Retention: ${historyText(queue.settings)}.`;
   return html`<${Card} title="History" note=${note} actions=${actions}>
     ${!isOn && off}
-    <details class="filters" open=${[name, id, key, since_ms, until_ms].some(Boolean) || undefined}>
+    <details class="filters" open=${startsOpen}>
       <summary>More filters</summary>
       <div>
         ${exact("Task name", "name")}${exact("Id", "id")}${exact("Key", "key")}

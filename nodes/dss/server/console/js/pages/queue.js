@@ -136,7 +136,11 @@ function figures({ stats, consumers, settings: { dead_letter_queue: target }, de
   ];
   return [
     ["Waiting", number(waitingCount(stats)), reasons.filter(Boolean).join(", ")],
-    ["Running", number(stats.leased), `or prefetched, by ${plural(consumers.total, "consumer")}`],
+    [
+      "Running",
+      number(stats.leased),
+      `${stats.leased ? "or prefetched; " : ""}${plural(consumers.total, "consumer")}`,
+    ],
     ["Dead letters", number(dead), whereDead, dead ? "bad" : ""],
     ["Oldest message", duration(stats.oldest_age_ms), `${bytes(stats.bytes)} stored`],
   ];

@@ -23,10 +23,16 @@ export const statusOf = ({ queue, id }, more) =>
   queues.get(path`queues/${queue}/tasks/status`, { id, by: "message", ...more });
 
 async function cancel([row], allows) {
+  const request = (id, by) =>
+    withRetries(() => queues.post(route(row, "tasks/cancel"), { id, by }));
   // If the response to the cancellation is lost, its retry may no longer find the task's message.
   const before = await withRetries(() => statusOf(row, { notifications: true }));
-  const request = () => queues.post(route(row, "tasks/cancel"), { id: row.id, by: "message" });
-  const after = await withRetries(request);
+  let after = await request(row.id, "message");
+  // Since the row was listed, its framework may have sent the task again as a new message.
+  const taskId = row.task?.id ?? row.id;
+  if (["retried", "unknown"].includes(after.state) && taskId !== row.id) {
+    after = await request(taskId, "task");
+  }
   if (after.state !== "cancelled") return { count: 0, problem: whyNotCancelled(after) };
   const notifications = after.notifications ?? (before.state === "waiting" && before.notifications);
   const failure = notifications && (await notify(notifications, allows));
