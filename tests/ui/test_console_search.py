@@ -61,7 +61,7 @@ def test_search__finds_tasks_in_every_state_and_queue(console, client, new_queue
     expect(console.row(cancelled)).to_contain_text("Cancelled")
 
 
-def test_search__says_what_it_has_not_covered_and_continues(console, new_queue, tmp_path):
+def test_search__says_what_it_has_not_covered_and_continues(console, new_queue):
     new_queue("part/long").send_many([call("mail", number) for number in range(130)])
     new_queue("part/down").send(call("mail", "last"))
     down = {"status": 503, "json": {"detail": "partition 3 cannot be searched"}}
@@ -77,7 +77,7 @@ def test_search__says_what_it_has_not_covered_and_continues(console, new_queue, 
     expect(page.get_by_text("131 found in 2 queues")).to_be_visible()
 
 
-def test_scoped_token__searches_and_cancels_only_where_it_may(console, new_queue, cluster):
+def test_scoped_token__searches_and_cancels_only_where_it_may(console, new_queue):
     queues = [new_queue(f"{owner}/mixed") for owner in ("team", "shared", "rival", "hidden")]
     for queue in queues:
         queue.send("needle")
@@ -171,7 +171,7 @@ def test_all_tasks_of_one_name__are_cancelled_with_an_exact_count(console, new_q
     for message in queue.receive(2):
         queue.ack(message)
     console.button("Cancel selected", dialog).press("Enter")
-    for text in ("Cancelled 58 of 60 tasks", "2 tasks: Already ended: acknowledged"):
+    for text in ("Cancelled 58 of 60 tasks", "Already ended: acknowledged (2 tasks)"):
         expect(dialog).to_contain_text(text)
     console.check_widths(tmp_path / "report")
     assert [one.body["task"] for one in queue.peek()] == ["mail.digest", "other"]
@@ -193,7 +193,7 @@ def test_action_on_many__shows_its_progress_and_can_be_stopped(console, new_queu
     wait_until("the next request is held", lambda: page.evaluate("1") and len(held) == 4)
     for route in held:
         route.continue_()
-    for text in ("Cancelled 5 of 20 messages", "15 messages: Skipped, because you stopped"):
+    for text in ("Cancelled 5 of 20 messages", "Skipped, because you stopped (15 messages)"):
         expect(dialog).to_contain_text(text)
     assert len(queue.peek(20)) == 15
 

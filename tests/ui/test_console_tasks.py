@@ -174,7 +174,7 @@ def test_cancelled_celery_task_with_another_backend__queues_a_notice(
     expect(console.page.get_by_text("Cancelled task shop.remind")).to_be_visible()
     [message] = queue.receive(wait=20)
     assert message.headers[NOTICE_HEADER] == sent.id
-    assert b64decode(message.body["message"]) == peeked.body
+    assert b64decode(message.body["message"]) == peeked.body_bytes
     queue.delete()
 
 

@@ -66,16 +66,16 @@ async function apply(operation, rows, allows, showProgress, signal) {
 function report({ done, phrase }, rows, { succeeded, problems }) {
   const isOne = rows.length === 1;
   if (!problems.length) return `${done} ${isOne ? rowText(rows[0]) : countText(rows)}`;
-  const summary = isOne ? null : `${done} ${number(succeeded)} of ${countText(rows)}.`;
+  const summary = isOne ? null : `${done} ${number(succeeded)} of ${countText(rows)}`;
   const item = ({ text, count, rows: examples }) => html`
-    <p class="notice warn">${!isOne && `${countText(rows, count)}: `}${sentence(shorten(text, 300))}</p>
+    <p class="notice warn">${sentence(shorten(text, 300) + (isOne ? "" : ` (${countText(rows, count)})`))}</p>
     ${examples.length > 0 && rowList(examples, count, false)}`;
   return {
     title:
       summary ??
       (succeeded ? `${done}, with a problem` : `Could not ${phrase("it").toLowerCase()}`),
     text: [
-      summary ?? `${rowText(rows[0])}:`,
+      isOne ? `${rowText(rows[0])}:` : `${summary}.`,
       ...problems.slice(0, 2).map(({ text }) => sentence(text)),
     ].join(" "),
     details: problems.slice(0, LISTED_MAX).map(item),
