@@ -18,8 +18,10 @@ from simulation.locks.scenarios import USES
 from simulation.queueing.sizes import QueuePlan
 from simulation.world import NetFaults, World
 
-WORKLOADS: Final = ("locks", "queues", "flow", "tally")
-"""`flow` is the queue workload of those seeds that have fair and limited queues."""
+WORKLOADS: Final = ("locks", "queues", "flow", "history", "tally")
+"""`flow` is the queue workload of those seeds that have fair and limited queues, and `history` of
+those that have histories and cancellations.
+"""
 
 KINDS: Final = (
     "crash",
@@ -177,6 +179,8 @@ class Plan:
     def runs(self, workload: str) -> bool:
         if workload == "flow":
             return self.has_queues and self.queues.flow_control
+        if workload == "history":
+            return self.has_queues and self.queues.history
         return workload in self.workloads
 
     @property

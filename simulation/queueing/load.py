@@ -6,6 +6,8 @@ module checks the guarantees that clients can observe:
 * A message whose send was confirmed is eventually acknowledged or dead-lettered, unless it was
   withdrawn or its TTL expired.
 * A receive that starts after an ack was confirmed never returns that message.
+* Nor does one that starts after a cancellation was confirmed, unless the consumer that held the
+  message has rejected it.
 * A client cannot settle another consumer's message if the receipt has a secret.
 * A send that is retried with the same `dedup_id` adds no second message.
 * A consumer gets the body, key and headers that were sent, also if they are read from a file.
@@ -34,7 +36,8 @@ from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receives import with_payload
 from dss.server.core.queues.records import CAUSES
 from simulation.plan import DRIFT_TOLERATED
-from simulation.queueing import flow_users, restore_users, users
+from simulation.queueing import flow_users, history_users, restore_users, users
+from simulation.queueing.life_cycles import check_all_messages
 from simulation.queueing.model import PartitionModel
 from simulation.queueing.promptness import Promptness
 from simulation.queueing.queue_model import ModelMessage, QueueModel, event_ms
@@ -78,6 +81,9 @@ class QueueWorkload:
         """For each dedup_id, the sequence number that every send with it must return."""
         self._acked: dict[int, float] = {}
         """The time at which each message's ack was confirmed, by sequence number."""
+        self._cancelled: dict[int, float] = {}
+        """The same for each message's latest cancellation."""
+        self._uses_history = False
         self._not_before: dict[bytes, float] = {}
         """The earliest time at which each delayed message may become visible, by body."""
         self.model.delay_ended = self._check_delay
@@ -107,6 +113,10 @@ class QueueWorkload:
             self._spawn(users.consumer(self))
         if self.sim.plan.queues.flow_control:
             for user in flow_users.everyone(self):
+                self._spawn(user)
+        if self.sim.plan.queues.history:
+            self._uses_history = True
+            for user in history_users.everyone(self):
                 self._spawn(user)
 
     def start_light(self) -> None:
@@ -172,6 +182,7 @@ class QueueWorkload:
         for node, machine in machines.items():
             assert isinstance(machine, QueueMachine)
             machine.check_invariants()
+            check_all_messages(machine, model)
             for queue in model.queues.values():
                 _compare(node, machine, queue)
         self.counts["dead_letters"] = sum(len(queue.dead) for queue in model.queues.values())
@@ -216,10 +227,17 @@ class QueueWorkload:
         for sequence, _ in receipts:
             self._acked.setdefault(sequence, self.now)
 
+    def record_cancelled(self, sequence: int) -> None:
+        self._cancelled[sequence] = self.now
+
     def check_received(self, requested_at: float, taken: Sequence[Delivered]) -> None:
         for one in taken:
             acked = self._acked.get(one.sequence, requested_at)
             assert acked >= requested_at, f"message {one.sequence} was redelivered after its ack"
+            cancelled = self._cancelled.get(one.sequence, requested_at)
+            assert cancelled >= requested_at or one.sequence in self.model.rejected_after_cancel, (
+                f"message {one.sequence} was delivered after its cancellation"
+            )
 
     # --- sending commands ---
 
@@ -236,6 +254,8 @@ class QueueWorkload:
             del self._users[user]
             return
         if isinstance(step, msgspec.Struct):
+            if self._uses_history:
+                step = history_users.with_history(self, step)
             self._request(self._pick_node(), step, lambda got: self._advance(user, got))
         else:
             self.sim.world.after(step, lambda: self._advance(user, None))

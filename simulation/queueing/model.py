@@ -2,8 +2,8 @@
 
 The model sees each committed command once. It predicts which messages a receive gets, with their
 delivery and attempt counts; which receipts are stale; which messages are dead-lettered, and why;
-and which sends are duplicates. Each queue's state is in queue_model.py, and its limits and fair
-order are in flow_model.py.
+which sends are duplicates; and how each message ends. Each queue's state is in queue_model.py, its
+limits and fair order are in flow_model.py, and its history is in history_model.py.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgspec
 from dss.base.levels import (
     BASE_LEVEL,
     FLOW_CONTROL_LEVEL,
+    HISTORY_LEVEL,
     INSTALLATION_LEVEL,
     KEY_CONTROL_LEVEL,
     PAYLOAD_FILES_LEVEL,
@@ -28,11 +29,13 @@ from dss.base.levels import (
 )
 from dss.server.common.internal_limits import DUE_ITEMS_MAX, SWEEP_ITEMS_MAX
 from dss.server.core.machine import Result, Wake
+from dss.server.core.queues import endings
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
     BulkResult,
+    Cancel,
     ChangeKey,
     Configure,
     Delivered,
@@ -62,15 +65,18 @@ from dss.server.core.queues.commands import (
     SentWithOptions,
     SetClock,
     Settled,
+    TrimHistory,
     Withdraw,
     Withdrawn,
     decode_payload,
     encode_payloads,
 )
+from dss.server.core.queues.endings import Ending
 from dss.server.core.queues.records import CAUSES, with_dead_headers
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.restores import QUEUE_RESTORES_MAX
 from dss.server.core.queues.settlements import DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
+from simulation.queueing.history_model import ClockModel, ModelEntry, trim
 from simulation.queueing.queue_model import (
     ModelDeadLetter,
     ModelMessage,
@@ -103,7 +109,11 @@ class PartitionModel:
         self.queues: dict[str, QueueModel] = {}
         self.acked: dict[int, bytes] = {}
         self.discarded: dict[int, bytes] = {}
-        """The bodies of expired, withdrawn and purged messages, and of dropped dead letters."""
+        """The bodies of the messages that have ended without an ack."""
+        self.just_ended: list[tuple[QueueModel, int]] = []
+        """The messages that have left a queue in the latest log entry."""
+        self.rejected_after_cancel: set[int] = set()
+        self.clock = ClockModel()
         self.restored_bodies: Counter[bytes] = Counter()
         self.level = BASE_LEVEL
         self._newest = 0
@@ -133,11 +143,15 @@ class PartitionModel:
                 queue.dead = dict(sorted(queue.dead.items()))
         if self.level == QUEUES_LEVEL:
             self.counts["backlog_at_level_4"] += self.message_count()
+        if self.level < HISTORY_LEVEL <= level and self._wall_offset_ms:
+            self.clock.read(log_ms, log_ms + self._wall_offset_ms)
         self.level = level
 
     def exists(self, sequence: int) -> bool:
-        """Return True if the message is still in a queue, or is a dead letter."""
-        return sequence not in self.acked and sequence not in self.discarded
+        """Return True if the message is still in a queue, a dead letter, or in a history."""
+        if sequence not in self.acked and sequence not in self.discarded:
+            return True
+        return any(sequence in queue.history for queue in self.queues.values())
 
     def is_payload_of(self, sequence: int, payload: bytes | None) -> bool:
         """Return True if `payload` is what was sent, apart from any dead-letter headers.
@@ -162,7 +176,7 @@ class PartitionModel:
         new = PartitionModel(self._due_items_max, self._sweep_items_max)
         new.level, new.now_ms, new._wall_offset_ms = self.level, self.now_ms, self._wall_offset_ms
         new._newest, new._token = max(self._newest, floor), floor
-        new.queues = copy.deepcopy(self.queues)
+        new.queues, new.clock = copy.deepcopy((self.queues, self.clock))
         for queue in new.queues.values():
             leased = [(at, one) for at, one in sorted(queue.messages.items()) if one.leased]
             receipts = tuple((at, one.secret or one.deliveries) for at, one in leased)
@@ -182,6 +196,7 @@ class PartitionModel:
     ) -> None:
         assert log_ms >= self.now_ms, f"log time goes back at {index}"
         self.now_ms = log_ms
+        self.just_ended = []
         self._expired_by_receives = self._indexed = 0
         self._fire_timers()
         keys_left = self._due_items_max
@@ -198,6 +213,8 @@ class PartitionModel:
                 assert self.level >= SetClock.since_level, f"{command} at level {self.level}"
                 if self.level >= UNIQUE_IDS_LEVEL:
                     self._skip_ids(command.wall_ms or command.own_ms)
+                if self.level >= HISTORY_LEVEL and (command.wall_ms or command.own_ms):
+                    self.clock.read(log_ms, command.wall_ms or command.own_ms)
                 self.has_wall_clock = command.wall_ms is not None
                 if command.wall_ms is not None:
                     self._wall_offset_ms = command.wall_ms - log_ms
@@ -275,7 +292,7 @@ class PartitionModel:
         if message.unstarted and message.lost_leases < LOST_LEASES_MAX:
             self.counts["lost_leases"] += 1
             message.lost_leases += 1
-            message.leased, message.until_ms = False, 0
+            self._return(queue, sequence, 0)
         else:
             self.counts["drained_leases"] += message.draining
             message.interruptions += self.level >= PROVISIONAL_LEVEL and not message.draining
@@ -297,11 +314,53 @@ class PartitionModel:
         if queue.messages[sequence].failed and self.level >= PAYLOAD_FILES_LEVEL:
             self._dead_letter(queue, sequence, "ttl", "expired after a failed attempt")
         else:
-            self._discard(queue, sequence)
+            self._discard(queue, sequence, Ending(endings.TTL_EXPIRED))
             self.counts["lapsed"] += 1
 
-    def _discard(self, queue: QueueModel, sequence: int) -> None:
-        self.discarded[sequence] = queue.take(sequence, self.now_ms).body
+    def _discard(self, queue: QueueModel, sequence: int, ending: Ending) -> None:
+        message = queue.take(sequence, self.now_ms)
+        self.discarded[sequence] = message.body
+        self._end(queue, sequence, message, ending, self.now_ms)
+
+    def _end(
+        self, queue: QueueModel, sequence: int, message: ModelMessage, ending: Ending, at_ms: int
+    ) -> None:
+        """Record the end of a message at log time `at_ms`. The caller has removed the message."""
+        self._leave(queue, sequence, ending.outcome)
+        if queue.settings.history_ms is None:
+            self.counts["ended_with_history_off"] += bool(queue.history)
+            return
+        self.counts[f"kept_{endings.STATE_OF_OUTCOME[ending.outcome]}"] += 1
+        queue.history[sequence] = ModelEntry(
+            ending.outcome,
+            message.size,
+            message.failed,
+            message.deliveries,
+            self.clock.unix_ms(message.sent_ms),
+            message.started_at_ms,
+            self.clock.unix_ms(at_ms),
+            (ending.reason,) if ending.reason else message.errors,
+            ending.report if ending.reason else None,
+        )
+
+    def _leave(self, queue: QueueModel, sequence: int, outcome: int, to: str = "") -> None:
+        queue.endings[sequence] = outcome, to
+        self.just_ended.append((queue, sequence))
+
+    def _start(self, queue: QueueModel, message: ModelMessage) -> None:
+        """Record the start of a provisional lease. A quick attempt reports only its end."""
+        if message.unstarted and queue.settings.history_ms is not None:
+            message.started_at_ms = self.clock.unix_ms(self.now_ms)
+
+    def _return(self, queue: QueueModel, sequence: int, delay_ms: int) -> None:
+        """End a lease without counting an attempt."""
+        message = queue.messages[sequence]
+        message.leased, message.until_ms = False, 0
+        if message.cancelled:
+            self.counts["cancelled_without_attempt"] += 1
+            self._discard(queue, sequence, Ending(endings.CANCELLED))
+        else:
+            self._delay(message, delay_ms)
 
     def _requeue(
         self,
@@ -318,6 +377,13 @@ class PartitionModel:
         """
         message = queue.messages[sequence]
         message.failed += message.leased
+        if message.cancelled:
+            self.counts[f"cancelled_when_{cause}"] += 1
+            self._discard(queue, sequence, Ending(endings.CANCELLED, reason, report))
+            return
+        if message.leased and message.dead_headers is None and self.level >= RETRY_REASONS_LEVEL:
+            # The simulation scales the limit on distinct failures down to that of a sweep.
+            message.errors = (reason, "") if self._sweep_items_max < SWEEP_ITEMS_MAX else (reason,)
         once_more = message.leased and message.final_delivery
         message.leased, message.until_ms = False, 0
         if once_more and message.failed == queue.settings.max_deliveries:
@@ -343,6 +409,10 @@ class PartitionModel:
     ) -> None:
         self.counts[f"dead_{cause}"] += 1
         message = queue.take(sequence, self.now_ms)
+        if message.cancelled:  # The task has failed before its consumer could stop it.
+            self.counts["rejected_after_cancel"] += 1
+            self.rejected_after_cancel.add(sequence)
+        message.errors = (reason if self.level >= QUEUES_LEVEL else "",)
         target = self.queues.get(queue.settings.dead_letter_queue or "")
         if target and not target.settings.has_flow_control and message.dead_headers is None:
             self.counts["moved"] += 1
@@ -353,6 +423,7 @@ class PartitionModel:
                 "dss-dead-tries": str(message.failed),
             }
             self._reenqueue(target, sequence, message)
+            self._leave(queue, sequence, endings.FAILED)
         elif self.level < QUEUES_LEVEL:
             queue.dead[sequence] = ModelDeadLetter(message, 0, None, "")
         else:
@@ -368,6 +439,8 @@ class PartitionModel:
             deliveries=message.deliveries,
             dead_headers=message.dead_headers,
             headers=message.headers,
+            sent_ms=message.sent_ms,
+            started_at_ms=message.started_at_ms,
         )
         new.priority = 0 if queue.settings.ordered else message.priority
         queue.add(sequence, new, self.now_ms)
@@ -378,6 +451,7 @@ class PartitionModel:
         """Apply the command, and return its status."""
         name, settings = command.queue, command.settings
         assert self.level >= FLOW_CONTROL_LEVEL or not settings.has_flow_control, command
+        assert self.level >= HISTORY_LEVEL or settings.history_ms is None, command
         queue = self.queues.get(name)
         is_outdated = command.drops is not None and command.drops < len(self._dropped)
         if queue is None and is_outdated and command.incarnation <= max(self._dropped):
@@ -453,6 +527,7 @@ class PartitionModel:
             self._newest += 1
             [self.sent[self._newest]] = encode_payloads([sent])
             message = ModelMessage(sent.body, sent.key, priority=item.priority)
+            message.sent_ms, message.errors = self.now_ms, (item.reason,)
             letter = ModelDeadLetter(message, self.now_ms, CAUSES[item.cause], item.reason)
             queue.dead[self._newest] = letter
         else:
@@ -474,6 +549,7 @@ class PartitionModel:
             expires_ms=now_ms + item.ttl_ms if item.ttl_ms else 0,
             priority=item.priority,
             headers=sent.headers,
+            sent_ms=now_ms,
         )
         if delay_ms and self.has_wall_clock:
             message.visible_at_ms = now_ms + self._wall_offset_ms + delay_ms
@@ -614,25 +690,36 @@ class PartitionModel:
         self, queue: QueueModel, command: Settling, sequence: int, message: ModelMessage
     ) -> None:
         if isinstance(command, Ack):
+            ending = command.ending or Ending()
+            if not command.unstarted and ending.outcome != endings.SKIPPED_EXPIRED:
+                self._start(queue, message)
+            self.counts["acked_after_cancel"] += message.cancelled
             self.acked[sequence] = queue.take(sequence, self.now_ms).body
+            message.failed += 1
+            self._end(queue, sequence, message, ending, self.now_ms)
         elif isinstance(command, Extend):
             message.until_ms = self.now_ms + command.visibility_ms
             message.draining |= command.draining
             if (command.started or command.draining) and message.unstarted:
+                self._start(queue, message)
                 message.unstarted, message.final_delivery = False, command.final_delivery
         elif isinstance(command, Release):
+            if command.reason:  # It may replace the last error.
+                message.errors = (*message.errors[:1], "")
             message.interruptions *= not command.snoozed
             message.interruptions += command.interrupted and self.level >= PROVISIONAL_LEVEL
             if command.interrupted and message.interruptions > INTERRUPTIONS_MAX:
                 reason = "interrupted too many times"
                 self._requeue(queue, sequence, "nacked", command.delay_ms, reason)
             else:
-                message.leased, message.until_ms = False, 0
-                self._delay(message, command.delay_ms)
+                self._return(queue, sequence, command.delay_ms)
         elif isinstance(command, Reject):
+            if not command.unstarted:
+                self._start(queue, message)
             message.failed += 1
             self._dead_letter(queue, sequence, "rejected", command.reason, command.report)
         else:
+            self._start(queue, message)
             message.interruptions = 0
             reason = command.reason if isinstance(command, Fail) else ""
             report = command.report if isinstance(command, Fail) else None
@@ -646,9 +733,30 @@ class PartitionModel:
             elif queue.messages[sequence].leased:
                 leased.append(position)
             else:
-                self._discard(queue, sequence)
+                self._discard(queue, sequence, Ending(endings.DELETED))
                 self.counts["withdrawn"] += 1
         return Withdrawn(tuple(missing), tuple(leased))
+
+    def _cancel(self, queue: QueueModel, command: Cancel) -> Withdrawn:
+        assert self.level >= HISTORY_LEVEL, f"{command} at level {self.level}"
+        sequence = command.sequence
+        message = queue.messages.get(sequence)
+        if message is None:
+            return Withdrawn(missing=(0,))
+        if message.leased:
+            message.cancelled |= command.leased
+            return Withdrawn(leased=(0,))
+        self.counts["cancelled_blocked" if queue.is_blocked(sequence) else "cancelled_waiting"] += 1
+        self.counts["cancelled_unique"] += bool(message.unique_id and not message.deliveries)
+        self._discard(queue, sequence, Ending(endings.CANCELLED))
+        return Withdrawn()
+
+    def _trim_history(self, queue: QueueModel, command: TrimHistory) -> BulkResult:
+        assert self.level >= HISTORY_LEVEL, f"{command} at level {self.level}"
+        result = trim(queue.history, command, self._sweep_items_max)
+        self.counts["trimmed_by_size" if command.size else "trimmed_by_age"] += result.count
+        self.counts["partial_trims"] += result.more
+        return result
 
     def _promote(self, queue: QueueModel, command: Promote) -> BulkResult:
         before = self.counts["promoted"]
@@ -665,7 +773,7 @@ class PartitionModel:
         found = self._sweep_order(at for at, one in queue.messages.items() if not one.leased)
         taken = found[: self._sweep_items_max]
         for sequence in taken:
-            self._discard(queue, sequence)
+            self._discard(queue, sequence, Ending(endings.DELETED))
         return BulkResult(len(taken), taken != found, self._newest)
 
     def _take_letters(
@@ -700,7 +808,13 @@ class PartitionModel:
         redriven |= {sequence: queue.take(sequence, self.now_ms) for sequence in taken}
         for sequence, message in sorted(redriven.items()):
             target = self._destination(queue, command, message)
-            message.dead_headers = message.dead_headers if target is queue else None
+            if target is not queue:
+                self._leave(queue, sequence, endings.MOVED, target.name)
+                origin = self.queues.get((message.dead_headers or {}).get("dss-dead-queue", ""))
+                if origin is not None and origin is not target and origin.flow.is_home:
+                    self._leave(origin, sequence, endings.MOVED, target.name)
+                message.dead_headers = None
+            message.started_at_ms = 0
             self._reenqueue(target, sequence, message)
             self.counts["redriven"] += 1
         return BulkResult(len(redriven), result.more or taken != moved, result.until)
@@ -717,7 +831,10 @@ class PartitionModel:
 
     def _drop_dead(self, queue: QueueModel, command: DropDead) -> BulkResult:
         letters, result = self._take_letters(queue, command)
-        self.discarded.update({at: letter.message.body for at, letter in letters.items()})
+        for sequence, letter in letters.items():
+            self.discarded[sequence] = letter.message.body
+            self._end(queue, sequence, letter.message, Ending(endings.FAILED), letter.since_ms)
+            self.counts["kept_dead_letters"] += sequence in queue.history
         return result
 
 
@@ -731,6 +848,8 @@ _EXPECTED: Final[dict[type[msgspec.Struct], Callable[[PartitionModel, QueueModel
     Restore: PartitionModel._restore,
     Receive: PartitionModel._receive,
     Withdraw: PartitionModel._withdraw,
+    Cancel: PartitionModel._cancel,
+    TrimHistory: PartitionModel._trim_history,
     **dict.fromkeys((Pause, Resume, ChangeKey), PartitionModel._control),
     Promote: PartitionModel._promote,
     Purge: PartitionModel._purge,

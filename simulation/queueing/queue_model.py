@@ -10,6 +10,7 @@ import msgspec
 from dss.server.core.queues.commands import QueueSettings
 from dss.server.core.queues.reports import FailureReport
 from simulation.queueing.flow_model import FlowModel
+from simulation.queueing.history_model import ModelEntry
 
 
 class ModelMessage(msgspec.Struct):
@@ -26,6 +27,8 @@ class ModelMessage(msgspec.Struct):
         dead_headers: the headers that the message got when it moved to a dead-letter queue.
         unstarted: True if the latest lease is provisional, and its start was not reported.
         final_delivery: True if the latest lease's consumer has requested a final delivery.
+        cancelled: True if the message was cancelled during its current lease.
+        started_at_ms, errors: see `ModelEntry`.
     """
 
     body: bytes
@@ -47,6 +50,17 @@ class ModelMessage(msgspec.Struct):
     lost_leases: int = 0
     interruptions: int = 0
     unique_id: str | None = None
+    sent_ms: int = 0
+    cancelled: bool = False
+    started_at_ms: int = 0
+    errors: tuple[str, ...] = ("",)
+
+    @property
+    def size(self) -> int:
+        """The length of the body, key and headers, which the simulated users write in ASCII."""
+        headers = (self.headers or {}) | (self.dead_headers or {})
+        texts = [self.key or "", *headers, *headers.values()]
+        return len(self.body) + sum(map(len, texts))
 
 
 class ModelDeadLetter(msgspec.Struct, frozen=True):
@@ -64,7 +78,7 @@ class ModelDeadLetter(msgspec.Struct, frozen=True):
 
 
 class QueueModel:
-    """The messages, dead letters and dedup ids that one queue is expected to hold."""
+    """The messages, dead letters, history and dedup ids that one queue is expected to hold."""
 
     def __init__(self, name: str, incarnation: int, version: int, settings: QueueSettings) -> None:
         self.name = name
@@ -73,6 +87,11 @@ class QueueModel:
         self.settings = settings
         self.messages: dict[int, ModelMessage] = {}
         self.dead: dict[int, ModelDeadLetter] = {}
+        self.history: dict[int, ModelEntry] = {}
+        self.endings: dict[int, tuple[int, str]] = {}
+        """How each message has last left the queue: the outcome, and the queue of a redrive."""
+        self.returned: set[int] = set()
+        """The messages that have left the queue, and have entered it again."""
         self.ids: dict[str, tuple[int, int]] = {}
         """Maps each dedup_id to its message's sequence number and send time (from the Raft log)."""
         self.restores: dict[str, int] = {}
@@ -83,6 +102,8 @@ class QueueModel:
 
     def add(self, sequence: int, message: ModelMessage, now_ms: int) -> None:
         self.messages[sequence] = message
+        if sequence in self.endings:
+            self.returned.add(sequence)
         if self.settings.ordered and message.key is not None:
             first = self._key_heads.get(message.key)
             if first is not None:

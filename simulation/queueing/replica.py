@@ -20,6 +20,7 @@ from dss.server.core.queues.fairness import FairKeys
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.receives import with_payload
 from dss.server.core.queues.records import Record
+from simulation.queueing.life_cycles import check_life_cycles
 from simulation.queueing.promptness import Promptness
 from simulation.witness import ObservedInPieces, Witness
 
@@ -53,6 +54,7 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
             _rows(queue.messages.in_order()),
             # Below QUEUES_LEVEL, a snapshot does not preserve the order of the dead letters.
             _rows(queue.dead.in_order() if machine.level >= QUEUES_LEVEL else queue.dead.records()),
+            _rows(queue.history.records()),
             list(queue.dedup_ids.entries(log_ms - queue.settings.dedup_window_ms)),
             sorted(queue.unique_ids.save()),
             queue.restores,
@@ -63,7 +65,9 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
     ]
     head = (machine.level, machine._sequence, machine._token, machine._wall_offset_ms)
     drops = machine.drops, machine._dropped
-    return msgspec.msgpack.encode((head, machine._has_wall_clock, drops, queues))
+    clocks = machine._has_wall_clock, machine.unix_clock.offsets
+    cancelling = sorted(record.sequence for _, record in machine.cancelling())
+    return msgspec.msgpack.encode((head, clocks, drops, cancelling, queues))
 
 
 class ObservedPartition(ObservedInPieces):
@@ -93,6 +97,8 @@ class ObservedPartition(ObservedInPieces):
         self.inner.attaches_payloads = is_first or index % 2 == 0
         results = super().apply(index, log_ms, commands)
         self._promptness.check(index, self.inner)
+        if is_first:
+            check_life_cycles(index, self.inner, self._model)
         if is_first and index % BACKUP_EVERY == 0 and self.level >= FLOW_CONTROL_LEVEL:
             self._check_backup(log_ms)
         return results

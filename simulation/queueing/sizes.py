@@ -16,6 +16,7 @@ from dss.base.levels import (
     QUEUES_LEVEL,
 )
 from dss.base.limits import MIB
+from dss.server.core.queues.endings import GENERATION_ENDINGS
 from dss.server.engine.payloads import PayloadManager
 
 FILE_OVERHEAD_BYTES: Final = 64
@@ -56,6 +57,9 @@ class QueuePlan:
             self.old_level = FLOW_CONTROL_LEVEL
         elif rng.random() < 0.25:
             self.old_level = KEY_CONTROL_LEVEL
+        self.history = rng.random() < 0.5
+        """Whether the workload includes histories and cancellations."""
+        self.recent_endings = rng.choice([16, GENERATION_ENDINGS])
 
     def configure(self, payloads: PayloadManager) -> None:
         payloads.budget_bytes = self.budget_bytes
@@ -82,6 +86,8 @@ class QueuePlan:
             "dss.server.core.queues.partition.FAIR_INDEX_ROWS_MAX": self.sweep_items_max,
             "dss.server.core.queues.sends.SWEEP_ITEMS_MAX": self.sweep_items_max,
             "dss.server.core.queues.dead_letters.SWEEP_ITEMS_MAX": self.sweep_items_max,
+            "dss.server.core.queues.machine.SWEEP_ITEMS_MAX": self.sweep_items_max,
+            "dss.server.core.queues.endings.GENERATION_ENDINGS": self.recent_endings,
             "dss.server.engine.payloads.MAINTAIN_EVERY_MS": self.maintain_every_ms,
             "dss.server.engine.payloads.QUIET_MS": 1_000,
             "dss.server.engine.payloads.RETRY_MS": 1_000,

@@ -35,6 +35,7 @@ from dss.server.core.queues.commands import (
     Send,
     SendBodies,
     SendWithOptions,
+    TrimHistory,
     Withdraw,
 )
 from dss.server.core.queues.receipts import SECRET_MIN
@@ -381,7 +382,7 @@ def timer_starter(load: QueueWorkload, duration_ms: int) -> User:
 
 
 def drainer(load: QueueWorkload) -> User:
-    """Lift all pauses and limits, drain every queue, and drop some queues' dead letters."""
+    """Lift all pauses and limits, drain every queue, and drop some dead letters and histories."""
     for name, queue in list(load.model.queues.items()):
         settings = msgspec.structs.replace(
             queue.settings, paused=False, max_in_flight=None, rate=None, key_max_in_flight=None,
@@ -398,3 +399,6 @@ def drainer(load: QueueWorkload) -> User:
         for _ in range(20):
             if queue.dead and name in load.drops_dead:
                 yield DropDead(name)
+        for _ in range(5):
+            if queue.history and name in load.drops_dead:
+                yield TrimHistory(name, size=2**40)

@@ -20,6 +20,7 @@ from simulation.raftsim import Simulation
 from simulation.zoo import (
     consensus,
     flow_control,
+    history,
     levels,
     lock_modes,
     locks,
@@ -46,6 +47,7 @@ ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
         *lock_modes.BUGS,
         *queueing.BUGS,
         *flow_control.BUGS,
+        *history.BUGS,
         *payloads.BUGS,
         *moving.BUGS,
         *timers.LOCK_BUGS,
@@ -56,6 +58,7 @@ SHOWS_IN: Final = {
     **{bug.__name__: "locks" for bug in (*locks.BUGS, *lock_modes.BUGS, *timers.LOCK_BUGS)},
     **{bug.__name__: "queues" for bug in (*queueing.BUGS, *payloads.BUGS, *timers.QUEUE_BUGS)},
     **{bug.__name__: "flow" for bug in flow_control.BUGS},
+    **{bug.__name__: "history" for bug in history.BUGS},
 }
 """For bugs that only one workload can detect, the name of that workload."""
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from heapq import heappop, heappush
-from itertools import count, islice
-from types import SimpleNamespace
+from itertools import islice
 
 import pytest
 
@@ -23,10 +21,8 @@ from dss.server.core.queues.commands import (
 from dss.server.core.queues.machine import QueueMachine
 from simulation.plan import Plan, seeds_with
 from simulation.queueing import flow_users
+from simulation.queueing.direct import DirectRun
 from simulation.queueing.model import PartitionModel
-from simulation.queueing.promptness import Promptness
-from simulation.queueing.replica import logical_state
-from simulation.queueing.sizes import QueuePlan
 from simulation.raftsim import Simulation
 from simulation.upgrades import NEW
 from simulation.world import NetFaults
@@ -65,35 +61,10 @@ def test_busy_limited_queues__reach_every_rule_and_agree_with_the_model():
 
 
 def compare_without_raft(seed: int, entries: int = 2_000) -> Counter[str]:
-    """Apply the users' commands to the model, a machine, and a copy that is often restored."""
-    rng, numbers = random.Random(seed), count()
-    plan = QueuePlan(rng)
-    model = PartitionModel(plan.due_items_max, plan.sweep_items_max)
-    load = SimpleNamespace(
-        rng=rng, model=model, now=0, think=lambda: rng.expovariate(1 / 150),
-        next_body=lambda: b"%d" % next(numbers),
-        **dict.fromkeys(("record_sent", "record_acked", "check_received"), lambda *_: None),
-    )  # fmt: skip
-    machine, copy, promptness = QueueMachine(0), QueueMachine(0), Promptness(model)
-    model.level = machine.level = copy.level = FEATURE_LEVEL
-    waiting, index = [(1, next(numbers), user, None) for user in flow_users.everyone(load)], 0
-    with plan.constants():
-        while index < entries:
-            now_ms, _, user, result = heappop(waiting)
-            if isinstance(step := user.send(result), float):
-                heappush(waiting, (now_ms + int(step), next(numbers), user, None))
-                continue
-            index += 1
-            [result] = machine.apply(index, now_ms, [step])
-            assert copy.apply(index, now_ms, [step]) == [result]
-            model.applied(index, now_ms, [(step, result, ())])
-            promptness.check(index, machine)
-            if index % 23 == 0:
-                assert logical_state(copy, now_ms) == logical_state(machine, now_ms)
-                machine.check_invariants()
-                copy.restore(machine.snapshot())
-            heappush(waiting, (now_ms + rng.choice([0, 2]), next(numbers), user, result))
-    return model.counts
+    run = DirectRun(seed)
+    run.start(flow_users.everyone(run))
+    run.run(entries)
+    return run.model.counts
 
 
 @pytest.mark.slow

@@ -77,6 +77,7 @@ class DeadLetters(Partition):
             moved = Failure(moved=True, headers=headers, incarnation=incarnation, report=report)
             self._enqueue_letter(target, record, moved)
             self._note_departure(queue, record, FAILED)
+            self.recent_endings.forget(target.name, target.incarnation, record.sequence)
             return
         record.state, record.due_ms = DEAD, now_ms or UNKNOWN_MS
         record.not_before_ms = record.expires_ms = record.visible_at_ms = 0
@@ -145,10 +146,12 @@ class DeadLetters(Partition):
                 failure = replace(failure, cause=0, reason="", report=None)
             else:
                 self._note_departure(queue, letter, MOVED, to.name)
+                self.recent_endings.forget(to.name, to.incarnation, letter.sequence)
                 if origin is not None and origin is not to:
                     self._note_departure(origin, letter, MOVED, to.name)
                 was_moved = DEAD_QUEUE in dict(failure.headers or ())
                 failure = Failure(headers=() if was_moved else failure.headers)
+            letter.started_at_ms = 0
             self._enqueue_letter(to, letter, failure)
         queue.counters.redriven += len(letters)
         self.effort += ROW_EFFORT * len(letters)

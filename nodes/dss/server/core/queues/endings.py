@@ -62,6 +62,8 @@ GENERATION_ENDINGS: Final = 8_192
 others. That covers more than a second at a partition's highest throughput.
 """
 _ENDING_BYTES: Final = 24
+_RETURNED: Final = -1
+"""Hides a message's earlier endings in a queue that it has entered again."""
 
 
 class Ending(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -116,8 +118,8 @@ class RecentEndings:
     """The latest endings in one partition.
 
     Messages that no consumer has finished are kept apart, so that a stream of acks does not
-    displace a cancellation. Those endings are final. The others can be outdated by a redrive, and
-    share one sequence with the acks, so that an outdated ending is forgotten before its successor.
+    displace a cancellation. Those endings are final. The others can be outdated, because a message
+    that has left for another queue can return.
     """
 
     def __init__(self) -> None:
@@ -146,9 +148,16 @@ class RecentEndings:
         current.times_ms += array("q", (log_ms,)) * len(sequences)
         current.kinds += [_shared_kind(queue, incarnation, outcome, moved_to)] * len(sequences)
 
+    def forget(self, queue: str, incarnation: int, sequence: int) -> None:
+        """Forget a message's endings in a queue that it enters.
+
+        Its next ending may be displaced before them, and a lookup would then report an earlier one.
+        """
+        self.add(queue, incarnation, (sequence,), _RETURNED, 0)
+
     def find(self, queue: str, incarnation: int, sequence: int) -> RecentEnding | None:
         """Return how a message has last left a queue, or None if that is not remembered."""
         for generation in self._final + self._other:
             if (ending := generation.find(queue, incarnation, sequence)) is not None:
-                return ending
+                return None if ending.outcome == _RETURNED else ending
         return None

@@ -20,7 +20,6 @@ from dss.server.core.queues.blocks import (
     DUE,
     FAILURE,
     KEY,
-    LEASE_KIND,
     METADATA_SIZE,
     OUTCOME,
     PRIORITY,
@@ -32,10 +31,10 @@ from dss.server.core.queues.blocks import (
     UNCOUNTED,
     Block,
 )
-from dss.server.core.queues.endings import INTERRUPTED, SKIPPED_EXPIRED, Ending
+from dss.server.core.queues.endings import Ending
 from dss.server.core.queues.failures import Failures
 from dss.server.core.queues.index import MessageIndex, Span
-from dss.server.core.queues.records import ENDED, NACKED, NO_FAILURE, PROVISIONAL, Failure
+from dss.server.core.queues.records import ENDED, NACKED, NO_FAILURE, Failure
 from dss.server.core.queues.sizes import Totals
 from dss.server.core.queues.unix_clock import UnixClock
 
@@ -80,10 +79,6 @@ class History(MessageIndex):
         values[DUE] = [ended_ms] * count
         if ending.outcome:
             values[OUTCOME] = [ending.outcome] * count
-        if columns[LEASE_KIND] and _has_run(ending):
-            # A consumer does not record the start of a message that ends within 100 ms.
-            kinds = zip(span.values(LEASE_KIND), span.values(STARTED_AT), strict=True)
-            values[STARTED_AT] = [ended_ms if kind == PROVISIONAL else at for kind, at in kinds]
         first = values[SEQUENCE][0]
         if columns[FAILURE]:
             earlier = [source.failures[at] if at else NO_FAILURE for at in span.values(FAILURE)]
@@ -161,10 +156,6 @@ def _unix_times(log_times_ms: list[int], clock: UnixClock) -> list[int]:
     if log_times_ms[0] == log_times_ms[-1]:  # Usually, one command has sent all the messages.
         return [clock.unix_ms(log_times_ms[0])] * len(log_times_ms)
     return list(map(clock.unix_ms, log_times_ms))
-
-
-def _has_run(ending: Ending) -> bool:
-    return ending.outcome < SKIPPED_EXPIRED or ending.outcome == INTERRUPTED
 
 
 def _kept(failure: Failure, ending: Ending) -> Failure:

@@ -28,7 +28,7 @@ from dss.base.levels import (
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.server.common.internal_limits import DUE_ITEMS_MAX
 from dss.server.core.machine import Result
-from dss.server.core.queues.blocks import OUTCOME, RECEIPT, SEQUENCE, STARTED_AT
+from dss.server.core.queues.blocks import LEASE_KIND, OUTCOME, RECEIPT, SEQUENCE, STARTED_AT
 from dss.server.core.queues.commands import (
     Ack,
     AckRanges,
@@ -48,7 +48,7 @@ from dss.server.core.queues.commands import (
     Withdrawn,
 )
 from dss.server.core.queues.dead_letters import DeadLetters
-from dss.server.core.queues.endings import CANCELLED, Ending
+from dss.server.core.queues.endings import CANCELLED, SKIPPED_EXPIRED, Ending
 from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.index import Span
 from dss.server.core.queues.partition import DONE, ROW_EFFORT, unknown_queue
@@ -111,9 +111,12 @@ class Settlements(DeadLetters):
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        if queue.flow is not None and isinstance(command, Ack) and command.unstarted:
-            self._refund(queue, self._leased_records(queue, command.deliveries)[0])
         ending = (None if isinstance(command, AckRanges) else command.ending) or _NO_OUTCOME
+        has_started = ending.outcome != SKIPPED_EXPIRED
+        if isinstance(command, Ack) and command.unstarted:
+            has_started = False
+            if queue.flow is not None:
+                self._refund(queue, self._leased_records(queue, command.deliveries)[0])
         if queue.settings.fair and self._ack_scattered(queue, command, ending):
             return DONE
         stale = []
@@ -124,6 +127,8 @@ class Settlements(DeadLetters):
                 if span is None:
                     stale.append(position)
                 else:
+                    if has_started and queue.settings.history_ms:
+                        self._record_starts(span)
                     self._end(queue, span, ending)
                 done = 1 if span is None else span.end - span.start
                 del numbers[:done]
@@ -150,6 +155,24 @@ class Settlements(DeadLetters):
         self.effort += ROW_EFFORT * len(removed)
         queue.counters.acked += len(removed)
         return True
+
+    def _record_starts(self, span: Span) -> None:
+        """Record that the provisional leases among these rows have started now.
+
+        A consumer does not report the start of an attempt that ends within 100 ms, so the command
+        that settles such a lease does this too.
+        """
+        if span.has(LEASE_KIND):
+            now_ms = self.unix_clock.unix_ms(self._log_ms)
+            rows = zip(span.values(LEASE_KIND), span.values(STARTED_AT), strict=True)
+            starts = [now_ms if kind == PROVISIONAL else at_ms for kind, at_ms in rows]
+            span.block.assign(STARTED_AT, span.start, starts)
+
+    def _record_start(self, queue: Queue, record: Record) -> None:
+        """Do as `_record_starts` for one message, if its queue has a history."""
+        if record.lease_kind == PROVISIONAL and queue.settings.history_ms:
+            record.started_at_ms = self.unix_clock.unix_ms(self._log_ms)
+            queue.messages.set_column(record.sequence, STARTED_AT, record.started_at_ms)
 
     def _leased_records(
         self, queue: Queue, deliveries: tuple[Delivery, ...]
@@ -194,6 +217,7 @@ class Settlements(DeadLetters):
         )
         for record in leased:
             record.interruptions = 0
+            self._record_start(queue, record)
             self._requeue(queue, record, command.delay_ms, NACKED, reason, report)
         return 200, Settled(stale)
 
@@ -206,6 +230,8 @@ class Settlements(DeadLetters):
         if command.unstarted:
             self._refund(queue, leased)
         for record in leased:
+            if not command.unstarted:
+                self._record_start(queue, record)
             self._dead_letter(queue, record, REJECTED, command.reason, command.report)
         return 200, Settled(stale)
 
@@ -240,10 +266,8 @@ class Settlements(DeadLetters):
         for record in leased:
             record.due_ms = self._log_ms + command.visibility_ms
             if (command.started or draining) and record.lease_kind == PROVISIONAL:
+                self._record_start(queue, record)
                 record.lease_kind = FINAL_DELIVERY if command.final_delivery else COUNTED
-                if queue.settings.history_ms:
-                    started_ms = self.unix_clock.unix_ms(self._log_ms)
-                    queue.messages.set_column(record.sequence, STARTED_AT, started_ms)
             if draining:
                 record.lease_kind |= DRAINING
             queue.messages.update(record)
@@ -419,6 +443,7 @@ class Settlements(DeadLetters):
 
     def _redeliver(self, queue: Queue, record: Record, delay_ms: int) -> None:
         if record.outcome == CANCELLED:
+            queue.messages.update(record)  # The history copies the row, with its attempt count.
             self._end_cancelled(queue, record)
             return
         if record.sequence in queue.refunds.leases:
