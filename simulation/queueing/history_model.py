@@ -40,17 +40,21 @@ class ClockModel:
     """Converts log time to Unix time, with the leaders' readings of their clocks."""
 
     def __init__(self) -> None:
-        self.offsets: list[tuple[int, int]] = []
+        self.offsets: list[tuple[int, int, int]] = []
+        """(log time, offset, the newest message) for each reading that has changed the offset."""
+        self.is_complete = True
 
-    def read(self, log_ms: int, unix_ms: int) -> None:
+    def read(self, log_ms: int, unix_ms: int, newest: int) -> None:
         if not self.offsets or abs(log_ms + self.offsets[-1][1] - unix_ms) >= CLOCK_STEP_MS:
-            self.offsets.append((log_ms, unix_ms - log_ms))
+            self.offsets.append((log_ms, unix_ms - log_ms, newest))
+            self.is_complete &= len(self.offsets) <= CLOCK_OFFSETS
             del self.offsets[:-CLOCK_OFFSETS]
 
-    def unix_ms(self, log_ms: int) -> int:
+    def unix_ms(self, log_ms: int, sequence: int | None = None) -> int:
+        """Return the Unix time of now, or of an earlier event of the message `sequence`."""
         in_force = self.offsets[0][1] if self.offsets else 0
-        for since_ms, offset_ms in self.offsets:
-            if since_ms <= log_ms:
+        for since_ms, offset_ms, newest in self.offsets:
+            if sequence is None or since_ms < log_ms or (since_ms == log_ms and newest < sequence):
                 in_force = offset_ms
         return max(1, log_ms + in_force)
 

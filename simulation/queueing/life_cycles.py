@@ -92,9 +92,9 @@ def _check_ending(
     machine: QueueMachine, queue: QueueModel, sequence: int, must_remember: bool
 ) -> None:
     """Check that a replica reports a message's latest ending or none, but no earlier one."""
-    if sequence in queue.messages or sequence in queue.dead:
-        return
     ending = machine.recent_endings.find(queue.name, queue.incarnation, sequence)
-    if ending is not None or must_remember:
+    if sequence in queue.messages or sequence in queue.dead:
+        assert ending is None, f"message {sequence} is in {queue.name!r}, but has {ending}"
+    elif ending is not None or must_remember:
         found, expected = ending and (ending.outcome, ending.moved_to), queue.endings[sequence]
         assert found == expected, f"message {sequence} left {queue.name!r} as {found}: {expected}"

@@ -110,6 +110,8 @@ class PartitionModel:
         self.acked: dict[int, bytes] = {}
         self.discarded: dict[int, bytes] = {}
         """The bodies of the messages that have ended without an ack."""
+        self._kept: set[int] = set()
+        """The messages in all histories."""
         self.just_ended: list[tuple[QueueModel, int]] = []
         """The messages that have left a queue in the latest log entry."""
         self.rejected_after_cancel: set[int] = set()
@@ -144,14 +146,12 @@ class PartitionModel:
         if self.level == QUEUES_LEVEL:
             self.counts["backlog_at_level_4"] += self.message_count()
         if self.level < HISTORY_LEVEL <= level and self._wall_offset_ms:
-            self.clock.read(log_ms, log_ms + self._wall_offset_ms)
+            self.clock.read(log_ms, log_ms + self._wall_offset_ms, self._newest)
         self.level = level
 
     def exists(self, sequence: int) -> bool:
         """Return True if the message is still in a queue, a dead letter, or in a history."""
-        if sequence not in self.acked and sequence not in self.discarded:
-            return True
-        return any(sequence in queue.history for queue in self.queues.values())
+        return sequence in self._kept or not (sequence in self.acked or sequence in self.discarded)
 
     def is_payload_of(self, sequence: int, payload: bytes | None) -> bool:
         """Return True if `payload` is what was sent, apart from any dead-letter headers.
@@ -214,7 +214,7 @@ class PartitionModel:
                 if self.level >= UNIQUE_IDS_LEVEL:
                     self._skip_ids(command.wall_ms or command.own_ms)
                 if self.level >= HISTORY_LEVEL and (command.wall_ms or command.own_ms):
-                    self.clock.read(log_ms, command.wall_ms or command.own_ms)
+                    self.clock.read(log_ms, command.wall_ms or command.own_ms, self._newest)
                 self.has_wall_clock = command.wall_ms is not None
                 if command.wall_ms is not None:
                     self._wall_offset_ms = command.wall_ms - log_ms
@@ -320,25 +320,29 @@ class PartitionModel:
     def _discard(self, queue: QueueModel, sequence: int, ending: Ending) -> None:
         message = queue.take(sequence, self.now_ms)
         self.discarded[sequence] = message.body
-        self._end(queue, sequence, message, ending, self.now_ms)
+        self._end(queue, sequence, message, ending, self.clock.unix_ms(self.now_ms))
 
     def _end(
         self, queue: QueueModel, sequence: int, message: ModelMessage, ending: Ending, at_ms: int
     ) -> None:
-        """Record the end of a message at log time `at_ms`. The caller has removed the message."""
+        """Record the end of a message at Unix time `at_ms`. The caller has removed the message."""
         self._leave(queue, sequence, ending.outcome)
         if queue.settings.history_ms is None:
             self.counts["ended_with_history_off"] += bool(queue.history)
             return
         self.counts[f"kept_{endings.STATE_OF_OUTCOME[ending.outcome]}"] += 1
+        sent_at_ms = message.sent_at_ms
+        if not (sent_at_ms and self.clock.is_complete):
+            sent_at_ms = self.clock.unix_ms(message.sent_ms, sequence)
+        self._kept.add(sequence)
         queue.history[sequence] = ModelEntry(
             ending.outcome,
             message.size,
             message.failed,
             message.deliveries,
-            self.clock.unix_ms(message.sent_ms),
+            sent_at_ms,
             message.started_at_ms,
-            self.clock.unix_ms(at_ms),
+            at_ms,
             (ending.reason,) if ending.reason else message.errors,
             ending.report if ending.reason else None,
         )
@@ -440,6 +444,7 @@ class PartitionModel:
             dead_headers=message.dead_headers,
             headers=message.headers,
             sent_ms=message.sent_ms,
+            sent_at_ms=message.sent_at_ms,
             started_at_ms=message.started_at_ms,
         )
         new.priority = 0 if queue.settings.ordered else message.priority
@@ -502,6 +507,7 @@ class PartitionModel:
     def _drop(self, name: str, incarnation: int) -> None:
         if name in self.queues and self.queues[name].incarnation <= incarnation:
             queue = self.queues.pop(name)
+            self._kept.difference_update(queue.history)
             self.discarded |= {at: one.body for at, one in queue.messages.items()}
             self.discarded |= {at: one.message.body for at, one in queue.dead.items()}
 
@@ -550,6 +556,7 @@ class PartitionModel:
             priority=item.priority,
             headers=sent.headers,
             sent_ms=now_ms,
+            sent_at_ms=self.clock.unix_ms(now_ms) if self.clock.offsets else 0,
         )
         if delay_ms and self.has_wall_clock:
             message.visible_at_ms = now_ms + self._wall_offset_ms + delay_ms
@@ -696,7 +703,7 @@ class PartitionModel:
             self.counts["acked_after_cancel"] += message.cancelled
             self.acked[sequence] = queue.take(sequence, self.now_ms).body
             message.failed += 1
-            self._end(queue, sequence, message, ending, self.now_ms)
+            self._end(queue, sequence, message, ending, self.clock.unix_ms(self.now_ms))
         elif isinstance(command, Extend):
             message.until_ms = self.now_ms + command.visibility_ms
             message.draining |= command.draining
@@ -753,7 +760,9 @@ class PartitionModel:
 
     def _trim_history(self, queue: QueueModel, command: TrimHistory) -> BulkResult:
         assert self.level >= HISTORY_LEVEL, f"{command} at level {self.level}"
+        self._kept.difference_update(queue.history)
         result = trim(queue.history, command, self._sweep_items_max)
+        self._kept.update(queue.history)
         self.counts["trimmed_by_size" if command.size else "trimmed_by_age"] += result.count
         self.counts["partial_trims"] += result.more
         return result
@@ -833,7 +842,8 @@ class PartitionModel:
         letters, result = self._take_letters(queue, command)
         for sequence, letter in letters.items():
             self.discarded[sequence] = letter.message.body
-            self._end(queue, sequence, letter.message, Ending(endings.FAILED), letter.since_ms)
+            died_at_ms = self.clock.unix_ms(letter.since_ms, sequence)
+            self._end(queue, sequence, letter.message, Ending(endings.FAILED), died_at_ms)
             self.counts["kept_dead_letters"] += sequence in queue.history
         return result
 

@@ -27,6 +27,7 @@ class ModelMessage(msgspec.Struct):
         dead_headers: the headers that the message got when it moved to a dead-letter queue.
         unstarted: True if the latest lease is provisional, and its start was not reported.
         final_delivery: True if the latest lease's consumer has requested a final delivery.
+        sent_ms, sent_at_ms: the log time of the send, and its Unix time if that was known then.
         cancelled: True if the message was cancelled during its current lease.
         started_at_ms, errors: see `ModelEntry`.
     """
@@ -51,6 +52,7 @@ class ModelMessage(msgspec.Struct):
     interruptions: int = 0
     unique_id: str | None = None
     sent_ms: int = 0
+    sent_at_ms: int = 0
     cancelled: bool = False
     started_at_ms: int = 0
     errors: tuple[str, ...] = ("",)

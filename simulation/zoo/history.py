@@ -260,6 +260,18 @@ def outages_lost_in_a_snapshot() -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def last_send_is_dated_after_the_outage() -> Iterator[None]:
+    """Planted bug: a new leader's clock applies to all messages with the same log time."""
+    original = UnixClock.unix_ms
+
+    def broken(self: UnixClock, log_ms: int, sequence: int = 0) -> int:
+        return original(self, log_ms)
+
+    with mock.patch.object(UnixClock, "unix_ms", broken):
+        yield
+
+
+@contextlib.contextmanager
 def clock_is_stored_below_level_7() -> Iterator[None]:
     """Planted bug: a snapshot of feature level 6 has a field that the level does not define."""
     with mock.patch.object(settlements, "HISTORY_LEVEL", 0):
@@ -292,6 +304,7 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     trim_keeps_the_payloads,
     trim_follows_the_order_of_sends,
     outages_lost_in_a_snapshot,
+    last_send_is_dated_after_the_outage,
     clock_is_stored_below_level_7,
     outdated_ending_is_reported,
 )

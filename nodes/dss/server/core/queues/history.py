@@ -75,7 +75,7 @@ class History(MessageIndex):
                 self.keep(source, row, ending, ended_ms, clock)
             return
         values = {number: list(columns[number][start:end]) for number in _COPIED if columns[number]}
-        values[SENT] = _unix_times(list(span.values(SENT)), clock)
+        values[SENT] = clock.sent_times(span.values(SENT), values[SEQUENCE])
         values[DUE] = [ended_ms] * count
         if ending.outcome:
             values[OUTCOME] = [ending.outcome] * count
@@ -150,12 +150,6 @@ def _rows(block: Block) -> Iterator[tuple[int, int, int]]:
         block.values(column, 0, len(block)) for column in (DUE, SEQUENCE, SIZE, METADATA_SIZE)
     )
     return zip(ends, sequences, map(int.__add__, sizes, metadata_sizes), strict=True)
-
-
-def _unix_times(log_times_ms: list[int], clock: UnixClock) -> list[int]:
-    if log_times_ms[0] == log_times_ms[-1]:  # Usually, one command has sent all the messages.
-        return [clock.unix_ms(log_times_ms[0])] * len(log_times_ms)
-    return list(map(clock.unix_ms, log_times_ms))
 
 
 def _kept(failure: Failure, ending: Ending) -> Failure:

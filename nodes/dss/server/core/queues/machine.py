@@ -176,7 +176,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
                 # order. Sort them so that all replicas agree.
                 queue.dead.arrival = dict.fromkeys(sorted(queue.dead.arrival))
         if self.level < HISTORY_LEVEL <= level and self._wall_offset_ms:
-            self.unix_clock.record(log_ms, log_ms + self._wall_offset_ms)
+            self.unix_clock.record(log_ms, log_ms + self._wall_offset_ms, self._sequence)
         self.level = level
 
     def next_due_ms(self) -> int | None:

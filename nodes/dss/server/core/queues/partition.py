@@ -278,7 +278,9 @@ class Partition:
             self.payloads.drop(sequences)
             return
         clock = self.unix_clock
-        self._history_of(queue).keep(index, span, ending, clock.unix_ms(ended_ms), clock)
+        is_letter = index is queue.dead
+        unix_ms = clock.unix_ms(ended_ms, sequences[0]) if is_letter else clock.unix_ms(ended_ms)
+        self._history_of(queue).keep(index, span, ending, unix_ms, clock)
         self.effort += ROW_EFFORT + len(sequences)
 
     def _history_of(self, queue: Queue) -> History:

@@ -316,7 +316,7 @@ class Settlements(DeadLetters):
         if self.level >= UNIQUE_IDS_LEVEL:
             self._skip_ids(command.wall_ms or command.own_ms)
         if self.level >= HISTORY_LEVEL and (unix_ms := command.wall_ms or command.own_ms):
-            self.unix_clock.record(self._log_ms, unix_ms)
+            self.unix_clock.record(self._log_ms, unix_ms, self._sequence)
         self._has_wall_clock = command.wall_ms is not None
         if command.wall_ms is not None:
             self._wall_offset_ms = command.wall_ms - self._log_ms

@@ -211,11 +211,29 @@ def test_ending_that_a_redrive_has_outdated__is_not_reported_after_its_successor
 
 def test_unix_clock__converts_both_ways_and_remembers_a_bounded_number_of_outages():
     clock = UnixClock()
-    clock.record(100, EPOCH_MS + 100)
-    clock.record(200, EPOCH_MS + 449)
-    clock.record(300, EPOCH_MS + 5_300)
+    clock.record(100, EPOCH_MS + 100, 0)
+    clock.record(200, EPOCH_MS + 449, 0)
+    clock.record(300, EPOCH_MS + 5_300, 0)
     assert [clock.unix_ms(at) - EPOCH_MS for at in (50, 299, 300)] == [50, 299, 5_300]
     assert [clock.log_ms(EPOCH_MS + at) for at in (50, 299, 2_000, 5_301)] == [50, 299, 300, 301]
     for number in range(1, 100):
-        clock.record(1_000 * number, EPOCH_MS + 60_000 * number)
+        clock.record(1_000 * number, EPOCH_MS + 60_000 * number, 0)
     assert len(clock.offsets) == OFFSETS_MAX
+
+
+def test_outage_between_two_entries_of_the_same_log_time__dates_each_on_its_own_side():
+    """A new leader's log time stands still until it has applied its first entry."""
+    bench = with_history()
+    wait(bench, 10)
+    send(bench, b"failed", b"before")
+    bench.do(c.Reject("jobs", lease(bench)))
+    bench.do(c.SetClock(EPOCH_MS + HOUR_MS + bench.now_ms))
+    send(bench, b"after")
+    bench.do(c.Purge("jobs"))
+    bench.do(c.DropDead("jobs"))
+    before_ms, after_ms = EPOCH_MS + 1_010, EPOCH_MS + HOUR_MS + 1_010
+    assert [(entry.sent_ms, entry.due_ms) for entry in history(bench)] == [
+        (before_ms, before_ms),
+        (before_ms, after_ms),
+        (after_ms, after_ms),
+    ]

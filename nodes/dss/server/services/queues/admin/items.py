@@ -135,8 +135,10 @@ def item_of(
 def _life(record: Record, clock: UnixClock) -> Life:
     if record.state == ENDED:
         return Life(record.sent_ms, record.started_at_ms, record.due_ms, record.outcome)
-    ended_at_ms = clock.unix_ms(record.died_ms) if record.state == DEAD and record.died_ms else 0
+    ended_at_ms = 0
+    if record.state == DEAD and record.died_ms:
+        ended_at_ms = clock.unix_ms(record.died_ms, record.sequence)
     return Life(
-        clock.unix_ms(record.sent_ms), record.started_at_ms, ended_at_ms, record.outcome,
-        record.lease_kind == PROVISIONAL,
+        clock.unix_ms(record.sent_ms, record.sequence), record.started_at_ms, ended_at_ms,
+        record.outcome, record.lease_kind == PROVISIONAL,
     )  # fmt: skip

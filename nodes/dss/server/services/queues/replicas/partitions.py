@@ -300,7 +300,7 @@ class Partitions:
         """Return a replica's clock. Below feature level 7, it knows no outages."""
         if machine.unix_clock.offsets:
             return machine.unix_clock
-        return UnixClock([(0, self._consensus.unix_ms() - self.log_ms(machine.partition))])
+        return UnixClock([(0, self._consensus.unix_ms() - self.log_ms(machine.partition), 0)])
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1_000)
