@@ -10,9 +10,11 @@ from dss.server.core.queues.commands import BulkResult, TrimHistory
 from dss.server.core.queues.reports import FailureReport
 
 ENTRY_BYTES: Final = 64
+TRIM_RANGES: Final = 64
+RANGE_SEQUENCES: Final = 512
 CLOCK_STEP_MS: Final = 250
 CLOCK_OFFSETS: Final = 64
-"""These three are replicated rules. They are not imported, so that a change of one is detected."""
+"""These are replicated rules. They are not imported, so that a change of one is detected."""
 
 
 class ModelEntry(msgspec.Struct, frozen=True):
@@ -62,10 +64,12 @@ class ClockModel:
 def trim(history: dict[int, ModelEntry], command: TrimHistory, limit: int) -> BulkResult:
     """Delete up to `limit` of the oldest entries, while they are too old or too large."""
     deleted, excess = 0, command.size
+    ranges = set()
     for sequence, entry in sorted(history.items(), key=lambda item: (item[1].ended_at_ms, item[0])):
         if entry.ended_at_ms > command.until_ms and not excess:
             break
-        if deleted == limit:
+        ranges.add(sequence // RANGE_SEQUENCES)
+        if deleted == limit or len(ranges) > TRIM_RANGES:
             return BulkResult(deleted, True, excess)
         del history[sequence]
         deleted += 1

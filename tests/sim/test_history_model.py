@@ -14,13 +14,17 @@ import pytest
 
 from dss.base.levels import HISTORY_LEVEL
 from dss.server.core.machine import join_items
+from dss.server.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.engine.group import NULL_SINK
 from helpers.marks import slow_after
-from simulation.plan import seeds_with
+from simulation.plan import Plan, seeds_with
 from simulation.queueing import flow_users, history_users, restore_users, users
 from simulation.queueing.direct import DirectRun
 from simulation.queueing.replica import logical_state
+from simulation.raftsim import Simulation
 from simulation.runner import Work, run_seed
+from simulation.upgrades import NEW
 from simulation.zoo.search import SECONDS
 
 STATES = ("succeeded", "failed", "retried", "acknowledged", "cancelled", "expired", "deleted")
@@ -71,6 +75,37 @@ def test_seeds_with_faults__reach_every_rule_of_history_and_cancellation(caplog)
         if not missing:
             break
     assert not missing
+
+
+def test_idle_partition_with_a_history__learns_the_time_after_an_outage_and_is_then_quiet():
+    """The leader trims by that time, so the entries would otherwise outlive `history_ms`."""
+    plan = Plan.of(next(seeds_with("queues", 1)))
+    plan.nodes, plan.joins_ms, plan.sync_ms = 1, 0.0, 0.0
+    simulation = Simulation(1, plan=plan)
+    simulation.chaos.active = False
+    simulation.upgrades.scenario = NEW
+    simulation.upgrades.start()
+    node, world = simulation.nodes["n1"], simulation.world
+    node.start()
+    for command in (
+        Configure("jobs", 1, 1, QueueSettings(history_ms=60_000)),
+        Send("jobs", 1, (Message(b""),)),
+        Purge("jobs"),
+    ):
+        world.run_until(world.now + 3_000)
+        node.propose(1, 0, command, NULL_SINK)
+    world.run_until(world.now + 3_000)
+    node.crash()
+    world.run_until(world.now + 60_000)
+    node.start()
+    world.run_until(world.now + 10_000)
+
+    machine, raft = node.machine(1), node.raft(1)
+    assert machine.queue("jobs").history
+    assert abs(machine.unix_clock.unix_ms(raft.log_ms(node.now_ms())) - node.unix_ms()) < 1_000
+    last_index = raft.last_index
+    world.run_until(world.now + 10_000)
+    assert raft.last_index == last_index
 
 
 REPLAY = """

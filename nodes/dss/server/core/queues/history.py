@@ -42,6 +42,12 @@ ENTRY_BYTES: Final = 64
 """What an entry adds to the history's size, besides its body, key and headers. This is a replicated
 rule of feature level 7.
 """
+TRIM_RANGES_MAX: Final = 64
+RANGE_SEQUENCES: Final = 512
+"""One trim deletes entries from at most that many ranges of this many sequence numbers. Messages
+can end in any order, and each range may need another block to be unpacked and sorted. The rule is
+replicated, so it cannot count the blocks themselves.
+"""
 _COPIED: Final = (SEQUENCE, SIZE, METADATA_SIZE, TRIES, PRIORITY, KEY, UNCOUNTED, STARTED_AT)
 
 
@@ -97,11 +103,13 @@ class History(MessageIndex):
         Return up to `limit` sequence numbers, their size, and whether more entries qualify.
         """
         sequences: list[int] = []
+        ranges: set[int] = set()
         freed = 0
         for ended_ms, sequence, entry_size in self._by_end():
             if ended_ms > until_ms and freed >= size:
                 break
-            if len(sequences) == limit:
+            ranges.add(sequence // RANGE_SEQUENCES)
+            if len(sequences) == limit or len(ranges) > TRIM_RANGES_MAX:
                 return sequences, freed, True
             sequences.append(sequence)
             freed += entry_size + ENTRY_BYTES

@@ -75,7 +75,7 @@ from dss.server.core.queues.commands import (
 from dss.server.core.queues.controls import Controls
 from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.invariants import check_queue
-from dss.server.core.queues.partition import DONE, problem, unknown_queue
+from dss.server.core.queues.partition import DONE, ROW_EFFORT, problem, unknown_queue
 from dss.server.core.queues.queue import Queue
 from dss.server.core.queues.receives import Receives
 from dss.server.core.queues.records import DELAYED, LEASED, Counters, Record
@@ -207,7 +207,9 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         return [Expire()]
 
     def checkpoint(self, logged_ms: int) -> Expire | None:
-        return None if self.next_due_ms() is None else Expire()
+        # A history is trimmed by Unix time, which a new leader records only along with a command.
+        needs_clock = self.history_totals.messages and not self._has_wall_clock
+        return Expire() if needs_clock or self.next_due_ms() is not None else None
 
     def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> SetClock | None:
         known_ms = log_ms + self._wall_offset_ms if self._has_wall_clock else None
@@ -653,7 +655,7 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         sequences, freed, more = history.oldest(command.until_ms, command.size, SWEEP_ITEMS_MAX)
         history.remove_all(sequences)
         self.payloads.drop(sequences)
-        self.effort += len(history.blocks) + len(sequences)
+        self.effort += len(history.blocks) + ROW_EFFORT * len(sequences)
         return 200, BulkResult(len(sequences), more, max(0, command.size - freed))
 
     def _drop(self, command: Drop) -> Result:

@@ -9,7 +9,7 @@ from dss.base.levels import HISTORY_LEVEL
 from dss.server.core.queues import commands as c
 from dss.server.core.queues import endings, machine
 from dss.server.core.queues.endings import CANCELLED, FAILED, SUCCEEDED, Ending
-from dss.server.core.queues.history import ENTRY_BYTES
+from dss.server.core.queues.history import ENTRY_BYTES, RANGE_SEQUENCES
 from dss.server.core.queues.reports import FailureReport
 from dss.server.core.queues.unix_clock import OFFSETS_MAX, UnixClock
 
@@ -148,6 +148,17 @@ def test_trim__deletes_in_the_order_of_the_ends_and_frees_the_payloads(monkeypat
     assert trim(size=1) == (c.BulkResult(1, False, 0), [0, 1])
     assert trim(until_ms=2 * EPOCH_MS) == (c.BulkResult(2, False, 0), [])
     assert (bench.machine.payload_bytes, bench.machine.is_empty) == (0, True)
+
+
+def test_trim_of_scattered_entries__stops_after_a_limited_number_of_ranges(monkeypatch):
+    monkeypatch.setattr("dss.server.core.queues.history.TRIM_RANGES_MAX", 2)
+    bench = with_history()
+    first = send(bench, *[b""] * RANGE_SEQUENCES)
+    send(bench, *[b""] * (RANGE_SEQUENCES + 1))
+    for number in (0, 1, RANGE_SEQUENCES, 2 * RANGE_SEQUENCES):
+        bench.do(c.Cancel("jobs", first + number))
+    results = [bench.do(c.TrimHistory("jobs", 2 * EPOCH_MS))[1] for _ in range(2)]
+    assert results == [c.BulkResult(3, True, 0), c.BulkResult(1, False, 0)]
 
 
 @pytest.mark.parametrize(
