@@ -51,6 +51,7 @@ def _slow_rejoin(plan: Plan) -> None:
         plan.settings, max_append_bytes=1, max_inflight=1, log_tail_entries=1_000
     )
     plan.snapshot_every_entries = 100_000
+    plan.queues.history = False  # More commands would only lengthen the replay.
     plan.net = NetFaults(delay_ms_min=1.0)
     plan.sync_ms = 0.3
     plan.kinds = ("partition",)

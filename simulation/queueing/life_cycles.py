@@ -61,18 +61,18 @@ def check_all_messages(machine: QueueMachine, model: PartitionModel) -> None:
 
 
 def _check_places(queue: Queue, expected: QueueModel) -> None:
-    places = {"messages": expected.messages, "dead": expected.dead, "history": expected.history}
-    for place, wanted in places.items():
+    for place in ("messages", "dead", "history"):
+        wanted = set(getattr(expected, place))
         found = {record.sequence for record in getattr(queue, place).records()}
-        assert found == wanted.keys(), (
-            f"{place} of {queue.name!r}: {sorted(wanted.keys() - found)} are missing, and "
-            f"{sorted(found - wanted.keys())} are unexpected"
+        assert found == wanted, (
+            f"{place} of {queue.name!r}: {sorted(wanted - found)} are missing, and "
+            f"{sorted(found - wanted)} are unexpected"
         )
 
 
 def _check_entry(sequence: int, record: Record | None, entry: ModelEntry | None) -> None:
     if record is None or entry is None:
-        assert record is entry, f"the history has {record} for message {sequence}, not {entry}"
+        assert not (record or entry), f"the history has {record} for {sequence}, not {entry}"
         return
     found = ModelEntry(
         record.outcome,

@@ -61,7 +61,8 @@ GENERATION_ENDINGS: Final = 8_192
 """A partition remembers between one and two times this many endings by a consumer, and as many
 others. That covers more than a second at a partition's highest throughput.
 """
-_ENDING_BYTES: Final = 24
+_ENDING_BYTES: Final = 27
+"""Three items of eight bytes, in arrays that allocate up to an eighth more."""
 _RETURNED: Final = -1
 """Hides a message's earlier endings in a queue that it has entered again."""
 

@@ -123,7 +123,7 @@ def test_estimate_of_spilled_messages__covers_any_later_state(allocated, kind, f
         assert apply(machine, failure).stale == ()
         del deliveries, failure
     del held
-    assert allocated() <= reserved + EMPTY_BYTES
+    assert allocated() <= reserved + EMPTY_BYTES + machine.recent_endings.memory
     assert machine.memory_bytes <= reserved + EMPTY_BYTES
 
 
@@ -192,7 +192,7 @@ def test_emptied_queue__frees_its_memory(allocated, emptied_by):
     machine.next_due_ms()
     machine.shrink()
     assert machine.memory_bytes == 0
-    assert allocated() < 20 * COUNT
+    assert allocated() < 20 * COUNT + machine.recent_endings.memory
 
 
 def test_shrink__visits_an_emptied_queue_once_and_never_an_unused_one(monkeypatch):
