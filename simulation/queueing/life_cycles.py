@@ -72,7 +72,7 @@ def _check_places(queue: Queue, expected: QueueModel) -> None:
 
 def _check_entry(sequence: int, record: Record | None, entry: ModelEntry | None) -> None:
     if record is None or entry is None:
-        assert not (record or entry), f"the history has {record} for {sequence}, not {entry}"
+        assert (record or entry) is None, f"the history has {record} for {sequence}, not {entry}"
         return
     found = ModelEntry(
         record.outcome,

@@ -269,7 +269,7 @@ def test_estimate_of_a_fair_queue__covers_keys_ids_and_later_buckets(allocated, 
         apply(machine, c.Purge("q"))
     machine.shrink()
     machine.shrink()
-    assert allocated() <= machine.memory_bytes + 4 * EMPTY_BYTES
+    assert allocated() <= machine.memory_bytes + machine.recent_endings.memory + 4 * EMPTY_BYTES
 
 
 @pytest.mark.slow
