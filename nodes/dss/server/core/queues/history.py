@@ -20,7 +20,6 @@ from dss.server.core.queues.blocks import (
     DUE,
     FAILURE,
     KEY,
-    LEASE_KIND,
     METADATA_SIZE,
     OUTCOME,
     PRIORITY,
@@ -32,16 +31,22 @@ from dss.server.core.queues.blocks import (
     UNCOUNTED,
     Block,
 )
-from dss.server.core.queues.endings import INTERRUPTED, SKIPPED_EXPIRED, Ending
+from dss.server.core.queues.endings import Ending
 from dss.server.core.queues.failures import Failures
 from dss.server.core.queues.index import MessageIndex, Span
-from dss.server.core.queues.records import ENDED, NACKED, NO_FAILURE, PROVISIONAL, Failure
+from dss.server.core.queues.records import ENDED, NACKED, NO_FAILURE, Failure
 from dss.server.core.queues.sizes import Totals
 from dss.server.core.queues.unix_clock import UnixClock
 
 ENTRY_BYTES: Final = 64
 """What an entry adds to the history's size, besides its body, key and headers. This is a replicated
 rule of feature level 7.
+"""
+TRIM_RANGES_MAX: Final = 64
+RANGE_SEQUENCES: Final = 512
+"""One trim deletes entries from at most that many ranges of this many sequence numbers. Messages
+can end in any order, and each range may need another block to be unpacked and sorted. The rule is
+replicated, so it cannot count the blocks themselves.
 """
 _COPIED: Final = (SEQUENCE, SIZE, METADATA_SIZE, TRIES, PRIORITY, KEY, UNCOUNTED, STARTED_AT)
 
@@ -76,14 +81,10 @@ class History(MessageIndex):
                 self.keep(source, row, ending, ended_ms, clock)
             return
         values = {number: list(columns[number][start:end]) for number in _COPIED if columns[number]}
-        values[SENT] = _unix_times(list(span.values(SENT)), clock)
+        values[SENT] = clock.sent_times(span.values(SENT), values[SEQUENCE])
         values[DUE] = [ended_ms] * count
         if ending.outcome:
             values[OUTCOME] = [ending.outcome] * count
-        if columns[LEASE_KIND] and _has_run(ending):
-            # A consumer does not record the start of a message that ends within 100 ms.
-            kinds = zip(span.values(LEASE_KIND), span.values(STARTED_AT), strict=True)
-            values[STARTED_AT] = [ended_ms if kind == PROVISIONAL else at for kind, at in kinds]
         first = values[SEQUENCE][0]
         if columns[FAILURE]:
             earlier = [source.failures[at] if at else NO_FAILURE for at in span.values(FAILURE)]
@@ -102,11 +103,13 @@ class History(MessageIndex):
         Return up to `limit` sequence numbers, their size, and whether more entries qualify.
         """
         sequences: list[int] = []
+        ranges: set[int] = set()
         freed = 0
         for ended_ms, sequence, entry_size in self._by_end():
             if ended_ms > until_ms and freed >= size:
                 break
-            if len(sequences) == limit:
+            ranges.add(sequence // RANGE_SEQUENCES)
+            if len(sequences) == limit or len(ranges) > TRIM_RANGES_MAX:
                 return sequences, freed, True
             sequences.append(sequence)
             freed += entry_size + ENTRY_BYTES
@@ -155,16 +158,6 @@ def _rows(block: Block) -> Iterator[tuple[int, int, int]]:
         block.values(column, 0, len(block)) for column in (DUE, SEQUENCE, SIZE, METADATA_SIZE)
     )
     return zip(ends, sequences, map(int.__add__, sizes, metadata_sizes), strict=True)
-
-
-def _unix_times(log_times_ms: list[int], clock: UnixClock) -> list[int]:
-    if log_times_ms[0] == log_times_ms[-1]:  # Usually, one command has sent all the messages.
-        return [clock.unix_ms(log_times_ms[0])] * len(log_times_ms)
-    return list(map(clock.unix_ms, log_times_ms))
-
-
-def _has_run(ending: Ending) -> bool:
-    return ending.outcome < SKIPPED_EXPIRED or ending.outcome == INTERRUPTED
 
 
 def _kept(failure: Failure, ending: Ending) -> Failure:
