@@ -7,9 +7,17 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from dss.base.levels import HISTORY_LEVEL
-from dss.server.core.queues.commands import Ack, AckReceiptRanges, Cancel, Configure, TrimHistory
+from dss.server.core.queues.commands import (
+    Ack,
+    AckReceiptRanges,
+    Cancel,
+    Configure,
+    Restore,
+    TrimHistory,
+)
 from dss.server.core.queues.endings import ACK_OUTCOMES, ACKNOWLEDGED, Ending
 from dss.server.core.queues.reports import FailureReport
+from simulation.queueing.restore_users import with_entries
 from simulation.queueing.users import User
 
 if TYPE_CHECKING:
@@ -31,6 +39,8 @@ def with_history(load: QueueWorkload, command: Any) -> Any:
     if isinstance(command, Configure):
         settings = replace(command.settings, history_ms=rng.choice([None, 1_000, 3_000, 60_000]))
         return replace(command, settings=settings)
+    if isinstance(command, Restore):
+        return with_entries(command)
     if isinstance(command, Ack | AckReceiptRanges) and rng.random() < 0.8:
         outcome = rng.choice([ACKNOWLEDGED, *ACK_OUTCOMES.values()])
         reason = rng.choice(["", "", f"error {rng.randrange(5)}"])

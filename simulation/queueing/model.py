@@ -55,6 +55,7 @@ from dss.server.core.queues.commands import (
     Release,
     Restore,
     Restored,
+    RestoredEntry,
     RestoredMessage,
     Resume,
     Send,
@@ -513,16 +514,34 @@ class PartitionModel:
 
     def _restore(self, queue: QueueModel, command: Restore) -> Restored:
         assert self.level >= command.since_level, f"{command} at level {self.level}"
-        before = self._newest
-        for item in command.messages:
-            if item.position > queue.restores.get(command.id, 0):
-                queue.restores[command.id] = item.position
-                self._restore_one(queue, item)
-            else:
+        before, entries = self._newest, 0
+        history = () if queue.settings.history_ms is None else command.history
+        for item in sorted([*command.messages, *history], key=lambda item: item.position):
+            if item.position <= queue.restores.get(command.id, 0):
                 self.counts["restore_retries"] += 1
+                continue
+            queue.restores[command.id] = item.position
+            if isinstance(item, RestoredEntry):
+                self._restore_entry(queue, item)
+                entries += 1
+            else:
+                self._restore_one(queue, item)
         queue.restores = dict(list(queue.restores.items())[-QUEUE_RESTORES_MAX:])
-        position = queue.restores[command.id]
-        return Restored(self._newest - before, position, len(queue.messages), len(queue.dead))
+        added, position = self._newest - before - entries, queue.restores.get(command.id, 0)
+        return Restored(added, position, len(queue.messages), len(queue.dead), entries)
+
+    def _restore_entry(self, queue: QueueModel, item: RestoredEntry) -> None:
+        self.counts["restored_entries"] += 1
+        self.restored_bodies[item.message.body] += 1
+        self._newest += 1
+        self._kept.add(self._newest)
+        self.discarded[self._newest] = item.message.body
+        [self.sent[self._newest]] = encode_payloads([item.message])
+        size = ModelMessage(item.message.body, item.message.key).size
+        times_ms = item.sent_at_ms, item.started_at_ms, item.ended_at_ms
+        queue.history[self._newest] = ModelEntry(
+            item.outcome, size, item.tries, item.tries, *times_ms, (item.reason,), None
+        )
 
     def _restore_one(self, queue: QueueModel, item: RestoredMessage) -> None:
         sent, unique_id = item.message, UNIQUE_HASHES.get(item.unique_hash or b"")

@@ -5,12 +5,15 @@ from __future__ import annotations
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import asdict, replace
+
 from dss.server.core.queues.commands import (
     Configure,
     Drop,
     Message,
     QueueSettings,
     Restore,
+    RestoredEntry,
     RestoredMessage,
     Send,
 )
@@ -57,7 +60,29 @@ def restorer(load: QueueWorkload) -> User:
             yield rng.uniform(1.0, 100.0)
         for item in items[:done]:
             copies = load.model.restored_bodies[item.message.body]
-            assert copies == 1 or (item.unique_hash and not copies), f"{copies} copies of {item}"
+            may_be_skipped = item.unique_hash or _may_be_entry(item)
+            assert copies == 1 or (may_be_skipped and not copies), f"{copies} copies of {item}"
+
+
+def with_entries(command: Restore) -> Restore:
+    """Turn some of a restore's dead letters into entries of a history."""
+    entries = tuple(_as_entry(item) for item in command.messages if _may_be_entry(item))
+    messages = tuple(item for item in command.messages if not _may_be_entry(item))
+    return replace(command, messages=messages, history=entries)
+
+
+def _may_be_entry(item: RestoredMessage) -> bool:
+    return item.dead and item.position % 2 == 0
+
+
+def _as_entry(item: RestoredMessage) -> RestoredEntry:
+    return RestoredEntry(
+        **asdict(item) | {"dead": False},
+        outcome=item.position,
+        sent_at_ms=1,
+        started_at_ms=item.position,
+        ended_at_ms=1_000 * item.position,
+    )
 
 
 def _item(load: QueueWorkload, position: int) -> RestoredMessage:

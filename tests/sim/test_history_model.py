@@ -33,6 +33,7 @@ EVENTS = {
     "cancelled_waiting", "cancelled_blocked", "cancelled_unique", "cancelled_without_attempt",
     "cancelled_when_nacked", "cancelled_when_expired", "acked_after_cancel",
     "rejected_after_cancel", "trimmed_by_age", "trimmed_by_size", "partial_trims",
+    "restored_entries",
 }  # fmt: skip
 
 

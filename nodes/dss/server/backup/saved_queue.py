@@ -129,7 +129,7 @@ class SavedQueue:
 def _end_cancelled(row: Record, log_ms: int, clock: UnixClock) -> None:
     """Turn a cancelled lease into an entry of the history, because it must never run again."""
     row.state = ENDED
-    row.sent_ms = clock.unix_ms(row.sent_ms)
+    row.sent_ms = clock.unix_ms(row.sent_ms, row.sequence)
     row.due_ms = clock.unix_ms(log_ms)
     if row.lease_kind == PROVISIONAL:
         row.discount_tries(1)

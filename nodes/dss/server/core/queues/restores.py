@@ -78,11 +78,13 @@ class Restores(Sends):
         if item.original is not None:
             sequence, sent_ms = item.original
             found = queue.messages.get(sequence) or queue.dead.get(sequence)
+            found_ms = found.sent_ms if found else 0
             if isinstance(item, RestoredEntry):
                 if found:  # The backup has it as a cancelled lease.
-                    found.sent_ms = self.unix_clock.unix_ms(found.sent_ms)
-                found = found or queue.history.get(sequence)
-            if found and (found.sent_ms, found.size) == (sent_ms, len(item.message.body)):
+                    found_ms = self.unix_clock.unix_ms(found.sent_ms, sequence)
+                elif found := queue.history.get(sequence):
+                    found_ms = found.sent_ms
+            if found and (found_ms, found.size) == (sent_ms, len(item.message.body)):
                 return True
         return bool(item.unique_hash and self._find_waiting(queue, item.unique_hash))
 
