@@ -10,6 +10,7 @@ import sys
 from collections import Counter
 from itertools import islice
 
+import msgspec
 import pytest
 
 from dss.base.levels import HISTORY_LEVEL
@@ -110,7 +111,7 @@ def test_idle_partition_with_a_history__learns_the_time_after_an_outage_and_is_t
 
 
 REPLAY = """
-import pickle, sys
+import msgspec, pickle, sys
 from dss.base.levels import FEATURE_LEVEL
 from dss.core.queues.machine import QueueMachine
 
@@ -118,7 +119,8 @@ machine, snapshots = QueueMachine(0), []
 machine.set_level(0, 0, FEATURE_LEVEL)
 for index, (log_ms, entry) in enumerate(pickle.load(sys.stdin.buffer), 1):
     results = machine.apply(index, log_ms, machine.codec.decode(entry))
-    snapshots.append((repr(results), machine.snapshot() if index % 100 == 0 else None))
+    encoded = msgspec.msgpack.encode(results)
+    snapshots.append((encoded, machine.snapshot() if index % 100 == 0 else None))
 pickle.dump((FEATURE_LEVEL, snapshots), sys.stdout.buffer)
 """
 
@@ -147,7 +149,7 @@ def test_log_of_level_6__gives_the_results_and_snapshots_of_release_0_3_0(releas
         each.set_level(0, 0, level)
     for index, ((log_ms, entry), (results, snapshot)) in enumerate(zip(log, steps, strict=True), 1):
         for each in (machine, upgraded):
-            assert repr(each.apply(index, log_ms, codec.decode(entry))) == results
+            assert msgspec.msgpack.encode(each.apply(index, log_ms, codec.decode(entry))) == results
         if snapshot is not None:
             assert machine.snapshot() == snapshot
             assert logical_state(upgraded, log_ms) == logical_state(machine, log_ms)
