@@ -30,6 +30,13 @@ CANCELLED_REASON: Final = "it was cancelled"
 CANCELLED_TTL_MS: Final = 86_400_000
 """How long a cancelled task's result is kept. Only its worker knows the task's `result_ttl`."""
 
+RERUN_HEADER: Final = "dss-rerun-at"
+"""Marks the copy of an ended Celery or Dramatiq task, with the rerun's Unix time in ms. The body is
+unchanged, so its worker resets the task's retries and deadlines.
+"""
+AGE_LIMIT_REASON: Final = "SkipMessage: Message age limit exceeded"
+"""The reason of a Dramatiq dead letter that has passed its `max_age`."""
+
 PREFIX_HEADER: Final = "dss-result-prefix"
 """The message header with the start of a Celery result's cache key, if that is not the default."""
 REPLY_TO_HEADER: Final = "dss-reply-to"
@@ -86,6 +93,12 @@ class Notifications(msgspec.Struct, frozen=True):
 def scoped_unique_id(task: str, unique_id: str) -> str:
     """Combine a `unique_id` with a task's name, so that different tasks are never merged."""
     return sha256(f"{len(task)} {task}{unique_id}".encode(errors="surrogatepass")).hexdigest()
+
+
+def rerun_time_s(headers: Mapping[str, str]) -> float | None:
+    """Return the Unix time at which a message was sent as a rerun, or None if it is none."""
+    text = headers.get(RERUN_HEADER, "")
+    return int(text) / 1_000 if text.isdecimal() and len(text) < 20 else None
 
 
 def worker_result_key(queue: str, message_id: str) -> str:

@@ -198,6 +198,7 @@ class QueueService:
         self.capacity.stop()
         self._maintenance.stop()
         self._upkeep.stop()
+        self.task_actions.stop()
         self._reconciler.stop()
         self._leaders.stop()
         self.polls.stop()

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Raw
 
 from dss.base.limits import KIB
-from dss.base.task_formats import DJANGO_HEADER, LARGE_VALUE_START
+from dss.base.task_formats import DJANGO_HEADER, LARGE_VALUE_START, RERUN_HEADER
 from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 
 TASK_DECODE_BYTES_MAX: Final = 64 * KIB
@@ -106,6 +106,15 @@ def task_of(
     body: bytes, is_binary: bool, headers: dict[str, str], message_id: str
 ) -> TaskView | None:
     """Return the task in a message, or None if the message is not recognized as one."""
+    task = _task_in(body, is_binary, headers, message_id)
+    if task is not None and RERUN_HEADER in headers:  # The body has the earlier run's retries.
+        return msgspec.structs.replace(task, retries=0, error=None)
+    return task
+
+
+def _task_in(
+    body: bytes, is_binary: bool, headers: dict[str, str], message_id: str
+) -> TaskView | None:
     with suppress(*_MALFORMED):
         if not is_binary:
             return _worker_task(body, headers, message_id)

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
-from dss.base.errors import Conflict, RemoteError
+from dss.base.errors import Conflict, DssError, RemoteError
 from dss.base.heartbeats import SNOOZED_HEADER, DeliveryId
 from dss.base.levels import HISTORY_LEVEL
-from dss.base.task_formats import LARGE_VALUE_START
+from dss.base.task_formats import AGE_LIMIT_REASON, LARGE_VALUE_START, RERUN_HEADER
+from dss.base.tasks import TaskSet
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import (
     Cancel,
@@ -38,6 +40,13 @@ from dss.server.services.queues.tasks.situations import (
 from dss.server.services.queues.types import AnyMessage, Outcome, as_kind
 
 _DROPPED_HEADERS: Final = (*DEAD_HEADERS, SNOOZED_HEADER)
+_RETRY_BY_SENDING: Final = ("celery", "dramatiq")
+"""The frameworks whose task can have several messages."""
+_FOLLOW_MS: Final = 5_000
+"""How long a cancellation that has returned still follows a running task to its retry. By then, the
+worker knows of the cancellation, and sends no retry.
+"""
+_FOLLOWED_MAX: Final = 200
 
 Send = Callable[[str, Sequence[AnyMessage]], Awaitable[Sequence[Outcome]]]
 
@@ -60,6 +69,10 @@ class Actions:
         self._finished = finished
         self._management = management
         self._send = send
+        self._followers = TaskSet()
+
+    def stop(self) -> None:
+        self._followers.cancel()
 
     async def cancel(
         self, entry: QueueEntry, situation: Situation, wait_ms: int, *, leased: bool
@@ -72,6 +85,30 @@ class Actions:
         Args:
             leased: if False, raise Conflict instead of cancelling a task that a worker has.
         """
+        after = await self._cancel_with_retry(entry, situation, wait_ms, leased)
+        if after.state in UNFINISHED and after.task_id and len(self._followers) < _FOLLOWED_MAX:
+            self._followers.spawn(self._follow(entry, after))
+        return after
+
+    async def _follow(self, entry: QueueEntry, situation: Situation) -> None:
+        with suppress(DssError):
+            await self._cancel_with_retry(entry, situation, _FOLLOW_MS, leased=True)
+
+    async def _cancel_with_retry(
+        self, entry: QueueEntry, situation: Situation, wait_ms: int, leased: bool
+    ) -> Situation:
+        """Also cancel a retry that a worker has sent just before the task was stopped."""
+        after = await self._cancel(entry, situation, wait_ms, leased)
+        may_have_run = situation.worker is not None or situation.state == "running"
+        if may_have_run and after.task_id and after.state in ("cancelled", "acknowledged"):
+            retry = await self._situations.of_newer_message(entry, after)
+            if retry is not None and retry.state in UNFINISHED:
+                return await self._cancel(entry, retry, wait_ms, leased)
+        return after
+
+    async def _cancel(
+        self, entry: QueueEntry, situation: Situation, wait_ms: int, leased: bool
+    ) -> Situation:
         clock = asyncio.get_running_loop().time
         began_s = clock()
         handled: set[tuple[str, int]] = set()
@@ -125,7 +162,8 @@ class Actions:
         life = replace(item.life, outcome=CANCELLED, ended_at_ms=self._situations.unix_ms())
         has_started = situation.state == "running" or item.state != "leased"
         ended = replace(item, state="ended", life=life, tries=item.tries - (not has_started))
-        return Situation("cancelled", item.id, replace(situation.stored, item=ended, holder=queue))
+        stored = replace(situation.stored, item=ended, holder=queue)
+        return Situation("cancelled", item.id, stored, task_id=situation.task_id)
 
     async def _refreshed(self, entry: QueueEntry, before: Situation) -> Situation:
         """Look up a task again. Follow it to its next message if its worker has retried it."""
@@ -150,7 +188,8 @@ class Actions:
                 "moved",
                 f"the task has moved to queue {situation.stored.holder!r}: redrive it there",
             )
-        if item.state == "dead":
+        # A redrive would not reset the age of a Dramatiq message, so it would be skipped again.
+        if item.state == "dead" and item.reason != AGE_LIMIT_REASON:
             if not await self._management.redrive(entry.name, [item.id], None):
                 raise Conflict("not_ended", "the dead letter has just been redriven or dropped")
             return item.id
@@ -163,9 +202,13 @@ class Actions:
             for name, text in (item.headers or {}).items()
             if name not in _DROPPED_HEADERS
         }
+        if item.task is not None and item.task.framework in _RETRY_BY_SENDING:
+            headers[RERUN_HEADER] = str(self._situations.unix_ms())
         message = Message(item.body, item.base64, headers or None, item.key)
         copy = MessageWithOptions(message, priority=item.priority, dedup_id=dedup_id)
         [outcome] = await self._send(entry.name, [copy])
         if outcome.status >= 400:
             raise RemoteError(outcome.status, outcome.body)
+        if item.state == "dead":
+            await self._management.drop_dead(entry.name, [item.id])
         return message_id(*outcome.body)

@@ -15,6 +15,7 @@ from typing import Final, Literal
 import msgspec
 
 from dss.base.heartbeats import RunningAttempt
+from dss.base.task_formats import rerun_time_s
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.endings import ACKNOWLEDGED, STARTED, STATE_OF_OUTCOME
 from dss.server.core.queues.receipts import parse_id
@@ -93,6 +94,13 @@ class Situations:
         """Look up a task again, with the ids of an earlier situation."""
         return await self._of_message(queue, *parse_id(message_id), task_id)
 
+    async def of_newer_message(self, entry: QueueEntry, earlier: Situation) -> Situation | None:
+        """Look for a later message of a task among the newest messages of its queue."""
+        newer = await self._lookups.task(entry, earlier.task_id, newest_only=True)
+        if newer is None or newer.id == earlier.id:
+            return None
+        return await self._of_item(entry.name, newer, earlier.task_id)
+
     def issued_numbers(self, text: str) -> tuple[int, int] | None:
         """Return (partition, sequence number) if an id is certainly not an application's own."""
         numbers = self._parse(text)
@@ -129,9 +137,8 @@ class Situations:
             situation = await self._of_reported(entry.name, task_id)
         if situation.state in ("unknown", "retried"):
             # The worker may have sent the retry while the search was reading older messages.
-            newer = await self._lookups.task(entry, task_id, newest_only=True)
-            if newer is not None and newer.id != situation.id:
-                return await self._of_item(entry.name, newer, task_id)
+            situation.task_id = task_id
+            return await self.of_newer_message(entry, situation) or situation
         return situation
 
     async def _of_item(self, queue: str, item: PeekedItem | None, task_id: str) -> Situation:
@@ -167,6 +174,9 @@ class Situations:
                     situation.set_running(worker, attempt)
                     return
         item, last = situation.item, attempts.last
+        rerun_s = rerun_time_s(item.headers or {}) if item else None
+        if last is not None and rerun_s and self.unix_ms() - last.ago_ms <= 1_000 * rerun_s:
+            last = None  # It belongs to the earlier run.
         ended_at_ms = item.life.ended_at_ms if item else situation.stored.ended_at_ms
         ended_ago_ms = self.unix_ms() - ended_at_ms
         is_sent_again = last is not None and last.outcome in ("retried", "snoozed")
