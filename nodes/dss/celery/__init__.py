@@ -32,6 +32,8 @@ Running and stopping tasks:
 
 * `starts.py`: checks a task's lease when the pool starts it.
 * `outcomes.py`: handles snoozes, and frees the slots of a task that has ended.
+* `running.py`: passes a running task's progress to its worker, and a cancellation to the task.
+* `reruns.py`: resets a task that a user runs again.
 * `activity.py`: describes the tasks in heartbeats, and interrupts a cancelled one.
 * `revocations.py`: stores the ids of revoked tasks, so that they outlive the workers.
 * `subprocesses.py`: stops a task's subprocesses in the prefork pool.
@@ -42,6 +44,7 @@ Results:
 * `backend.py`: the result backend, on the cache.
 * `chords.py`: sends a chord's body once its header has finished.
 * `cancellations.py`: stores the results of cancelled tasks.
+* `waiters.py`: ends the wait for a result that will never be stored.
 * `final_results.py`: gives a result to the tasks that no worker receives.
 
 Outages:
@@ -76,10 +79,13 @@ if TYPE_CHECKING:
     from dss.celery.backend import Backend
     from dss.celery.beat import Scheduler
     from dss.celery.transport import Transport
+    from dss.celery.waiters import TaskGone
 
-__all__ = ["Backend", "Scheduler", "Transport"]
+__all__ = ["Backend", "Scheduler", "TaskGone", "Transport"]
 
-_MODULES = {"Backend": "backend", "Scheduler": "beat", "Transport": "transport"}
+_MODULES = {
+    "Backend": "backend", "Scheduler": "beat", "TaskGone": "waiters", "Transport": "transport",
+}  # fmt: skip
 
 # A pickled AsyncResult names the class of its backend, and DSS 0.1 wrote this module name.
 sys.modules["dss.client.celery.backend"] = sys.modules[__name__]

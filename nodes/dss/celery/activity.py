@@ -14,20 +14,29 @@ from typing import Any, Final
 
 from billiard.einfo import ExceptionWithTraceback
 from celery.concurrency import asynpool, prefork
-from celery.exceptions import Ignore, Reject, Retry, WorkerLostError
+from celery.exceptions import Ignore, Reject, Retry, Terminated, WorkerLostError
 from celery.worker import state
 
+from dss.base.client_identity import default_name
 from dss.base.heartbeats import Outcome
 from dss.celery import subprocesses
 from dss.celery.backlog import Backlog
 from dss.client.clock import clock_s
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.heartbeat import Running, Sample
+from dss.client.queues.requests import Ending
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription
+from dss.client.worker.reports import Reporter
 
 _IN_THREAD: Final = "this Celery pool cannot stop a task. The prefork and gevent pools can"
 _SHARED_CHILD: Final = "without `-O fair`, killing its process could hit the next task"
+_REPLACED: Final = "Replaced by new task"
+"""The text of the `Ignore` that ends a task in `Task.replace`."""
+
+STARTED: Final = Ending("started")
+"""The outcome of a task that is acknowledged before its end."""
+_SUCCEEDED: Final = Ending("succeeded")
 
 _mutex: Final = threading.RLock()
 
@@ -40,7 +49,7 @@ def sample(worker: Backlog, subscription: Subscription) -> Sample:
         Running(
             delivery.message, _began_s(one), _interrupter(pool, one), one.name, one.id,
             delivery.is_cancelled, one.worker_pid if isinstance(pool, prefork.TaskPool) else 0,
-            one.acknowledged,
+            one.acknowledged, _progress_json(delivery), partial(_request_stop, delivery),
         )
         for one in requests
         if (delivery := getattr(one.message, "delivery", None))
@@ -51,6 +60,24 @@ def sample(worker: Backlog, subscription: Subscription) -> Sample:
 
 def _began_s(request: Any) -> float:
     return float(clock_s() - max(0.0, time.time() - request.time_start))
+
+
+def _progress_json(delivery: Any) -> str:
+    """Return a task's progress. A child cannot wake the worker, so a change speeds up the reads."""
+    if (slot := delivery.find_slot()) is not None:
+        if delivery.is_cancelled:  # The child may not have had its slot at the cancellation.
+            slot.cancel()
+        if (text := slot.progress_json()) and text != delivery.progress_json:
+            delivery.report(text)
+    return str(delivery.progress_json)
+
+
+def _request_stop(delivery: Any) -> None:
+    """Cancel a task that cannot be interrupted. It stops at its next progress report or retry."""
+    with _mutex:
+        delivery.is_cancelled = not delivery.has_ended
+        if (slot := delivery.find_slot()) is not None:
+            slot.cancel()
 
 
 def _interrupter(pool: Any, request: Any) -> Callable[[], bool] | str:
@@ -78,7 +105,7 @@ def _kill_greenlet(greenlet: Any, request: Any) -> bool:
 
 
 def finish(request: Any, failure: Any) -> bool:
-    """Count an attempt, and return True if a cancellation has ended it.
+    """Count an attempt, set the outcome of its ack, and return True if it was cancelled.
 
     Args:
         failure: an exception or its `ExceptionInfo`, or None after a success.
@@ -91,21 +118,52 @@ def finish(request: Any, failure: Any) -> bool:
     outcome: Outcome = "succeeded"
     error = getattr(failure, "exception", failure)
     error = error.exc if isinstance(error, ExceptionWithTraceback) else error
-    if delivery.is_cancelled and error is not None and not isinstance(error, Retry):
+    if isinstance(error, Terminated) and not request._already_cancelled:
+        outcome = "cancelled"  # Celery marks it as revoked.
+    elif delivery.is_cancelled and error is not None and not isinstance(error, Retry):
         outcome = "cancelled"
     elif isinstance(error, Snooze):
         outcome, delivery.reason = "snoozed", str(error)
+    elif isinstance(error, Ignore) and str(error) == _REPLACED:
+        outcome = "retried"  # Its replacement has the same id.
     elif error is not None and not isinstance(error, Ignore):
         outcome = "retried" if _runs_again(request, error) else "failed"
-        delivery.reason, delivery.traceback = reason_of(error), getattr(failure, "traceback", "")
+        cause = error.exc if isinstance(error, Retry) and error.exc is not None else error
+        delivery.reason, delivery.traceback = reason_of(cause), getattr(failure, "traceback", "")
     delivery.subscription.heartbeats.finish(
         request.name, request.id, _began_s(request), outcome, delivery.reason
     )
-    return outcome == "cancelled"
+    if not request.acknowledged:
+        delivery.ending = _ending(outcome, delivery.reason, delivery.traceback)
+    return outcome == "cancelled" and bool(delivery.is_cancelled)
+
+
+def _ending(outcome: Outcome, reason: str, traceback: str) -> Ending:
+    if outcome == "succeeded":
+        return _SUCCEEDED
+    if outcome in ("cancelled", "snoozed"):
+        return Ending("cancelled" if outcome == "cancelled" else "retried")
+    report = Reporter(default_name()).report(traceback) if traceback else {}
+    return Ending(outcome, reason, tuple(report.items()))
+
+
+def finish_revoked(request: Any, has_expired: bool) -> None:
+    """Record that Celery has discarded or terminated a task, before it acknowledges the task."""
+    delivery = request.message.delivery
+    with _mutex:
+        had_ended, delivery.has_ended = delivery.has_ended, True
+    if not request.acknowledged:
+        delivery.ending = Ending("expired" if has_expired else "cancelled")
+    if not (had_ended or has_expired):
+        began_s = _began_s(request) if request.time_start else clock_s()
+        delivery.subscription.heartbeats.finish(request.name, request.id, began_s, "cancelled")
 
 
 def _runs_again(request: Any, error: BaseException) -> bool:
     if isinstance(error, WorkerLostError):
+        task = request.task
+        if getattr(task, "retry_on_worker_lost", False):
+            return task.max_retries is None or bool(request._context.retries < task.max_retries)
         return bool(request.task.acks_late and request.task.reject_on_worker_lost)
     if isinstance(error, Reject):
         return bool(error.requeue and not request.acknowledged)

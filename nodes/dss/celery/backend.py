@@ -35,9 +35,11 @@ from dss.celery.backlog import Backlog
 from dss.celery.chords import Chord
 from dss.celery.outages import BACKOFF, in_main_loop, wait_out, waiter
 from dss.celery.settings import DRIVER, OUTAGE, app_cluster
+from dss.celery.waiters import Waiters
 from dss.client import sync
 from dss.client.cache import large_values
 from dss.client.clock import clock_s
+from dss.client_common.task_tracker import REDRIVEN_BACKOFF
 
 ON_INTERVAL_S: Final = 1.0
 """How often a wait for results calls `on_interval`, with which Celery checks for failed parents."""
@@ -236,6 +238,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         key = self.cache_key(self.get_key_for_task(task_id))
         self.cache.add(key, self.encode({**meta, "task_id": task_id}), ttl=self.ttl(self.expires))
 
+    def _forget_failure(self, task_id: str) -> None:
+        """Delete the failure of a dead letter that was redriven. Do not wait out an outage."""
+        key = self.cache_key(self.get_key_for_task(task_id))
+        value = self._unpack(key, self.cache.get(key))
+        if value is not None and self.decode(value)["status"] == states.FAILURE:
+            self.forget(task_id)
+
     # --- values of any size, by cache key ---------------------------------------------------
 
     def write(self, key: str, value: bytes, ttl: float | None) -> None:
@@ -275,7 +284,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         """Store a task's state. A signal handler may call this in a worker's main loop."""
         store = partial(super().store_result, task_id, result, *args, **options)
         if in_main_loop.get() and (backlog := Backlog.current()):
-            backlog.write(task_id, store)
+            backlog.write(task_id, store, *self._name_and_queue(options.get("request")))
             return result
         return store()
 
@@ -288,15 +297,24 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if options.get("store_result", True) or getattr(options.get("request"), "chord", None):
             self._record(super().mark_as_revoked, task_id, *args, **options)
 
-    @staticmethod
-    def _record(mark: Callable[..., None], task_id: str, *args: Any, **options: Any) -> None:
+    def _name_and_queue(self, request: Any) -> tuple[str | None, str | None]:
+        route = getattr(request, "delivery_info", None) or {}
+        queue = None if route.get("exchange") else route.get("routing_key")
+        return getattr(request, "task", None), queue and self._cluster.prefix + queue
+
+    def _record(self, mark: Callable[..., None], task_id: str, *args: Any, **options: Any) -> None:
         """Call `mark`. In a worker's main process, but outside a task, do so in the backlog."""
         if (in_main_loop.get() or waiter.get() is None) and (backlog := Backlog.current()):
-            backlog.write(task_id, partial(mark, task_id, *args, **options))
+            work = partial(mark, task_id, *args, **options)
+            backlog.write(task_id, work, *self._name_and_queue(options.get("request")))
         else:
             mark(task_id, *args, **options)
 
     # --- waiting for results ----------------------------------------------------------------
+
+    @cached_property
+    def _waiters(self) -> Waiters:
+        return Waiters(self)
 
     def wait_for_pending(
         self,
@@ -310,7 +328,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> Any:
         """Wait for a task, and return its result or raise its exception."""
         self._ensure_not_eager()
-        for __, meta in self.get_many([result.id], timeout, None, True, on_message, on_interval):
+        check = self._waiters.checker(result, on_interval)
+        for __, meta in self.get_many([result.id], timeout, None, True, on_message, check):
             result._maybe_set_cache(meta)
             # As on Redis, a chord raises the exception of its header's task, not a ChordError.
             if meta["status"] in states.PROPAGATE_STATES and on_interval is not None:
@@ -337,7 +356,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 on_interval()
 
         waiting = {one.id for one in result.results}
-        check = on_interval if parent is None else check_parents
+        check = self._waiters.checker(result, on_interval if parent is None else check_parents)
         try:
             for task_id, meta in super().iter_native(result, on_interval=check, **options):
                 waiting.discard(task_id)
@@ -366,13 +385,18 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         interval_s = math.inf if on_interval is None else ON_INTERVAL_S
         interval_at_s = clock_s() + interval_s
         iterations = 0
+        redriven: list[str] = []
         while versions:
             wait_s = max(0.0, min(deadline_s, interval_at_s) - clock_s())
+            if redriven:  # Their failures count again once their messages have stopped waiting.
+                wait_s = min(wait_s, REDRIVEN_BACKOFF.delay_s(iterations))
             outage = None
             try:
                 changed = self.cache.wait_for_any(versions, wait=0 if max_iterations else wait_s)
             except OUTAGE as error:
                 changed, outage = {}, error
+            versions.update(dict.fromkeys(redriven, ""))
+            redriven.clear()
             for key, entry in changed.items():
                 try:
                     value = self._unpack(key, entry.value)
@@ -384,6 +408,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 if value is None:
                     continue
                 meta = self.decode_result(value)
+                if meta["status"] == states.FAILURE and self._waiters.is_redriven(ids[key]):
+                    redriven.append(key)
+                    continue
                 if on_message is not None:
                     on_message(meta)
                 if meta["status"] in READY_STATES:

@@ -20,9 +20,10 @@ from typing import Any, ClassVar, Final
 
 from celery.bootsteps import TERMINATE
 from celery.exceptions import BackendError
-from celery.worker.state import reserved_requests
+from celery.worker.state import requests, reserved_requests
 
-from dss.celery.outages import Abandoned, Waiter, in_main_loop, waiter
+from dss.celery.outages import Abandoned, TaskName, Waiter, in_main_loop, waiter
+from dss.client_common.task_logs import about
 
 WAIT_S: Final = 2.0
 """How long the main loop waits for a request. While that request is pending, it waits for none."""
@@ -40,6 +41,8 @@ _log = logging.getLogger("dss.client")
 class _Job:
     work: Callable[[], Any]
     task_id: str | None = None
+    name: str | None = None
+    queue: str | None = None
     outcome: Future[Any] = field(default_factory=Future)
     created_s: float = field(default_factory=time.monotonic)
 
@@ -80,9 +83,16 @@ class Backlog:
         autoscaler = getattr(self._consumer.controller, "autoscaler", None)
         return int(autoscaler.max_concurrency if autoscaler else size)
 
-    def write(self, task_id: str, work: Callable[[], object]) -> None:
+    def write(
+        self,
+        task_id: str,
+        work: Callable[[], object],
+        name: str | None = None,
+        queue: str | None = None,
+    ) -> None:
         """Execute `work` now or after the outage, before the task is acknowledged."""
-        self._submit(_Job(work, task_id))
+        name = name or getattr(requests.get(task_id), "name", None)
+        self._submit(_Job(work, task_id, name, queue))
         if len(self._jobs) >= JOBS_MAX or self.is_stopping():
             self.join()
 
@@ -135,11 +145,12 @@ class Backlog:
     def _drain(self) -> None:
         self.app.set_current()
         in_main_loop.set(False)
-        waiter.set(Waiter(self.is_stopping))
+        waiter.set(caller := Waiter(self.is_stopping))
         error: BaseException | None = None
         remaining = True
         while remaining:
             job, result = self._jobs[0], None
+            caller.task = TaskName(job.name or "", job.task_id, job.queue) if job.task_id else None
             # Once a job is abandoned, an attempt at each later one would only delay the shutdown.
             if not isinstance(error, Abandoned):
                 try:
@@ -155,5 +166,8 @@ class Backlog:
                 job.outcome.set_result(result)
                 continue
             if job.task_id is not None:
-                _log.error("the state of Celery task %s was not stored: %r", job.task_id, error)
+                _log.error(
+                    "the state of Celery task %s[%s] was not stored: %r", job.name or "",
+                    job.task_id, error, extra=about(job.name, job.task_id, job.queue),
+                )  # fmt: skip
             job.outcome.set_exception(error)

@@ -27,6 +27,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import LockTimeout
 from dss.client.locks.held import LockLost
 from dss.client.sync import Election, Held
+from dss.client_common.task_logs import about
 
 LEADER_TTL_S: Final = 5.0
 """How soon a standby replaces a leader that has died."""
@@ -209,13 +210,17 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _send(self, entry: Any, send: Callable[..., object]) -> None:
         self._outage = ""
+        name = f"{entry.name} ({entry.task})"
+        extra = about(entry.task, None, None)
         try:
             send(entry, producer=self.producer)
         except beat.SchedulingError:
             if not self._outage:
-                _log.exception("beat: skipped a run of %s", entry.name)
+                _log.exception(
+                    "beat: skipped a run of %s", name, extra=extra
+                )
         if self._outage:
-            _log.warning("beat: will retry: %s", self._outage)
+            _log.warning("beat: will retry: %s: %s", name, self._outage, extra=extra)
         else:
             self._unsent.pop(entry.name, None)
             self._unsaved.add(entry.name)

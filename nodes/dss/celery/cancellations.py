@@ -23,7 +23,7 @@ from dss.celery.inbox import Outcome
 from dss.client.queues.messages import Message
 
 
-def record(notice: Message, settle: Callable[[Outcome], None]) -> None:
+def record(notice: Message, queue: str, settle: Callable[[Outcome], None]) -> None:
     """Mark a cancelled task and its successors as revoked, and then settle the notice."""
     if (backlog := Backlog.current()) is None:
         return  # The worker is stopping, and releases the notice.
@@ -38,7 +38,8 @@ def record(notice: Message, settle: Callable[[Outcome], None]) -> None:
                 _revoke(app, name, successor_id, reply_to)
         outcome = "discard"
 
-    backlog.write(task_id, store)
+    name = notice.body.get("cancelled") if isinstance(notice.body, dict) else None
+    backlog.write(task_id, store, name, queue)
     if not backlog.hold(task_id, lambda: settle(outcome)):
         settle(outcome)
 
@@ -52,7 +53,8 @@ def revoke_running(request: Any) -> None:
             _revoke(request.app, name, task_id, request.reply_to)
 
     if (backlog := Backlog.current()) is not None:
-        backlog.write(request.id, store)
+        queue = request.message.delivery.subscription.queue.name
+        backlog.write(request.id, store, request.name, queue)
     request._on_ack = request.message.ack_log_error  # The main loop may have stopped.
     request._announce_revoked("cancelled", True, None, False)
 

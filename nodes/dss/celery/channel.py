@@ -26,7 +26,7 @@ from dss.base.errors import DssError, NotFound
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN
 from dss.base.names import is_direct_queue
 from dss.base.task_formats import NOTICE_HEADER
-from dss.celery import at_exit, cancellations, final_results, ignored_options
+from dss.celery import at_exit, cancellations, final_results, ignored_options, reruns
 from dss.celery.backlog import Backlog
 from dss.celery.bindings import Binding
 from dss.celery.envelope import Envelope, encode, message_ttl
@@ -39,6 +39,7 @@ from dss.celery.revocations import decode_command, revoked_by
 from dss.celery.settings import OUTAGE
 from dss.client.clock import clock_s
 from dss.client.queues.snooze import Snooze
+from dss.client_common.task_logs import about
 
 if TYPE_CHECKING:
     from dss.celery.transport import Connection
@@ -312,7 +313,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             is_task = message.task_id is not None
             routed = partial(outbox.publish, exchange, routing_key, outgoing, is_task=is_task)
             if not self._run_waiting(routed) and is_task and not _is_broadcast(exchange):
-                self._on_unroutable_task(exchange, routing_key)
+                self._on_unroutable_task(message, exchange, routing_key)
         elif "ticket" in message.headers:
             self._run(outbox.publish_reply, exchange, routing_key, outgoing)
         else:
@@ -325,12 +326,16 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         if outgoing.unique is not None:
             final_results.revoke_if_merged(self, message, outgoing.unique)
 
-    def _on_unroutable_task(self, exchange: str, routing_key: str) -> None:
+    def _on_unroutable_task(self, task: Envelope, exchange: str, routing_key: str) -> None:
         """Raise if the task's queue may have lost its binding. Otherwise drop it, as AMQP does."""
         reason = f"exchange {exchange!r} has no binding for the routing key {routing_key!r}"
         if problem := self._run_waiting(self._connection.outbox.lost_bindings, exchange):
             raise OperationalError(f"the task was not sent, because {reason}: {problem}")
-        _log.warning("a task was dropped, because %s", reason)
+        name = task.headers["task"]
+        _log.warning(
+            "task %s[%s] was dropped, because %s", name, task.task_id, reason,
+            extra=about(name, task.task_id, None),
+        )  # fmt: skip
 
     def _run_command(self, work: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
         """Run a step of a control command, which kombu would retry forever during an outage."""
@@ -366,10 +371,11 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         def deliver(delivery: Delivery) -> None:
             message = self._message(delivery)
             if delivery.reason == LOST_REASON:
-                fail_lost_task(delivery.message, message.reject)
+                fail_lost_task(delivery.message, delivery.subscription.queue.name, message.reject)
                 return
             if runs_tasks and NOTICE_HEADER in delivery.message.headers:
-                cancellations.record(delivery.message, partial(self._settle, message.delivery_tag))
+                settle = partial(self._settle, message.delivery_tag)
+                cancellations.record(delivery.message, delivery.subscription.queue.name, settle)
                 return
             self._has_delivered = True
             callback(message)
@@ -411,8 +417,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             self._inbox.settle(delivery, "ack")
         else:
             self._unacknowledged[tag] = delivery
-        if delivery.revoked:  # The worker then discards the task, as after the broadcast.
-            worker_state.revoked.add(envelope.task_id)
+        reruns.apply_revocation(envelope, delivery.revoked)
         received = delivery.message
         envelope.delivery_info["redelivered"] = received.tries > 1 or bool(received.lost_leases)
         message = Message(channel=self, delivery_tag=tag, **envelope._asdict())

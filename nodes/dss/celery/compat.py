@@ -50,6 +50,8 @@ REPLACED: Final = (
     Internal("billiard.process:BaseProcess", "terminate", "stopping subprocesses"),
     # outcomes.py, cancellations.py and subprocesses.py
     Internal(_REQUEST, "_on_ack _on_reject", "acknowledgements during a shutdown"),
+    # starts.py
+    Internal(_REQUEST, "_announce_revoked", "the outcomes of revoked and expired tasks"),
     # full_queues.py
     Internal("kombu:Producer", "publish", "sends to a full queue"),
     # keys.py
@@ -68,7 +70,8 @@ USED: Final = (
     Internal("celery:Celery", "_tasks", "results of merged and cancelled tasks"),
     Internal("celery.backends.rpc:RPCBackend", "_to_result", "results of merged tasks"),
     Internal("celery.result:AsyncResult", "_get_task_meta _maybe_set_cache", "waiting for results"),
-    Internal(_REQUEST, "_context _announce_revoked", "dead letters, snoozes and cancellations"),
+    Internal("celery.result:AsyncResult", "_cache", "waiting for results"),
+    Internal(_REQUEST, "_context _already_cancelled", "dead letters, snoozes and cancellations"),
     Internal("celery.concurrency.base:BasePool", "_pool", "time limits and flow control"),
     Internal("celery.concurrency.asynpool:AsynPool", "sched_strategy", "cancellations"),
     Internal(_GEVENT, "_pool_map", "cancellations"),

@@ -32,17 +32,19 @@ from typing import Final, Literal
 from dss.base.client_identity import default_name
 from dss.base.errors import DssError
 from dss.base.task_formats import NOTICE_HEADER
-from dss.celery import activity
+from dss.celery import activity, reruns
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import Envelope, decode, early_eta
 from dss.celery.large_messages import LOST_REASON, RETRY_S, LargeMessages
 from dss.celery.outbox import Queues
 from dss.celery.revocations import Revocations
+from dss.celery.running import Slot
 from dss.client.cache.large_values import is_reference
 from dss.client.queues.deferrals import postpone
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import requests_of
+from dss.client.queues.requests import Ending
 from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription
@@ -107,6 +109,16 @@ class Delivery:
     has_ended: bool = False
     is_cancelled: bool = False
     """True if a user has cancelled the task while it ran (activity.py)."""
+    ending: Ending | None = None
+    """The outcome that its ack states."""
+    progress_json: str = ""
+    find_slot: Callable[[], Slot | None] = lambda: None
+    """Returns the shared memory of the prefork child that is running the task."""
+
+    def report(self, progress_json: str) -> None:
+        """Have the heartbeats report the task's progress. Thread-safe."""
+        self.progress_json = progress_json
+        self.subscription.heartbeats.hurry()
 
 
 class Inbox:
@@ -210,6 +222,8 @@ class Inbox:
             subscription, message = delivery.subscription, delivery.message
             if outcome == "ack":  # The application may acknowledge a task before it starts.
                 subscription.leases.unstarted.discard(message.receipt)
+            if outcome in ("ack", "discard") and delivery.ending is not None:
+                subscription.leases.end_as(message, delivery.ending)
             if outcome in ("ack", "discard") and is_reference(message.body_bytes):
                 subscription.spawn(self._large.acknowledge(subscription, message))
             elif isinstance(outcome, Snooze):
@@ -350,13 +364,15 @@ class Inbox:
                     self._undelivered.discard(received[0].receipt)
                 received.popleft()
             task_ids = [task_id for one in batch if (task_id := one.envelope.task_id)]
-            revoked = await self._revocations.among(task_ids)
+            has_rerun = any(reruns.rerun_at(one.envelope) for one in batch)
+            revoked = await self._revocations.among(task_ids, is_exact=has_rerun)
         except BaseException:
             self._undelivered.difference_update(receipts)
             subscription.release(*[one.message for one in batch], *received)
             raise
         for delivery in batch if revoked else ():
-            delivery.revoked = delivery.envelope.task_id in revoked
+            revoked_at = revoked.get(delivery.envelope.task_id or "", 0.0)
+            delivery.revoked = revoked_at > reruns.rerun_at(delivery.envelope)
         return batch
 
     async def _decode(self, consumer: Consumer, message: Message) -> Delivery | None:
@@ -368,6 +384,8 @@ class Inbox:
             data = await self._large.load(message) if is_reference(message.data) else message.data
             if data is not None:
                 envelope = decode(data)
+                if consumer.runs_tasks:
+                    reruns.reset(envelope, message)
                 eta_s = early_eta(envelope) if consumer.runs_tasks else None
                 if eta_s and await subscription.heartbeats.is_future_at_nodes(eta_s):
                     envelope.headers["eta"] = None  # A user has ended the delay ("run now").

@@ -25,6 +25,7 @@ from dss.client.clock import clock_s
 from dss.client.queues import deferrals
 from dss.client.queues.messages import Message
 from dss.client.queues.subscription import Subscription
+from dss.client_common.task_logs import about
 
 KEEP_S: Final = 7 * 86_400
 """How long a message is kept after it has become due. Nothing else deletes it after a purge."""
@@ -46,13 +47,21 @@ class _NoHeadroom(Overloaded):
     code = "queue_full"
 
 
-def fail_lost_task(stub: Message, reject: Callable[[], Any]) -> None:
+def _task_in(stub: Message) -> tuple[str | None, str]:
+    """Return the name and the id of a stub's task."""
+    return stub.headers.get("task"), stub.data.partition(b"\n")[2].decode(errors="replace")
+
+
+def fail_lost_task(stub: Message, queue: str, reject: Callable[[], Any]) -> None:
     """In a worker's main loop, store the failure of a lost task, and then call `reject`."""
-    task_id = stub.data.partition(b"\n")[2].decode(errors="replace")
-    _log.error("task %s[%s] is a dead letter: %s", stub.headers.get("task"), task_id, LOST_REASON)
+    name, task_id = _task_in(stub)
+    extra = about(name, task_id, queue)
+    _log.error("task %s[%s] is a dead letter: %s", name, task_id, LOST_REASON, extra=extra)
     if task_id and (backlog := Backlog.current()):
         error = DecodeError(LOST_REASON)
-        backlog.write(task_id, lambda: backlog.app.backend.mark_as_failure(task_id, error))
+        backlog.write(
+            task_id, lambda: backlog.app.backend.mark_as_failure(task_id, error), name, queue
+        )
         if backlog.hold(task_id, reject):
             return
     reject()
@@ -117,7 +126,12 @@ class LargeMessages:
     @staticmethod
     async def postpone(subscription: Subscription, stub: Message, error: DssError) -> None:
         """Requeue a stub after a delay, without using up an attempt."""
-        _log.warning("a large message of queue %r waits: %s", subscription.queue.name, error)
+        name, task_id = _task_in(stub)
+        queue = subscription.queue.name
+        _log.warning(
+            "task %s[%s], a large message of queue %r, waits: %s", name, task_id, queue, error,
+            extra=about(name, task_id, queue),
+        )  # fmt: skip
         await deferrals.postpone(subscription.leases, stub, RETRY_S, str(error))
 
     async def acknowledge(self, subscription: Subscription, stub: Message) -> None:

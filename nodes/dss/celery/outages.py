@@ -16,11 +16,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from dss.base.backoff import Backoff
 from dss.celery.settings import OUTAGE
 from dss.celery.time_limits import WaitClock
+from dss.client_common.task_logs import about
 
 BACKOFF: Final = Backoff(0.1, 2.0, jitter=True)
 GRACE_S: Final = 10.0
@@ -39,6 +40,14 @@ class Abandoned(BaseException):
     """Ends a wait at shutdown. Celery would record an `Exception` as the task's failure."""
 
 
+class TaskName(NamedTuple):
+    """Identifies a task. `queue` is None if it comes from another broker."""
+
+    name: str
+    id: str
+    queue: str | None
+
+
 @dataclass
 class Waiter:
     """A caller that waits out outages."""
@@ -47,6 +56,12 @@ class Waiter:
     grace_s: float = 0.0
     """How long a request is retried even though the worker is shutting down."""
     clock: WaitClock = field(default_factory=WaitClock)
+    task: TaskName | None = None
+
+    @property
+    def subject(self) -> str:
+        """Names the caller in a log record."""
+        return f"task {self.task.name}[{self.task.id}]" if self.task else "the Celery worker"
 
 
 waiter: Final[ContextVar[Waiter | None]] = ContextVar("dss_celery_waiter", default=None)
@@ -84,6 +99,9 @@ def wait_out(request: Callable[..., T], /, *args: Any, **options: Any) -> T:
                     raise Abandoned(error) from error
                 if now_s >= log_at_s:
                     log_at_s = now_s + LOG_S
-                    _log.warning("the Celery worker is waiting for the cluster: %s", error)
+                    _log.warning(
+                        "%s is waiting for the cluster: %s", caller.subject, error,
+                        extra=caller.task and about(*caller.task),
+                    )  # fmt: skip
             time.sleep(BACKOFF.delay_s(retries))
             retries += 1

@@ -24,6 +24,7 @@ from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.settings import apply_settings, create_queue, warn_if_missing
 from dss.client.queues.task_options import Layouts, warn_not_unique
+from dss.client_common.task_tracker import TaskTracker
 
 EVENTS_MAX: Final = BATCH_ITEMS_MAX
 """The most events that wait to be sent. Beyond that, the oldest are dropped."""
@@ -173,7 +174,10 @@ async def _configuring(request: Awaitable[None]) -> None:
 class Outbox:
     """Routes and sends messages in the I/O thread. `send` also works as a direct call."""
 
-    def __init__(self, queues: Queues, bindings: Bindings, large: LargeMessages) -> None:
+    def __init__(
+        self, queues: Queues, bindings: Bindings, large: LargeMessages, tracker: TaskTracker
+    ) -> None:
+        self._tracker = tracker
         self._large = large
         self._layouts = Layouts()
         self._queues = queues
@@ -213,8 +217,12 @@ class Outbox:
         if message.key and message.shares_dedup_id and await layouts.is_partitioned(queue):
             message = message._replace(key=None)
         if message.unique is not None:
-            return await message.unique.send(queue, body, **message.options)
-        return await queue.send(body, **message.options)
+            message_id = await message.unique.send(queue, body, **message.options)
+        else:
+            message_id = await queue.send(body, **message.options)
+        if message.task_id is not None:
+            self._tracker.record(message.task_id, queue.name, message_id)
+        return message_id
 
     async def publish(
         self, exchange: str, routing_key: str, message: Outgoing, *, is_task: bool

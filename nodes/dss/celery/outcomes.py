@@ -9,17 +9,26 @@ from billiard.einfo import ExceptionInfo
 from celery.exceptions import TimeLimitExceeded
 from celery.worker import state
 
-from dss.celery import activity, cancellations, keys
+from dss.celery import activity, cancellations, keys, reruns, running
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import SNOOZED
 from dss.celery.outages import ACKNOWLEDGED_GRACE_S, Abandoned, Waiter, bound, waiter
 from dss.client.queues.snooze import Snooze, snooze_in
 
 
-def run_task(has_key: bool, target: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+def run_task(
+    has_key: bool,
+    outdated: reruns.Outdated | None,
+    target: Callable[..., Any],
+    /,
+    *args: Any,
+    **options: Any,
+) -> Any:
     """Run a task, possibly in a child process. Return Celery's outcome, or the task's snooze."""
     if has_key:
         keys.install()
+    if outdated is not None and (attempt := running.current.get()) is not None:
+        reruns.forget_result(*attempt.task, outdated)
     try:
         return target(*args, **options)
     except BaseException as error:

@@ -84,8 +84,8 @@ class Revocations:
         """While the summary replaces the lookup, when the cache is tried again."""
 
     async def add(self, task_ids: Sequence[str]) -> None:
-        """Store the ids of revoked tasks."""
-        keys = dict.fromkeys(map(self._key, task_ids), True)
+        """Store the ids of revoked tasks, with the time. A later rerun is not revoked."""
+        keys = dict.fromkeys(map(self._key, task_ids), time.time())
         await self._cache.set_many(keys, ttl=self._expires_s)
         while not await self._summarize(task_ids):  # noqa: ASYNC110 - compare-and-swap
             await asyncio.sleep(random.uniform(0, 0.02))  # noqa: S311 - jitter
@@ -113,15 +113,19 @@ class Revocations:
             return {_UNLISTED: now + self._expires_s}
         return {digest: expiry for digest, expiry in value.items() if expiry > now}
 
-    async def among(self, task_ids: Sequence[str]) -> set[str]:
-        """Return the ids that are revoked.
+    async def among(self, task_ids: Sequence[str], *, is_exact: bool = False) -> dict[str, float]:
+        """Return the ids that are revoked, each with the Unix time of its revocation.
 
         While the cache is unavailable, wait for it only if the summary may lack a revocation.
+
+        Args:
+            is_exact: include the revocations of the last second, which the worker otherwise learns
+                from their broadcast.
         """
         while task_ids and (self._probe_at_s is None or clock_s() >= self._probe_at_s):
             try:
                 async with asyncio.timeout(None if self._probe_at_s is None else PROBE_S):
-                    return await self._look_up(task_ids)
+                    return await self._look_up(task_ids, is_exact)
             except (TimeoutError, *OUTAGE) as error:
                 _log.warning("revoked Celery tasks cannot be looked up: %r", error)
             is_recent = self._probe_at_s is not None or clock_s() < self._read_at_s + SUMMARY_AGE_S
@@ -129,12 +133,13 @@ class Revocations:
                 self._probe_at_s = clock_s() + PROBE_INTERVAL_S
             else:
                 await asyncio.sleep(OUTAGE_S)
-        return {one for one in task_ids if _digest(one) in self._summary}
+        expiries = {one: self._summary.get(_digest(one)) for one in task_ids}
+        return {one: max(1.0, at - self._expires_s) for one, at in expiries.items() if at}
 
-    async def _look_up(self, task_ids: Sequence[str]) -> set[str]:
-        is_stale = clock_s() >= self._read_at_s + RECHECK_S
+    async def _look_up(self, task_ids: Sequence[str], is_exact: bool) -> dict[str, float]:
+        is_stale = is_exact or clock_s() >= self._read_at_s + RECHECK_S
         if not (is_stale or self._summary):
-            return set()
+            return {}
         keys = [self._key(one) for one in task_ids]
         found = await self._cache.get_many([self._summary_key, *keys] if is_stale else keys)
         if is_stale:
@@ -144,7 +149,9 @@ class Revocations:
             self._summary = summary if found else {}
             self._read_at_s = clock_s()
         self._probe_at_s = None
-        return {one for one, key in zip(task_ids, keys, strict=True) if key in found}
+        stored = {one: found[key] for one, key in zip(task_ids, keys, strict=True) if key in found}
+        # Older clients store True instead of the time.
+        return {one: at if isinstance(at, float) else 1.0 for one, at in stored.items()}
 
     def _key(self, task_id: str) -> str:
         return fitting_key(f"{self._summary_key}/{task_id.encode(errors='replace').decode()}")

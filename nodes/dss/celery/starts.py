@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial, wraps
 from typing import Any
 
 from celery import signals
@@ -17,13 +17,15 @@ from celery.app.task import Context
 from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.exceptions import NotRegistered, WorkerLostError
 from celery.worker import state
+from celery.worker.request import Request
 
-from dss.celery import outcomes
+from dss.celery import activity, outcomes, reruns
 from dss.celery.backlog import Backlog
 from dss.celery.channel import Message
 from dss.celery.envelope import INHERITED_KEY, KEY_HEADER
 from dss.client.queues.settings import warn_defeated
 from dss.client.queues.subscription import exhausted_reason
+from dss.client_common.task_logs import about
 
 _log = logging.getLogger("dss.client")
 
@@ -32,6 +34,23 @@ def install() -> None:
     """Observe the tasks that the workers of this process receive from DSS."""
     signals.task_received.connect(_on_task_received)
     signals.task_unknown.connect(_on_task_unknown)
+    _observe_revocations()
+
+
+@cache
+def _observe_revocations() -> None:
+    """Celery sends `task_revoked` only after the acknowledgement, which must state the outcome."""
+    announce = Request._announce_revoked
+
+    @wraps(announce)
+    def announce_revoked(
+        request: Any, reason: str, terminated: bool, signum: Any, expired: bool
+    ) -> None:
+        if isinstance(request.message, Message):
+            activity.finish_revoked(request, bool(expired))
+        announce(request, reason, terminated, signum, expired)
+
+    Request._announce_revoked = announce_revoked
 
 
 def _on_task_unknown(sender: Any, message: Any, name: str, **_: Any) -> None:
@@ -46,6 +65,7 @@ def _on_task_unknown(sender: Any, message: Any, name: str, **_: Any) -> None:
 def _on_task_received(sender: Any, request: Any, **_: Any) -> None:
     if isinstance(request.message, Message):
         request.message.is_guarded = True
+        request.message.delivery.ending = activity.STARTED
         subscription = request.message.delivery.subscription
         if subscription.limits and sender.task_buckets.get(request.task.name):
             # It waits for Celery's `rate_limit`. Releasing it for lack of a slot would starve it.
@@ -74,7 +94,7 @@ class Guard:
             return self._apply(target, args, kwargs, **options)
         delivery = request.message.delivery
         has_key = KEY_HEADER in request.request_dict or INHERITED_KEY in request.request_dict
-        target, args = outcomes.run_task, (has_key, target, *args)
+        target, args = outcomes.run_task, (has_key, reruns.outdated_result(request), target, *args)
         options["callback"] = partial(outcomes.report, request)
         options["error_callback"] = partial(outcomes.report_error, request)
         options["timeout_callback"] = partial(outcomes.report_timeout, request)
@@ -119,7 +139,7 @@ def _may_start(request: Any) -> bool:
         return True
     _log.warning(
         "task %s[%s] is not started: it was cancelled or requeued, or its lease may have expired",
-        request.name, request.id,
+        request.name, request.id, extra=_about(request),
     )  # fmt: skip
     _forget(request)
     return False
@@ -130,18 +150,25 @@ def _dead_letter(request: Any) -> None:
     delivery = request.message.delivery
     delivery.reason = exhausted_reason(delivery.message)
     error = WorkerLostError(f"the task is a dead letter: {delivery.reason}")
-    _log.error("%s[%s]: %s", request.name, request.id, error)
+    _log.error("%s[%s]: %s", request.name, request.id, error, extra=_about(request))
     try:
         request.task.backend.mark_as_failure(
             request.id, error, request=request._context, store_result=request.store_errors
         )
     except Exception:  # Other backends and the application's errbacks can raise anything.
-        _log.exception("the failure of task %s[%s] was not reported", request.name, request.id)
+        _log.exception(
+            "the failure of task %s[%s] was not reported", request.name, request.id,
+            extra=_about(request),
+        )  # fmt: skip
     request.send_event("task-failed", exception=repr(error), traceback=None)
     _forget(request)
     backlog = Backlog.current()
     if backlog is None or not backlog.hold(request.id, request.message.reject):
         request.message.reject()
+
+
+def _about(request: Any) -> dict[str, object]:
+    return about(request.name, request.id, request.message.delivery.subscription.queue.name)
 
 
 def _forget(request: Any) -> None:

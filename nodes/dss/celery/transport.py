@@ -24,6 +24,7 @@ from dss.celery.large_messages import LargeMessages
 from dss.celery.outages import wait_out
 from dss.celery.outbox import Outbox, Queues
 from dss.celery.settings import DRIVER, OUTAGE, Cluster, broker_cluster, without_login
+from dss.celery.waiters import tracker_of
 from dss.client.cache.values import check_ttl
 from dss.client.client import Client
 from dss.client.clock import clock_s
@@ -73,7 +74,7 @@ class Connection:
         self.bindings = Bindings(client, self._prefix)
         self.revocations = revocations.Revocations(client.cache, self._prefix, expires_s)
         large = self._large = LargeMessages(client.cache, self._prefix)
-        self.outbox = Outbox(self.queues, self.bindings, large)
+        self.outbox = Outbox(self.queues, self.bindings, large, tracker_of(self.dss))
         self.inbox = Inbox(self.queues, self.revocations, large, lease_s, self._wake)
 
     @property

@@ -23,12 +23,13 @@ from celery.concurrency import prefork
 from celery.worker import state
 from celery.worker.consumer import Consumer
 
-from dss.celery import compat, greenlets, subprocesses, time_limits
+from dss.celery import compat, greenlets, running, subprocesses, time_limits
 from dss.celery.backlog import Backlog
 from dss.celery.outages import (
     ACKNOWLEDGED_GRACE_S,
     GRACE_S,
     Abandoned,
+    TaskName,
     Waiter,
     bound,
     in_main_loop,
@@ -39,12 +40,14 @@ from dss.celery.settings import BEAT_NAME, DRIVER, name_process
 from dss.celery.time_limits import WaitClock
 from dss.client_common.processes.janitor import Janitor, RunningTasks
 from dss.client_common.processes.linux import can_mark, marking
+from dss.client_common.task_logs import about
 
 CHILDREN_MAX: Final = 4_096
 """The most prefork children whose time limits are extended. It sizes the shared memory."""
 
 _CLOCKS_END: Final = 1 + 2 * CHILDREN_MAX
-_SHARED_BYTES: Final = 8 * (_CLOCKS_END + 2 * CHILDREN_MAX)
+_SLOTS_BYTES: Final = CHILDREN_MAX * running.SLOT_BYTES
+_SHARED_BYTES: Final = _SLOTS_BYTES + 8 * (_CLOCKS_END + 2 * CHILDREN_MAX)
 
 _log = logging.getLogger("dss.client")
 
@@ -95,9 +98,10 @@ def _hold_acknowledgements() -> None:
 
 
 class _Shared:
-    """The memory that a prefork worker shares with its children: a stop flag, clocks and tasks.
+    """The memory that a prefork worker shares with its children: slots, a stop flag, clocks, tasks.
 
     It is a mapped file, because the children have already been started, and not always by a fork.
+    The file is sparse, so only the slots of the children that exist use space.
     """
 
     def __init__(self, path: str) -> None:
@@ -108,7 +112,8 @@ class _Shared:
         except FileNotFoundError:
             _log.warning("%s was deleted: restart the worker, or an outage can fail tasks", path)
             memory = mmap.mmap(-1, _SHARED_BYTES)
-        self._cells = memoryview(memory).cast("d")
+        self._cells = memoryview(memory)[_SLOTS_BYTES:].cast("d")
+        self._slots = memoryview(memory)[:_SLOTS_BYTES]
         self.tasks = RunningTasks(self._cells[_CLOCKS_END:])
 
     @staticmethod
@@ -117,7 +122,7 @@ class _Shared:
         atexit.register(file.close)
         file.truncate(_SHARED_BYTES)
         if can_mark() and not getattr(sys, "frozen", False):  # A bundle cannot start Python.
-            atexit.register(Janitor(file.name, 8 * _CLOCKS_END).close)
+            atexit.register(Janitor(file.name, _SLOTS_BYTES + 8 * _CLOCKS_END).close)
         return _open_shared(file.name)
 
     def stop(self) -> None:
@@ -128,6 +133,15 @@ class _Shared:
 
     def clock(self, child: int) -> WaitClock:
         return WaitClock(self._cells[1 + 2 * child :][:2] if child < CHILDREN_MAX else None)
+
+    def slot(self, child: int, mark: int) -> running.Slot:
+        memory = self._slots[child * running.SLOT_BYTES :][: running.SLOT_BYTES]
+        return running.Slot(memory or memoryview(bytearray(running.SLOT_BYTES)), mark)
+
+    def find_slot(self, mark: int) -> running.Slot | None:
+        """Return the slot of the child that is running the task with this mark."""
+        child = self.tasks.child_with(mark)
+        return None if child is None else self.slot(child, mark)
 
 
 _open_shared: Final = cache(_Shared)
@@ -190,15 +204,21 @@ class _Worker:
             return self._on_apply(target, args, kwargs, **options)
         grace_s = GRACE_S if request and request.task.acks_late else ACKNOWLEDGED_GRACE_S
         options["callback"] = partial(_report, options.get("callback"))
+        delivery = request and getattr(request.message, "delivery", None)
+        queue = delivery.subscription.queue.name if delivery else None
+        task = TaskName(request.name, request.id, queue) if request else None
         if self._shared is not None:
             if on_error := options.get("error_callback"):
                 # With `retry_on_worker_lost`, the main loop sends the retry.
-                on_error = partial(_run, Waiter(self._is_stopping), on_error)
+                on_error = partial(_run, Waiter(self._is_stopping, task=task), on_error)
                 options["error_callback"] = partial(subprocesses.stop_if_lost, request, on_error)
-            args = (self._shared.path, grace_s, subprocesses.assign_mark(request), target, *args)
+            mark = subprocesses.assign_mark(request)
+            if delivery:
+                delivery.find_slot = partial(self._shared.find_slot, mark)
+            args = (self._shared.path, grace_s, mark, task and tuple(task), target, *args)
             return self._on_apply(_run_in_child, args, kwargs, **options)
-        caller = Waiter(self._is_stopping, grace_s)
-        run = partial(_run_task, caller, target, *args, **kwargs)
+        caller = Waiter(self._is_stopping, grace_s, task=task)
+        run = partial(_run_task, caller, delivery, target, *args, **kwargs)
         if self._is_gevent:
             limit_s = options.get("timeout") or self._pool.timeout
             run = partial(greenlets.run_task, request, limit_s, run)
@@ -214,23 +234,28 @@ def _report(callback: Callable[[Any], object] | None, outcome: Any) -> None:
         callback(outcome)
 
 
-def _run_in_child(path: str, grace_s: float, mark: int, /, *args: Any, **options: Any) -> Any:
+def _run_in_child(
+    path: str, grace_s: float, mark: int, task: Any, /, *args: Any, **options: Any
+) -> Any:
     shared = _open_shared(path)
     child = current_process().index
     clock = shared.clock(child)
     clock.reset()
     shared.tasks.publish(child, mark)
     with marking(mark):
-        outcome = _run_task(Waiter(shared.is_stopping, grace_s, clock), *args, **options)
+        caller = Waiter(shared.is_stopping, grace_s, clock, task and TaskName(*task))
+        outcome = _run_task(caller, shared.slot(child, mark), *args, **options)
         subprocesses.stop_after_soft_limit(mark, outcome)
         # A task that a signal ends stays published, because its subprocesses may be left.
         shared.tasks.publish(child, 0)
     return outcome
 
 
-def _run_task(caller: Waiter, /, *args: Any, **options: Any) -> Any:
+def _run_task(caller: Waiter, link: running.Link | None, /, *args: Any, **options: Any) -> Any:
     with bound(in_main_loop, False):
-        return _run(caller, *args, **options)
+        if link is None or caller.task is None:  # Another broker has delivered the task.
+            return _run(caller, *args, **options)
+        return _run(caller, running.run, running.Attempt(caller.task, link), *args, **options)
 
 
 def _run(caller: Waiter, work: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
@@ -238,5 +263,8 @@ def _run(caller: Waiter, work: Callable[..., Any], /, *args: Any, **options: Any
         with bound(waiter, caller):
             return work(*args, **options)
     except Abandoned as error:
-        _log.error("the shutdown ends a waiting task, which only acks_late runs again: %s", error)
+        _log.error(
+            "the shutdown ends a waiting task, which only acks_late runs again: %s: %s",
+            caller.subject, error, extra=caller.task and about(*caller.task),
+        )  # fmt: skip
         return None

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 from dss.client_common import celery_scheme
 
 if TYPE_CHECKING:
-    from dss.dramatiq.backends import DssRateLimiterBackend, DssResultBackend
+    from dss.dramatiq.backends import DssRateLimiterBackend, DssResultBackend, TaskGone
     from dss.dramatiq.broker import DssBroker
 
-__all__ = ["DssBroker", "DssRateLimiterBackend", "DssResultBackend"]
+__all__ = ["DssBroker", "DssRateLimiterBackend", "DssResultBackend", "TaskGone"]
 
 celery_scheme.register()
 

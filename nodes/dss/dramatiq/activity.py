@@ -19,6 +19,7 @@ from dss.client.clock import clock_s
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.heartbeat import Running
 from dss.client.sync.concurrency import _gevent
+from dss.client.worker.progress import progress_sink
 from dss.client_common.processes.tasks import Subprocesses
 from dss.dramatiq.consumer import Received
 
@@ -30,6 +31,7 @@ class Cancelled(Interrupt):
 class _Attempt:
     is_in_actor = False
     is_cancelled = False
+    progress_json = ""
 
     def __init__(self, message: Received) -> None:
         self.message = message
@@ -40,6 +42,7 @@ class _Attempt:
     def call(self, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Run the actor. If it is cancelled, fail its message in a way that prevents retries."""
         subprocesses = Subprocesses()
+        outer_sink = progress_sink.set(self._report)
         try:
             try:
                 self.is_in_actor = True
@@ -58,6 +61,12 @@ class _Attempt:
             self.message.is_cancelled = True
             self.message.fail()
             raise SkipMessage(CANCELLED_REASON) from error
+        finally:
+            progress_sink.reset(outer_sink)
+
+    def _report(self, progress_json: str) -> None:
+        self.progress_json = progress_json
+        self.message.consumer.heartbeats.hurry()
 
     def interrupt(self) -> bool:
         self._raising = threading.Lock()
@@ -125,12 +134,18 @@ def finish(message: Received) -> None:
     )
 
 
+def current_message() -> Received | None:
+    """Return the message that this thread is processing."""
+    attempt = _attempts.get(threading.get_ident())
+    return None if attempt is None else attempt.message
+
+
 def running(heartbeats: object) -> list[Running]:
     """Return the attempts in the queue of `heartbeats`."""
     return [
         Running(
             one.message.received, one.began_s, one.interrupt, one.message.actor_name,
-            one.message.message_id, one.is_cancelled,
+            one.message.message_id, one.is_cancelled, progress_json=one.progress_json,
         )
         for one in _attempts.copy().values()
         if one.message.consumer.heartbeats is heartbeats

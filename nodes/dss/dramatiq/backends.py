@@ -10,24 +10,27 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 from dramatiq.encoder import Encoder
 from dramatiq.rate_limits import RateLimiterBackend
 from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing, ResultBackend
-from dramatiq.results.errors import ResultMissing, ResultTimeout
+from dramatiq.results.errors import ResultFailure, ResultMissing, ResultTimeout
 from dramatiq.worker import WorkerThread
 
 from dss.base.backoff import Backoff
-from dss.base.errors import Conflict, Indeterminate, TooLarge
+from dss.base.errors import Conflict, DssError, Indeterminate, TooLarge
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
 from dss.base.names import fitting_key
 from dss.client import sync
 from dss.client.cache import large_values
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
-from dss.dramatiq.broker import prefix_of
+from dss.client.queues.task_status import TaskStatus
+from dss.client_common.task_tracker import REDRIVEN_BACKOFF
+from dss.dramatiq import activity
+from dss.dramatiq.broker import prefix_of, trackers_of
 
 RETRY_S: Final = 5.0
 """How long a call is retried during an outage. A worker thread waits until the outage ends, or
@@ -35,12 +38,38 @@ Dramatiq would drop the result, or never free a limiter's slot.
 """
 OUTAGE_BACKOFF: Final = Backoff(0.1, 5.0, jitter=True)
 CONFLICT_BACKOFF: Final = Backoff(0.002, 0.1, jitter=True)
+CHECK_S: Final = 0.5
+"""How often a wait for a result checks whether its message has ended."""
 WRITE_IDS_MAX: Final = 64
 """How many of its latest writes a counter remembers, for a writer whose response was lost."""
 
 T = TypeVar("T")
 
 _log = logging.getLogger("dss.client")
+
+
+class TaskGone(ResultTimeout, ResultFailure):
+    """A blocking `get_result` raises this for a message that has ended without a result.
+
+    The message was cancelled, expired or deleted, or is a dead letter. The exception is both
+    Dramatiq's `ResultTimeout` and its `ResultFailure`.
+
+    Attributes:
+        status: the message's `TaskStatus`.
+    """
+
+    __module__ = "dss.dramatiq"
+    status: TaskStatus
+
+
+def _gone(message: Any, status: TaskStatus) -> TaskGone:
+    task = f"{message.actor_name}[{message.message_id}]"
+    error = TaskGone(f"task {task} has ended without a result: its state is {status.state}")
+    error.status = status
+    error.orig_exc_type = error.orig_exc_msg = ""
+    if status.state == "failed":
+        error.orig_exc_type, error.orig_exc_msg = status.error_type or "", status.error or ""
+    return error
 
 
 class _WriteForgotten(Indeterminate):
@@ -57,7 +86,13 @@ def _retrying(request: Callable[[], T]) -> T:
         except (Indeterminate, *RETRYABLE) as error:
             if isinstance(error, _WriteForgotten) or (not in_worker and clock_s() >= deadline_s):
                 raise
-            _log.warning("Dramatiq is waiting for the cache: %s", error)
+            if (message := activity.current_message()) is None:
+                _log.warning("Dramatiq is waiting for the cache: %s", error)
+            else:
+                _log.warning(
+                    "Dramatiq is waiting for the cache in task %s[%s]: %s", message.actor_name,
+                    message.message_id, error, extra=message.log_attributes,
+                )  # fmt: skip
         time.sleep(OUTAGE_BACKOFF.delay_s(next(retries)))
 
 
@@ -90,16 +125,67 @@ class DssResultBackend(ResultBackend):
         return fitting_key(f"{self._prefix}{message.actor_name}/{message.message_id}")
 
     def get_result(self, message: Any, *, block: bool = False, timeout: int | None = None) -> Any:
-        """Return a message's result. With `block`, wait up to `timeout` ms, without polling."""
+        """Return a message's result. With `block`, wait up to `timeout` ms.
+
+        Raises:
+            TaskGone: with `block`, the message has ended without a result.
+        """
         key = self.build_message_key(message)
         if block:
             wait_s = max(0, DEFAULT_TIMEOUT if timeout is None else timeout) / 1_000
-            result = self._decode(key, self.client.cache.wait_for(key, wait=wait_s))
+            result = self._wait(message, key, clock_s() + wait_s)
         else:
             result = self._get(key)
         if result is Missing:
             raise ResultTimeout(message) if block else ResultMissing(message)
         return self.unwrap_result(result)  # type: ignore[no-untyped-call]
+
+    def _wait(self, message: Any, key: str, deadline_s: float) -> Any:
+        """Return the stored result, or `Missing` at the deadline."""
+        for polls in count():
+            left_s = max(0.0, deadline_s - clock_s())
+            try:
+                entry = self.client.cache.wait_for(key, wait=min(left_s, CHECK_S))
+            except (Indeterminate, *RETRYABLE):
+                if left_s <= CHECK_S:
+                    raise
+                time.sleep(OUTAGE_BACKOFF.initial_s)
+                continue
+            if entry is not None:
+                result = self._decode(key, entry)
+                if not (self._is_failure(result) and self._is_redriven(message)):
+                    return result
+                time.sleep(min(left_s, REDRIVEN_BACKOFF.delay_s(polls)))
+            elif (status := self._find_end(message)) is not None:
+                if (result := self._get(key)) is Missing:
+                    raise _gone(message, status)
+                return result
+            if clock_s() >= deadline_s:
+                break
+        return Missing
+
+    @staticmethod
+    def _find_end(message: Any) -> TaskStatus | None:
+        for tracker, queue in trackers_of(message):
+            if (found := tracker.find_end([message.message_id], [queue])) is not None:
+                return cast("TaskStatus", found[1])
+        return None
+
+    @staticmethod
+    def _is_redriven(message: Any) -> bool:
+        return any(tracker.is_redriven(message.message_id) for tracker, _ in trackers_of(message))
+
+    def _is_failure(self, result: Any) -> bool:
+        try:
+            self.unwrap_result(result)  # type: ignore[no-untyped-call]
+        except ResultFailure:
+            return True
+        return False
+
+    def _forget(self, message: Any) -> None:
+        """Delete the result of an earlier run. An outage must not keep the actor from running."""
+        with suppress(DssError):
+            self.client.cache.delete(self.build_message_key(message))
 
     def store_result(self, message: Any, result: Any, ttl: int) -> None:
         """Store a result for `ttl` ms. If it is too large, store that error and raise it."""

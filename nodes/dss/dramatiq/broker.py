@@ -22,11 +22,13 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
+from weakref import WeakSet
 
 from dramatiq import Message, Middleware
 from dramatiq.broker import Broker, Consumer
 from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
 from dramatiq.middleware import Callbacks, Retries
+from dramatiq.results import Results
 from dramatiq.worker import Worker, WorkerThread
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
@@ -53,6 +55,7 @@ from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze, snooze_in
 from dss.client.queues.subscription import Subscription
 from dss.client.queues.task_options import Layouts, UniqueSend, id_text, unique_id_text
+from dss.client_common.task_tracker import ENDS_WITHOUT_RESULT, TaskTracker
 from dss.dramatiq import activity
 from dss.dramatiq.consumer import DssConsumer, Received, Redelivery
 
@@ -71,6 +74,16 @@ _NEVER_MERGED: Final = ("eta", "group_completion_uuid", "on_failure", "on_succes
 """The options of a message that is requeued, or that has successors, which a merge would lose."""
 
 T = TypeVar("T")
+
+_brokers: Final[WeakSet[DssBroker]] = WeakSet()
+
+
+def trackers_of(message: Any) -> list[tuple[TaskTracker, str]]:
+    """Return the trackers that may find a message, each with the name of its queue there."""
+    known = [ref() for ref in _brokers.data.copy()]  # type: ignore[attr-defined]
+    brokers = [one for one in known if one is not None]
+    senders = [one for one in brokers if message.message_id in one._tracker]
+    return [(one._tracker, one._prefix + message.queue_name) for one in senders or brokers]
 
 
 def prefix_of(namespace: str) -> str:
@@ -137,6 +150,9 @@ class DssBroker(Broker):
         self.client = client or sync.connect(name="dramatiq")
         self.queues: set[str] = set()
         self._own_client = client is None
+        # A dead letter has no result if its actor is unknown.
+        self._tracker = TaskTracker(self.client, (*ENDS_WITHOUT_RESULT, "failed"))
+        _brokers.add(self)
         self._subscriptions: dict[str, Subscription] = {}
         self._full_until_s: dict[str, float] = {}
         """Maps queue names to the time until which the queue is assumed to be full. Until then, the
@@ -168,10 +184,19 @@ class DssBroker(Broker):
             super().emit_before("process_message", message)
             is_skipped = message.failed
             if not is_skipped:
+                if message.is_repeated:
+                    self._forget_result(message)
                 activity.begin(message, self.get_actor(message.actor_name))
         finally:
             if is_skipped:
                 message.consumer.skip(message)
+
+    def _forget_result(self, message: Received) -> None:
+        """Delete the result of an earlier run, so that callers wait for this one."""
+        for middleware in self.middleware:
+            backend = middleware.backend if isinstance(middleware, Results) else None
+            if forget := getattr(backend, "_forget", None):
+                forget(message)
 
     async def _drain(self, _: Client) -> None:
         self._slots.drain()
@@ -233,7 +258,10 @@ class DssBroker(Broker):
                 if not isinstance(middleware, Retries | Callbacks):
                     middleware.after_process_message(self, message, exception=snooze)
             except Exception:
-                self.logger.exception("Unexpected failure in %r.", middleware)
+                self.logger.exception(
+                    "Unexpected failure in %r after %s[%s].", middleware, message.actor_name,
+                    message.message_id, extra=message.log_attributes,
+                )  # fmt: skip
 
     def close(self) -> None:
         """Requeue the messages that no actor has started.
@@ -245,6 +273,7 @@ class DssBroker(Broker):
             for name, subscription in self._subscriptions.items():
                 await subscription.end(running=self._running[name])
 
+        _brokers.discard(self)
         self.client.run(end)
         self._subscriptions = {}
         if self._own_client:
@@ -309,7 +338,10 @@ class DssBroker(Broker):
             if not is_full(error.__cause__):
                 self._not_sent(failed, "its retry", error)
                 raise
-            self.logger.warning("Retrying by redelivery for %g s: %s", FULL_S, error)
+            self.logger.warning(
+                "Retrying by redelivery for %g s, starting with %s[%s]: %s", FULL_S,
+                failed.actor_name, failed.message_id, error, extra=failed.log_attributes,
+            )  # fmt: skip
             self._full_until_s[retry.queue_name] = clock_s() + FULL_S
         else:
             failed.redelivery, failed.retried = None, True
@@ -382,12 +414,13 @@ class DssBroker(Broker):
             return await attempt()
 
         try:
-            self.ask(message.queue_name, send, direct=True)
+            sent_id = self.ask(message.queue_name, send, direct=True)
         except TooLarge:
             if key is None:
                 raise
             # The key counts towards the size limit, and must not fail a message that fits alone.
-            self.ask(message.queue_name, partial(send, key=None), direct=True)
+            sent_id = self.ask(message.queue_name, partial(send, key=None), direct=True)
+        self._tracker.record(message.message_id, self._prefix + message.queue_name, sent_id)
         if unique is not None and unique.match and not unique.may_be_resent:
             unique.log_merge()
 

@@ -7,7 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dramatiq import Message
 from dramatiq.broker import Broker, Consumer, MessageProxy
@@ -19,16 +19,23 @@ from dramatiq.results import Results
 from dss.base.errors import DssError
 from dss.base.heartbeats import unknown_task_reason
 from dss.base.limits import DELAY_MS_MAX
+from dss.base.task_formats import rerun_time_s
 from dss.client.queues import messages as dss_messages
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
+from dss.client.queues.requests import Ending
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription, exhausted_reason
 from dss.client.worker.reports import Reporter
+from dss.client_common.task_logs import about
 from dss.dramatiq.acks import BACKLOG_LINGER_S, LINGER_S, SHARED_WAIT_S, AckBatch
 
 Run = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
 """Calls a coroutine function on the client's event loop, and returns its result."""
+
+SUCCEEDED: Final = Ending("succeeded")
+_EARLIER_RUN: Final = ("eta", "requeue_timestamp", "retries", "traceback")
+"""The options that a rerun does not take over."""
 
 
 class Redelivery(NamedTuple):
@@ -49,6 +56,10 @@ class Received(MessageProxy):
         message = Message.decode(received.data)
         if message.queue_name != queue_name or not isinstance(message.options, dict):
             message = message.copy(queue_name=queue_name)  # raises TypeError for invalid options
+        if (rerun_s := rerun_time_s(received.headers)) is not None:
+            message = message.copy(message_timestamp=round(1_000 * rerun_s))  # for `max_age`
+            for name in _EARLIER_RUN:
+                message.options.pop(name, None)
         super().__init__(message)
         self.received = received
         self.consumer = consumer
@@ -63,6 +74,17 @@ class Received(MessageProxy):
         """The reason to record when this message is dead-lettered, if the cause is not the actor's
         exception.
         """
+
+    @property
+    def log_attributes(self) -> dict[str, object]:
+        return about(self.actor_name, self.message_id, self.consumer.queue)
+
+    @property
+    def is_repeated(self) -> bool:
+        """True if the message is a rerun, or may have been redriven."""
+        received = self.received
+        is_rerun = rerun_time_s(received.headers) is not None
+        return is_rerun or received.deliveries > received.tries + (received.lost_leases or 0)
 
 
 class DssConsumer(Consumer):
@@ -92,7 +114,9 @@ class DssConsumer(Consumer):
         self._subscription = subscription
         self._leases = subscription.leases
         self.heartbeats = subscription.heartbeats
+        self._leases.usual_ending = SUCCEEDED
         self._queue = self._leases.queue
+        self.queue = self._queue.name
         self._queue_name = queue_name
         """Dramatiq's name for the queue, which lacks the namespace."""
         self._running = running
@@ -196,6 +220,7 @@ class DssConsumer(Consumer):
         delay_ms = math.ceil(min(delay_ms, DELAY_MS_MAX))
         try:
             self._broker.enqueue(message.copy(), delay=delay_ms)
+            message.retried = True
         except Exception as error:
             reason = f"it could not be delayed until its eta ({reason_of(error):.400})"
             message.redelivery = Redelivery(delay_ms / 1_000, reason)
@@ -220,6 +245,7 @@ class DssConsumer(Consumer):
                 "Actor %r is unknown to this worker. If newer workers have it, as in a rolling "
                 "deploy, use DssBroker(unknown_retries=100) to leave its messages for them.",
                 message.actor_name,
+                extra=message.log_attributes,
             )
         return False
 
@@ -261,10 +287,24 @@ class DssConsumer(Consumer):
         elif message.redelivery is not None:
             delay_s, reason = message.redelivery
             self._settle(message, self._queue.nack, delay=delay_s, reason=reason)
-        elif message.received.receipt in self._leases.unstarted:
-            self._settle(message, self._queue.ack)
         else:
-            self._acknowledge(message)
+            ending = self._ending_of(message)
+            if ending is SUCCEEDED:
+                self._acknowledge(message)
+            else:  # A batch is one request, so it has one outcome.
+                self._settle(message, self._queue.ack, ending=ending)
+
+    def _ending_of(self, message: MessageProxy) -> Ending | None:
+        """Return the outcome of an acknowledged message, or None if a middleware has skipped it."""
+        error = message._exception
+        if message.is_cancelled:
+            return Ending("cancelled")
+        if error is not None:  # Without the `Retries` middleware, Dramatiq acknowledges a failure.
+            report = tuple(Reporter("dramatiq").report(error).items())
+            return Ending("retried" if message.retried else "failed", reason_of(error), report)
+        if message.retried:
+            return Ending("retried")
+        return None if message.received.receipt in self._leases.unstarted else SUCCEEDED
 
     async def _snooze(self, received: dss_messages.Message, snooze: Snooze) -> None:
         await self._subscription.snooze(received, snooze)
@@ -283,7 +323,7 @@ class DssConsumer(Consumer):
                 self._send_acks(acks)
             acks.ended.wait(SHARED_WAIT_S)
             if not acks.is_sent:
-                self._run(lambda _: self._leases.settle(self._queue.ack, message.received))
+                self._run(lambda _: self._leases.settle(self._leases.ack, message.received))
         finally:
             self._forget([message])
 

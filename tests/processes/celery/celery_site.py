@@ -1,15 +1,18 @@
 """A Celery application for tests. Its tasks append a line to the file RUNS for each run."""
 
 import json
+import logging
 import os
 import signal
 import time
+from pathlib import Path
 
 from celery import Celery, group, signals
 from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Reject
 
 import dss.celery  # noqa: F401 - registers dss://
+from dss.client import report_progress
 
 
 def record(name):
@@ -59,6 +62,24 @@ def create_app(settings):
             add.delay(0, 0)
             time.sleep(3_600)
         return 1
+
+    @app.task(name="stepped", bind=True, shared=False)
+    def stepped(self, name):
+        """Report the text of the file `name` as progress, until it names a way to end."""
+        record(f"{name} {self.request.retries}")
+        while True:
+            step = Path(name).read_text()
+            if step == "return":
+                return len(Path(os.environ["RUNS"]).read_text().splitlines())
+            if step == "fail":
+                raise ValueError("broken")
+            if step == "reject":
+                raise Reject(requeue=False)
+            if step.startswith("retry"):
+                raise self.retry(exc=KeyError("busy"), countdown=0 if step == "retry" else 3_600)
+            if step != "silent":
+                report_progress({"step": step})
+            time.sleep(0.02)
 
     @app.task(name="keyed", bind=True, shared=False)
     def keyed(self, name):
@@ -113,8 +134,19 @@ def create_app(settings):
     return app
 
 
+def show_attributes(log_record):
+    if hasattr(log_record, "queue"):
+        log_record.msg += f" attributes: {log_record.task} {log_record.task_id} {log_record.queue}"
+    return True
+
+
 if "SETTINGS" in os.environ:
+    logging.getLogger("dss.client").addFilter(show_attributes)
     app = create_app(json.loads(os.environ["SETTINGS"]))
     app.set_default()
+    if app.conf.get("unfair"):
+        signals.worker_init.connect(
+            lambda sender, **_: setattr(sender, "optimization", "fast"), weak=False
+        )
     if app.conf.get("ack_on_receipt"):
         signals.task_received.connect(lambda request, **_: request.acknowledge(), weak=False)

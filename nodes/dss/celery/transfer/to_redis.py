@@ -24,6 +24,7 @@ from dss.celery.transfer import outcomes
 from dss.celery.transfer.redis_broker import RedisBroker
 from dss.celery.transfer.selection import Candidate, Selection, prepared
 from dss.celery.transfer.transit import Record, Transit
+from dss.celery.waiters import MOVED_KEY, MOVED_S
 from dss.client.cache import large_values
 from dss.client.queues.messages import DeadLetter, PeekedMessage, dead_letter_of, peeked_of
 from dss.client.queues.queue import requests_of
@@ -62,6 +63,8 @@ class ToRedis:
 
     def move(self, *, has_default_priority: bool) -> None:
         """Move each task that can move."""
+        with suppress(DssError):  # A caller must not take the withdrawal of its task for a purge.
+            self._old.dss.cache.set(self._old._prefix + MOVED_KEY, True, ttl=MOVED_S)
         for record in self._transit.records():
             if self._selection.includes(record.queue):
                 self._complete(record)

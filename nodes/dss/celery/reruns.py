@@ -1,0 +1,71 @@
+"""Lets a task that a user has rerun or redriven start without the remains of its earlier run."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Any, Final, Literal
+
+from celery import current_app
+from celery.worker import state
+
+from dss.base.task_formats import rerun_time_s
+from dss.celery.backlog import Backlog
+from dss.celery.envelope import Envelope
+from dss.client.queues.messages import Message
+from dss.client_common.task_logs import about
+
+_RERUN_AT: Final = "dss_rerun_at"
+"""The task header with the Unix time of the rerun. Celery copies headers to a retry."""
+
+Outdated = Literal["any", "failure"]
+"""Which stored result belongs to an earlier run of a task."""
+
+_log = logging.getLogger("dss.client")
+
+
+def reset(envelope: Envelope, message: Message) -> None:
+    """If the message is a rerun, give its task all its retries, and no ETA or expiry."""
+    if envelope.task_id and (rerun_at := rerun_time_s(message.headers)) is not None:
+        envelope.headers.update({_RERUN_AT: rerun_at, "retries": 0, "eta": None, "expires": None})
+
+
+def rerun_at(envelope: Envelope) -> float:
+    """Return the Unix time before which revocations do not apply to a task, or 0."""
+    moment = envelope.headers.get(_RERUN_AT)
+    return moment if isinstance(moment, float) else 0.0
+
+
+def apply_revocation(envelope: Envelope, is_revoked: bool) -> None:
+    """Update the worker's own set of revoked ids, in which Celery also puts expired tasks."""
+    if is_revoked:  # The worker then discards the task, as after the broadcast.
+        state.revoked.add(envelope.task_id)
+    elif rerun_at(envelope):
+        state.revoked.discard(envelope.task_id)
+
+
+def outdated_result(request: Any) -> Outdated | None:
+    """Return which result must be deleted before a task starts."""
+    message = request.message.delivery.message
+    if not request.store_errors:
+        return None
+    if rerun_time_s(message.headers) is not None:
+        return "any"
+    return "failure" if message.deliveries > message.tries + (message.lost_leases or 0) else None
+
+
+def forget_result(name: str, task_id: str, queue: str | None, outdated: Outdated) -> None:
+    """Delete an earlier run's result. Celery's backends never overwrite a success."""
+    worker = Backlog.current()
+    try:
+        backend = (worker.app if worker else current_app).tasks[name].backend
+        if outdated == "any":
+            with suppress(NotImplementedError):  # rpc:// stores nothing.
+                backend.forget(task_id)
+        elif forget_failure := getattr(backend, "_forget_failure", None):
+            forget_failure(task_id)
+    except Exception as error:  # A backend can raise anything.
+        _log.warning(
+            "task %s[%s] keeps the result of its earlier run: %r", name, task_id, error,
+            extra=about(name, task_id, queue),
+        )  # fmt: skip

@@ -1,0 +1,103 @@
+"""Ends the wait for a result that will never be stored (client_common/task_tracker.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import Any, Final
+
+from celery import states
+from celery.exceptions import TaskRevokedError
+from celery.exceptions import TimeoutError as ResultTimeout
+from celery.result import ResultSet
+
+from dss.celery.settings import DRIVER, OUTAGE, Cluster, broker_cluster
+from dss.client import sync
+from dss.client.queues.task_status import TaskStatus
+from dss.client_common.task_tracker import TaskTracker
+
+MOVED_KEY: Final = "moved-to-redis"
+"""The cache key that shows that `dss move-tasks` has withdrawn tasks, which now run elsewhere."""
+MOVED_S: Final = 7 * 86_400.0
+
+
+class TaskGone(ResultTimeout, TaskRevokedError):  # type: ignore[misc]
+    """`get()` raises this for a task that was deleted, cancelled or expired, and has no result.
+
+    It is both Celery's `TimeoutError` and its `TaskRevokedError`.
+
+    Attributes:
+        status: the `TaskStatus` of that task, which may be an earlier step of the workflow.
+    """
+
+    __module__ = "dss.celery"
+    status: TaskStatus
+
+
+@cache
+def tracker_of(client: sync.Client) -> TaskTracker:
+    """Return the tracker that the senders and waiters of this process share."""
+    return TaskTracker(client)
+
+
+class Waiters:
+    """The lookups of one result backend's callers. They do nothing unless the broker is DSS."""
+
+    def __init__(self, backend: Any) -> None:
+        self._backend = backend
+        self._broker: Cluster | None = None
+        with backend.app.connection_for_write() as connection:
+            if connection.transport.driver_type == DRIVER:
+                self._broker = broker_cluster(connection)
+
+    def is_redriven(self, task_id: str) -> bool:
+        return self._broker is not None and tracker_of(self._broker.client()).is_redriven(task_id)
+
+    def checker(self, result: Any, on_interval: Callable[[], object] | None) -> Callable[[], None]:
+        """Return an `on_interval` that also raises TaskGone for a result or its earlier steps."""
+
+        def check() -> None:
+            if on_interval is not None:
+                on_interval()
+            if self._broker is not None:
+                self._check(self._broker, result, finished)
+
+        finished: set[str] = set()
+        return check
+
+    def _check(self, broker: Cluster, result: Any, finished: set[str]) -> None:
+        backend, client = self._backend, broker.client()
+        queues = [broker.prefix + name for name in list(backend.app.amqp.queues)]
+        unfinished = (one for one in _unfinished_ids(result, set()) if one not in finished)
+        found = tracker_of(client).find_end(unfinished, queues) if queues else None
+        if found is None:
+            return
+        task_id, status = found
+        try:
+            if status.state == "deleted" and client.cache.get(broker.prefix + MOVED_KEY):
+                finished.add(task_id)
+                return
+            key = backend.cache_key(backend.get_key_for_task(task_id))
+            stored = backend._unpack(key, backend.cache.get(key))
+        except OUTAGE:
+            return
+        if stored is not None and backend.decode(stored)["status"] in states.READY_STATES:
+            finished.add(task_id)
+            return
+        error = TaskGone(f"task {task_id} has ended without a result: its state is {status.state}")
+        error.status = status
+        raise error
+
+
+def _unfinished_ids(result: Any, seen: set[int]) -> Iterator[str]:
+    """Yield the ids of the tasks that a result depends on, except those known to be ready."""
+    while result is not None and id(result) not in seen:
+        seen.add(id(result))
+        if isinstance(result, ResultSet):
+            for member in result.results:
+                yield from _unfinished_ids(member, seen)
+        elif result._cache or result.id in getattr(result.backend, "_cache", ()):
+            return
+        else:
+            yield result.id
+        result = getattr(result, "parent", None)

@@ -1,0 +1,271 @@
+"""The status, progress, cancellation, history and reruns of Celery tasks, with real workers."""
+
+import pytest
+from celery import chord, group
+from celery.exceptions import Reject, TaskRevokedError
+from celery.exceptions import TimeoutError as ResultTimeout
+from celery_lab import TIMEOUT_S, Lab
+
+from dss.celery import TaskGone
+from dss.celery.waiters import MOVED_KEY, tracker_of
+from dss.client_common import task_tracker
+from helpers.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+POOLS = [
+    pytest.param("prefork", True, marks=pytest.mark.smoke), ("prefork", False), ("threads", True),
+    ("threads", False), ("gevent", True), ("gevent", False), ("solo", True), ("solo", False),
+]  # fmt: skip
+
+
+class LifeLab(Lab):
+    def step(self, name, step):
+        """Tell the task `stepped` what to do."""
+        (self.folder / "next").write_text(step)
+        (self.folder / "next").replace(self.folder / name)
+
+    def send(self, name, step, **options):
+        self.step(name, step)
+        return self.task("stepped", name).apply_async(**options)
+
+    def expect(self, result, **fields):
+        """Wait until a task's status has these values, and return it."""
+        seen = []
+
+        def matches():
+            seen[:] = [self.queue().status(result.id)]
+            return all(getattr(seen[0], name) == value for name, value in fields.items())
+
+        try:
+            wait_until(f"the status has {fields}", matches, 30)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {seen}") from None
+        return seen[0]
+
+    def history(self, result):
+        return [entry.state for entry in self.queue().history(id=result.id)]
+
+    def forget_sends(self):
+        """Make this process like one that has only the ids of its tasks."""
+        tracker_of(self.app.backend._cluster.client())._tasks.clear()
+
+    def wait_until_found(self, result):
+        tracker = tracker_of(self.app.backend._cluster.client())
+
+        def is_found():
+            with pytest.raises(ResultTimeout) as raised:
+                result.get(0.2)
+            assert not isinstance(raised.value, TaskGone)
+            return tracker._tasks[result.id].message_id
+
+        wait_until("the waiter finds the message", is_found, TIMEOUT_S)
+
+
+@pytest.fixture
+def lab(cluster, tmp_path):
+    made = LifeLab(cluster, tmp_path)
+    yield made
+    made.close()
+
+
+@pytest.mark.parametrize(("pool", "acks_late"), POOLS)
+def test_task__shows_its_progress_and_outcome_and_can_be_cancelled(lab, pool, acks_late):
+    lab.settings["task_acks_late"] = acks_late
+    lab.queue().create(history=3_600)
+    worker = lab.worker(pool=pool)
+
+    good = lab.send("good", "one")
+    lab.expect(good, state="running", progress={"step": "one"})
+    lab.step("good", "two")
+    for status in lab.queue().watch(good.id):
+        if status.progress == {"step": "two"}:
+            lab.step("good", "return")
+    assert (status.state, good.get(TIMEOUT_S)) == ("succeeded", 1)
+    assert lab.history(good) == ["succeeded" if acks_late else "acknowledged"]
+
+    bad = lab.send("bad", "retry")
+    status = lab.expect(bad, state="failed", attempts=4, error_type="KeyError")
+    if acks_late:
+        assert "KeyError" in status.traceback
+        assert lab.history(bad) == ["failed", "retried", "retried", "retried"]
+    else:
+        assert lab.history(bad) == ["acknowledged"] * 4
+
+    running = lab.send("running", "one")
+    lab.expect(running, progress={"step": "one"})
+    lab.queue().cancel(running.id)
+    lab.expect(running, state="cancelled")
+    backing_off = lab.send("backing_off", "retry later")
+    lab.expect(backing_off, state="waiting", attempts=1)
+    assert lab.queue().cancel(backing_off.id).state == "cancelled"
+    for result in (running, backing_off):
+        with pytest.raises(TaskRevokedError):
+            result.get(TIMEOUT_S)
+    lab.wait_until_empty()
+    assert (lab.runs()["running 0"], lab.runs()["backing_off 1"]) == (1, 0)
+    lab.stop(worker)
+
+
+@pytest.mark.parametrize("acks_late", [True, False])
+@pytest.mark.parametrize("pool", ["threads", "prefork"])
+def test_cancelled_task_that_cannot_be_interrupted__is_not_retried(lab, pool, acks_late):
+    lab.settings |= {"task_acks_late": acks_late, "unfair": True}
+    lab.worker(pool=pool)
+    result = lab.send("task", "silent")
+    lab.wait_for_run("task 0")
+    wait_until("a heartbeat lists it", lambda: lab.queue().status(result.id).uninterruptible, 30)
+    assert lab.queue().cancel(result.id).cancelling
+    lab.step("task", "retry")
+    with pytest.raises(TaskRevokedError):
+        result.get(TIMEOUT_S)
+    lab.expect(result, state="cancelled")
+    lab.wait_until_empty()
+    assert lab.runs() == {"task 0": 1}
+
+
+@pytest.mark.parametrize("acks_late", [True, False])
+def test_retry_before_the_worker_learns_of_the_cancellation__is_cancelled_too(lab, acks_late):
+    lab.settings["task_acks_late"] = acks_late
+    lab.worker()
+    result = lab.send("task", "silent")
+    lab.expect(result, state="running")
+    lab.wait_for_run("task 0")
+    lab.queue().cancel(result.id, wait=0)
+    lab.step("task", "retry later")
+    with pytest.raises(TaskRevokedError):
+        result.get(TIMEOUT_S)
+    lab.wait_until_empty()
+
+
+def test_prefetched_task__is_cancelled_and_never_starts(lab):
+    lab.worker("-c", "1")
+    first = lab.send("first", "silent")
+    lab.wait_for_run("first 0")
+    second = lab.send("second", "return")
+    lab.expect(second, state="waiting", reason="prefetched")
+    assert lab.queue().cancel(second.id).state == "cancelled"
+    lab.step("first", "return")
+    first.get(TIMEOUT_S)
+    assert lab.task("add", 1, 2).delay().get(TIMEOUT_S) == 3
+    assert (second.state, lab.runs()) == ("REVOKED", {"first 0": 1})
+
+
+@pytest.mark.parametrize("acks_late", [True, False])
+def test_ended_tasks__show_how_they_ended_and_run_again(lab, acks_late):
+    lab.settings["task_acks_late"] = acks_late
+    lab.queue().create(history=3_600)
+    revoked = lab.send("revoked", "return")
+    revoked.revoke()
+    expired = lab.send("expired", "return", expires=0.01)
+    delayed = lab.send("delayed", "return", countdown=3_600)
+    lab.queue().cancel(delayed.id)
+    lab.worker()
+    terminated = lab.send("terminated", "silent")
+    lab.wait_for_run("terminated 0")
+    lab.expect(terminated, state="running")
+    terminated.revoke(terminate=True)
+    exhausted, good = lab.send("exhausted", "retry"), lab.send("good", "return")
+    first_value = good.get(TIMEOUT_S)
+    ends = {
+        "revoked": (revoked, "cancelled"), "expired": (expired, "expired"),
+        "delayed": (delayed, "cancelled"), "terminated": (terminated, "cancelled"),
+        "exhausted": (exhausted, "failed"), "good": (good, "succeeded"),
+    }  # fmt: skip
+    for name, (result, state) in ends.items():
+        lab.expect(result, state=state)
+        before = lab.runs()[f"{name} 0"]
+        lab.step(name, "again")
+        message_id = lab.queue().rerun(result.id)
+        lab.expect(result, id=message_id, attempts=1, progress={"step": "again"})
+        assert lab.app.AsyncResult(result.id).state == "PENDING"
+        lab.step(name, "return")
+        assert lab.app.AsyncResult(result.id).get(TIMEOUT_S) > first_value
+        lab.expect(result, id=message_id, state="succeeded")
+        assert lab.runs()[f"{name} 0"] == before + 1
+
+
+def test_rerun__is_retried_despite_an_earlier_revocation_and_obeys_a_later_one(lab):
+    lab.settings["task_acks_late"] = True
+    lab.queue().create(history=3_600)
+    result = lab.send("task", "retry")
+    result.revoke()
+    worker = lab.worker()
+    lab.expect(result, state="cancelled")
+    lab.queue().rerun(result.id)
+    lab.expect(result, state="failed", attempts=4)
+    lab.stop(worker)
+    message_id = lab.queue().rerun(result.id)
+    result.revoke()
+    lab.worker()
+    lab.expect(result, id=message_id, state="cancelled")
+    assert lab.runs().total() == 4
+
+
+@pytest.mark.smoke
+def test_purge__ends_the_wait_for_a_task_and_for_its_workflow(lab):
+    add = lab.task("add", 1, 2)
+    results = [
+        add.clone().delay(),
+        (add.clone() | lab.task("add", 1)).delay(),
+        group([add.clone(), add.clone()], app=lab.app).delay(),
+        chord([add.clone(), add.clone()], lab.task("total"), app=lab.app).delay(),
+    ]
+    lab.queue().purge()
+    for result in results:
+        with pytest.raises(ResultTimeout) as raised:
+            result.get(TIMEOUT_S)
+        assert raised.value.status.state == "deleted"
+
+
+@pytest.mark.parametrize("history", [None, 3_600])
+def test_purge__ends_a_wait_in_another_process(lab, history):
+    lab.queue().create(history=history)
+    result = lab.task("add", 1, 2).delay()
+    lab.forget_sends()
+    if not history:
+        lab.wait_until_found(result)
+    lab.queue().purge()
+    with pytest.raises(TaskGone, match="deleted"):
+        result.get(TIMEOUT_S)
+
+
+def test_task_that_can_still_run__is_not_reported_as_gone(lab, monkeypatch):
+    monkeypatch.setattr("dss.celery.backend.ON_INTERVAL_S", 0.05)
+    monkeypatch.setattr(task_tracker, "GRACE_S", 0.0)
+    lab.queue().create(history=3_600)
+    rerun, moved = lab.task("add", 1, 2).delay(), lab.task("add", 1, 2).delay()
+    lab.queue().purge()
+    lab.queue().rerun(rerun.id)
+    lab.client.cache.set(f"{lab.namespace}/{MOVED_KEY}", True, ttl=600)
+    for result in (rerun, moved, lab.app.AsyncResult("not-sent-yet")):
+        with pytest.raises(ResultTimeout) as raised:
+            result.get(3)
+        assert not isinstance(raised.value, TaskGone)
+        lab.client.cache.set(f"{lab.namespace}/{MOVED_KEY}", result is rerun, ttl=600)
+
+
+def test_redrive__outdates_the_stored_failure(lab):
+    lab.settings["task_acks_late"] = True
+    worker = lab.worker()
+    result = lab.send("task", "reject")
+    with pytest.raises(Reject):
+        result.get(TIMEOUT_S)
+    lab.stop(worker)
+    lab.step("task", "again")
+    assert lab.queue().redrive() == 1
+    with pytest.raises(ResultTimeout):
+        lab.app.AsyncResult(result.id).get(0.5)
+    lab.worker()
+    lab.expect(result, progress={"step": "again"})
+    assert lab.app.AsyncResult(result.id).state == "PENDING"
+    lab.step("task", "return")
+    assert lab.app.AsyncResult(result.id).get(TIMEOUT_S) == 2
+
+
+def test_dead_letter__its_log_record_names_the_task(lab):
+    lab.settings["task_acks_late"] = True
+    lab.queue().create(max_deliveries=1)
+    result = lab.task("requeue").delay()
+    worker = lab.worker()
+    lab.wait_for(worker, f"attributes: requeue {result.id} {lab.namespace}/celery")
