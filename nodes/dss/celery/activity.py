@@ -141,8 +141,10 @@ def finish(request: Any, failure: Any) -> bool:
 def _ending(outcome: Outcome, reason: str, traceback: str) -> Ending:
     if outcome == "succeeded":
         return _SUCCEEDED
-    if outcome in ("cancelled", "snoozed"):
-        return Ending("cancelled" if outcome == "cancelled" else "retried")
+    if outcome == "cancelled":
+        return Ending("cancelled")
+    if outcome == "snoozed":  # Its message is acknowledged only if the snooze fails.
+        return Ending("failed", "its snooze has failed")
     report = Reporter(default_name()).report(traceback) if traceback else {}
     return Ending(outcome, reason, tuple(report.items()))
 

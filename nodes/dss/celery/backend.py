@@ -297,10 +297,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if options.get("store_result", True) or getattr(options.get("request"), "chord", None):
             self._record(super().mark_as_revoked, task_id, *args, **options)
 
-    def _name_and_queue(self, request: Any) -> tuple[str | None, str | None]:
+    def _name_and_queue(self, request: Any) -> tuple[str | None, str]:
         route = getattr(request, "delivery_info", None) or {}
         queue = None if route.get("exchange") else route.get("routing_key")
-        return getattr(request, "task", None), queue and self._cluster.prefix + queue
+        return getattr(request, "task", None), f"{self._cluster.prefix}{queue}" if queue else ""
 
     def _record(self, mark: Callable[..., None], task_id: str, *args: Any, **options: Any) -> None:
         """Call `mark`. In a worker's main process, but outside a task, do so in the backlog."""
@@ -328,7 +328,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> Any:
         """Wait for a task, and return its result or raise its exception."""
         self._ensure_not_eager()
-        check = self._waiters.checker(result, on_interval)
+        check = self._waiters.checker(result, on_interval, set())
         for __, meta in self.get_many([result.id], timeout, None, True, on_message, check):
             result._maybe_set_cache(meta)
             # As on Redis, a chord raises the exception of its header's task, not a ChordError.
@@ -355,11 +355,14 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             if on_interval is not None:
                 on_interval()
 
+        finished: set[str] = set()
+        check = on_interval if parent is None else check_parents
+        check = self._waiters.checker(result, check, finished)
         waiting = {one.id for one in result.results}
-        check = self._waiters.checker(result, on_interval if parent is None else check_parents)
         try:
             for task_id, meta in super().iter_native(result, on_interval=check, **options):
                 waiting.discard(task_id)
+                finished.add(task_id)
                 yield task_id, meta
         except _ParentFailed as failed:
             yield from ((task_id, failed.args[0]) for task_id in waiting)

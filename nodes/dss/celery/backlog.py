@@ -22,8 +22,8 @@ from celery.bootsteps import TERMINATE
 from celery.exceptions import BackendError
 from celery.worker.state import requests, reserved_requests
 
-from dss.celery.outages import Abandoned, TaskName, Waiter, in_main_loop, waiter
-from dss.client_common.task_logs import about
+from dss.celery.outages import Abandoned, Waiter, in_main_loop, waiter
+from dss.client.queues.task_logs import TaskLabel, log_task
 
 WAIT_S: Final = 2.0
 """How long the main loop waits for a request. While that request is pending, it waits for none."""
@@ -41,8 +41,7 @@ _log = logging.getLogger("dss.client")
 class _Job:
     work: Callable[[], Any]
     task_id: str | None = None
-    name: str | None = None
-    queue: str | None = None
+    label: TaskLabel | None = None
     outcome: Future[Any] = field(default_factory=Future)
     created_s: float = field(default_factory=time.monotonic)
 
@@ -84,15 +83,11 @@ class Backlog:
         return int(autoscaler.max_concurrency if autoscaler else size)
 
     def write(
-        self,
-        task_id: str,
-        work: Callable[[], object],
-        name: str | None = None,
-        queue: str | None = None,
+        self, task_id: str, work: Callable[[], object], name: str | None = None, queue: str = ""
     ) -> None:
         """Execute `work` now or after the outage, before the task is acknowledged."""
-        name = name or getattr(requests.get(task_id), "name", None)
-        self._submit(_Job(work, task_id, name, queue))
+        name = name or getattr(requests.get(task_id), "name", "task")
+        self._submit(_Job(work, task_id, TaskLabel(str(name), str(task_id), queue)))
         if len(self._jobs) >= JOBS_MAX or self.is_stopping():
             self.join()
 
@@ -150,7 +145,7 @@ class Backlog:
         remaining = True
         while remaining:
             job, result = self._jobs[0], None
-            caller.task = TaskName(job.name or "", job.task_id, job.queue) if job.task_id else None
+            caller.task = job.label
             # Once a job is abandoned, an attempt at each later one would only delay the shutdown.
             if not isinstance(error, Abandoned):
                 try:
@@ -165,9 +160,7 @@ class Backlog:
             if error is None:
                 job.outcome.set_result(result)
                 continue
-            if job.task_id is not None:
-                _log.error(
-                    "the state of Celery task %s[%s] was not stored: %r", job.name or "",
-                    job.task_id, error, extra=about(job.name, job.task_id, job.queue),
-                )  # fmt: skip
+            if job.label is not None:
+                text = "the state of %s was not stored: %r"
+                log_task(_log, logging.ERROR, job.label, text, error)
             job.outcome.set_exception(error)

@@ -26,8 +26,8 @@ from dss.celery.settings import BEAT_NAME, DRIVER, OUTAGE, app_cluster, name_pro
 from dss.client.clock import clock_s
 from dss.client.errors import LockTimeout
 from dss.client.locks.held import LockLost
+from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.sync import Election, Held
-from dss.client_common.task_logs import about
 
 LEADER_TTL_S: Final = 5.0
 """How soon a standby replaces a leader that has died."""
@@ -210,17 +210,15 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _send(self, entry: Any, send: Callable[..., object]) -> None:
         self._outage = ""
-        name = f"{entry.name} ({entry.task})"
-        extra = about(entry.task, None, None)
+        label = TaskLabel(entry.task, None, "")
         try:
             send(entry, producer=self.producer)
-        except beat.SchedulingError:
+        except beat.SchedulingError as error:
             if not self._outage:
-                _log.exception(
-                    "beat: skipped a run of %s", name, extra=extra
-                )
+                text = "beat: skipped a run of task %s in schedule %s"
+                log_task(_log, logging.ERROR, label, text, entry.name, error=error)
         if self._outage:
-            _log.warning("beat: will retry: %s: %s", name, self._outage, extra=extra)
+            log_task(_log, logging.WARNING, label, "beat: will retry %s: %s", self._outage)
         else:
             self._unsent.pop(entry.name, None)
             self._unsaved.add(entry.name)

@@ -39,7 +39,7 @@ from dss.celery.revocations import decode_command, revoked_by
 from dss.celery.settings import OUTAGE
 from dss.client.clock import clock_s
 from dss.client.queues.snooze import Snooze
-from dss.client_common.task_logs import about
+from dss.client.queues.task_logs import TaskLabel, log_task
 
 if TYPE_CHECKING:
     from dss.celery.transport import Connection
@@ -331,11 +331,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         reason = f"exchange {exchange!r} has no binding for the routing key {routing_key!r}"
         if problem := self._run_waiting(self._connection.outbox.lost_bindings, exchange):
             raise OperationalError(f"the task was not sent, because {reason}: {problem}")
-        name = task.headers["task"]
-        _log.warning(
-            "task %s[%s] was dropped, because %s", name, task.task_id, reason,
-            extra=about(name, task.task_id, None),
-        )  # fmt: skip
+        label = TaskLabel(str(task.headers["task"]), task.task_id, "")
+        log_task(_log, logging.WARNING, label, "task %s was dropped, because %s", reason)
 
     def _run_command(self, work: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
         """Run a step of a control command, which kombu would retry forever during an outage."""

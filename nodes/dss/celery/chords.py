@@ -32,7 +32,7 @@ from dss.celery.outages import bound
 from dss.celery.outbox import dedup_scope
 from dss.celery.settings import OUTAGE
 from dss.client.cache.large_values import is_reference
-from dss.client_common.task_logs import about
+from dss.client.queues.task_logs import TaskLabel, log_task
 
 if TYPE_CHECKING:
     from dss.celery.backend import Backend
@@ -172,10 +172,9 @@ class Chord:
             with bound(dedup_scope, sends):
                 body.delay(self._results(parts))
         except Exception as error:
-            _log.exception(
-                "chord %s failed, so task %s[%s] does not run: %r", self._group_id, body.task,
-                body.id, error, extra=about(body.task, body.id, None),
-            )  # fmt: skip
+            label = TaskLabel(body.task, body.id, "")
+            text = "%s does not run, because chord %s failed: %r"
+            log_task(_log, logging.ERROR, label, text, self._group_id, error, error=error)
             failure = error
             if not isinstance(error, ChordError):
                 failure = ChordError(f"The chord's body was not sent: {error!r}")

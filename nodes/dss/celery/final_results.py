@@ -24,8 +24,8 @@ from dss.celery.bindings import OPTIONAL_S
 from dss.celery.envelope import Envelope
 from dss.celery.settings import Cluster
 from dss.client.queues.queue import Queue, requests_of
+from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.queues.task_options import UniqueSend
-from dss.client_common.task_logs import about
 
 MERGED_REASON: Final = "merged into a waiting task with the same name and unique_id"
 QUEUED_MAX: Final = 1_000
@@ -82,11 +82,9 @@ def revoke_if_merged(channel: Any, task: Envelope, sent: UniqueSend) -> None:
         try:
             _store_revoked(channel, task, task_id)
         except Exception as error:  # The send has succeeded, and a backend can raise anything.
-            _log.warning(
-                "the result of the merged task %s[%s] stays PENDING: %r",
-                task.headers.get("task", ""), task_id, error,
-                extra=about(task.headers.get("task"), task_id, sent.match[0].name),
-            )  # fmt: skip
+            label = TaskLabel(str(task.headers.get("task", "task")), task_id, sent.match[0].name)
+            text = "the result of the merged task %s stays PENDING: %r"
+            log_task(_log, logging.WARNING, label, text, error)
 
 
 async def _task_id_of(queue: Queue, message_id: str) -> str | None:

@@ -25,7 +25,7 @@ from dss.client.clock import clock_s
 from dss.client.queues import deferrals
 from dss.client.queues.messages import Message
 from dss.client.queues.subscription import Subscription
-from dss.client_common.task_logs import about
+from dss.client.queues.task_logs import label_of, log_task
 
 KEEP_S: Final = 7 * 86_400
 """How long a message is kept after it has become due. Nothing else deletes it after a purge."""
@@ -47,16 +47,11 @@ class _NoHeadroom(Overloaded):
     code = "queue_full"
 
 
-def _task_in(stub: Message) -> tuple[str | None, str]:
-    """Return the name and the id of a stub's task."""
-    return stub.headers.get("task"), stub.data.partition(b"\n")[2].decode(errors="replace")
-
-
 def fail_lost_task(stub: Message, queue: str, reject: Callable[[], Any]) -> None:
     """In a worker's main loop, store the failure of a lost task, and then call `reject`."""
-    name, task_id = _task_in(stub)
-    extra = about(name, task_id, queue)
-    _log.error("task %s[%s] is a dead letter: %s", name, task_id, LOST_REASON, extra=extra)
+    name, task_id = stub.headers.get("task"), stub.data.partition(b"\n")[2].decode(errors="replace")
+    label = label_of(queue, stub)
+    log_task(_log, logging.ERROR, label, "task %s is a dead letter: %s", LOST_REASON)
     if task_id and (backlog := Backlog.current()):
         error = DecodeError(LOST_REASON)
         backlog.write(
@@ -126,12 +121,9 @@ class LargeMessages:
     @staticmethod
     async def postpone(subscription: Subscription, stub: Message, error: DssError) -> None:
         """Requeue a stub after a delay, without using up an attempt."""
-        name, task_id = _task_in(stub)
-        queue = subscription.queue.name
-        _log.warning(
-            "task %s[%s], a large message of queue %r, waits: %s", name, task_id, queue, error,
-            extra=about(name, task_id, queue),
-        )  # fmt: skip
+        label = label_of(subscription.queue.name, stub)
+        text = "%s, a large message of queue %r, waits: %s"
+        log_task(_log, logging.WARNING, label, text, label.queue, error)
         await deferrals.postpone(subscription.leases, stub, RETRY_S, str(error))
 
     async def acknowledge(self, subscription: Subscription, stub: Message) -> None:

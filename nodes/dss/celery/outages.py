@@ -16,12 +16,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 from dss.base.backoff import Backoff
 from dss.celery.settings import OUTAGE
 from dss.celery.time_limits import WaitClock
-from dss.client_common.task_logs import about
+from dss.client.queues.task_logs import TaskLabel, log_task
 
 BACKOFF: Final = Backoff(0.1, 2.0, jitter=True)
 GRACE_S: Final = 10.0
@@ -40,14 +40,6 @@ class Abandoned(BaseException):
     """Ends a wait at shutdown. Celery would record an `Exception` as the task's failure."""
 
 
-class TaskName(NamedTuple):
-    """Identifies a task. `queue` is None if it comes from another broker."""
-
-    name: str
-    id: str
-    queue: str | None
-
-
 @dataclass
 class Waiter:
     """A caller that waits out outages."""
@@ -56,12 +48,7 @@ class Waiter:
     grace_s: float = 0.0
     """How long a request is retried even though the worker is shutting down."""
     clock: WaitClock = field(default_factory=WaitClock)
-    task: TaskName | None = None
-
-    @property
-    def subject(self) -> str:
-        """Names the caller in a log record."""
-        return f"task {self.task.name}[{self.task.id}]" if self.task else "the Celery worker"
+    task: TaskLabel | None = None
 
 
 waiter: Final[ContextVar[Waiter | None]] = ContextVar("dss_celery_waiter", default=None)
@@ -99,9 +86,10 @@ def wait_out(request: Callable[..., T], /, *args: Any, **options: Any) -> T:
                     raise Abandoned(error) from error
                 if now_s >= log_at_s:
                     log_at_s = now_s + LOG_S
-                    _log.warning(
-                        "%s is waiting for the cluster: %s", caller.subject, error,
-                        extra=caller.task and about(*caller.task),
-                    )  # fmt: skip
+                    text = "%s is waiting for the cluster: %s"
+                    if caller.task is None:
+                        _log.warning(text, "the Celery worker", error)
+                    else:
+                        log_task(_log, logging.WARNING, caller.task, text, error)
             time.sleep(BACKOFF.delay_s(retries))
             retries += 1

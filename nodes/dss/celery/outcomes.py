@@ -28,7 +28,7 @@ def run_task(
     if has_key:
         keys.install()
     if outdated is not None and (attempt := running.current.get()) is not None:
-        reruns.forget_result(*attempt.task, outdated)
+        reruns.forget_result(attempt.task, outdated)
     try:
         return target(*args, **options)
     except BaseException as error:

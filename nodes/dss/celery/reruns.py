@@ -13,7 +13,7 @@ from dss.base.task_formats import rerun_time_s
 from dss.celery.backlog import Backlog
 from dss.celery.envelope import Envelope
 from dss.client.queues.messages import Message
-from dss.client_common.task_logs import about
+from dss.client.queues.task_logs import TaskLabel, log_task
 
 _RERUN_AT: Final = "dss_rerun_at"
 """The task header with the Unix time of the rerun. Celery copies headers to a retry."""
@@ -54,18 +54,15 @@ def outdated_result(request: Any) -> Outdated | None:
     return "failure" if message.deliveries > message.tries + (message.lost_leases or 0) else None
 
 
-def forget_result(name: str, task_id: str, queue: str | None, outdated: Outdated) -> None:
+def forget_result(task: TaskLabel, outdated: Outdated) -> None:
     """Delete an earlier run's result. Celery's backends never overwrite a success."""
     worker = Backlog.current()
     try:
-        backend = (worker.app if worker else current_app).tasks[name].backend
+        backend = (worker.app if worker else current_app).tasks[task.task].backend
         if outdated == "any":
             with suppress(NotImplementedError):  # rpc:// stores nothing.
-                backend.forget(task_id)
+                backend.forget(task.task_id)
         elif forget_failure := getattr(backend, "_forget_failure", None):
-            forget_failure(task_id)
+            forget_failure(task.task_id)
     except Exception as error:  # A backend can raise anything.
-        _log.warning(
-            "task %s[%s] keeps the result of its earlier run: %r", name, task_id, error,
-            extra=about(name, task_id, queue),
-        )  # fmt: skip
+        log_task(_log, logging.WARNING, task, "%s keeps the result of its earlier run: %r", error)

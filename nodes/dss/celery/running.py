@@ -17,7 +17,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from celery import signals
 
 from dss.base.limits import PROGRESS_BYTES_MAX
-from dss.celery.outages import TaskName, bound
+from dss.celery.outages import bound
+from dss.client.queues.task_logs import TaskLabel
 from dss.client.worker.progress import progress_sink
 
 _MARK: Final = struct.Struct("Q")
@@ -64,7 +65,7 @@ class Slot(NamedTuple):
 class Attempt(NamedTuple):
     """A task that runs in this process."""
 
-    task: TaskName
+    task: TaskLabel
     link: Link
 
 
@@ -99,5 +100,5 @@ def _before_publish(headers: Any = None, body: Any = None, **_: Any) -> None:
     attempt = current.get()
     if attempt is not None and attempt.link.is_cancelled:
         task_id = body.get("id") if isinstance(body, dict) else headers.get("id")  # protocol 1, 2
-        if task_id == attempt.task.id:
+        if task_id == attempt.task.task_id:
             raise asyncio.CancelledError  # Celery would ignore an `Exception`.

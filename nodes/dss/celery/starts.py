@@ -25,7 +25,7 @@ from dss.celery.channel import Message
 from dss.celery.envelope import INHERITED_KEY, KEY_HEADER
 from dss.client.queues.settings import warn_defeated
 from dss.client.queues.subscription import exhausted_reason
-from dss.client_common.task_logs import about
+from dss.client.queues.task_logs import TaskLabel, log_task
 
 _log = logging.getLogger("dss.client")
 
@@ -137,10 +137,8 @@ def _may_start(request: Any) -> bool:
     """Return True if the task may run. Otherwise, release it."""
     if request.message.start():
         return True
-    _log.warning(
-        "task %s[%s] is not started: it was cancelled or requeued, or its lease may have expired",
-        request.name, request.id, extra=_about(request),
-    )  # fmt: skip
+    text = "task %s is not started: it was cancelled or requeued, or its lease may have expired"
+    log_task(_log, logging.WARNING, _label(request), text)
     _forget(request)
     return False
 
@@ -150,16 +148,14 @@ def _dead_letter(request: Any) -> None:
     delivery = request.message.delivery
     delivery.reason = exhausted_reason(delivery.message)
     error = WorkerLostError(f"the task is a dead letter: {delivery.reason}")
-    _log.error("%s[%s]: %s", request.name, request.id, error, extra=_about(request))
+    log_task(_log, logging.ERROR, _label(request), "%s: %s", error)
     try:
         request.task.backend.mark_as_failure(
             request.id, error, request=request._context, store_result=request.store_errors
         )
-    except Exception:  # Other backends and the application's errbacks can raise anything.
-        _log.exception(
-            "the failure of task %s[%s] was not reported", request.name, request.id,
-            extra=_about(request),
-        )  # fmt: skip
+    except Exception as cause:  # Other backends and the application's errbacks can raise anything.
+        text = "the failure of task %s was not reported"
+        log_task(_log, logging.ERROR, _label(request), text, error=cause)
     request.send_event("task-failed", exception=repr(error), traceback=None)
     _forget(request)
     backlog = Backlog.current()
@@ -167,8 +163,9 @@ def _dead_letter(request: Any) -> None:
         request.message.reject()
 
 
-def _about(request: Any) -> dict[str, object]:
-    return about(request.name, request.id, request.message.delivery.subscription.queue.name)
+def _label(request: Any) -> TaskLabel:
+    queue = request.message.delivery.subscription.queue.name
+    return TaskLabel(request.name, str(request.id), queue)
 
 
 def _forget(request: Any) -> None:

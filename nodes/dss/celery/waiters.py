@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import cache
+from contextlib import suppress
+from functools import cache, cached_property
 from typing import Any, Final
 
 from celery import states
@@ -45,16 +46,26 @@ class Waiters:
 
     def __init__(self, backend: Any) -> None:
         self._backend = backend
-        self._broker: Cluster | None = None
-        with backend.app.connection_for_write() as connection:
+
+    @cached_property
+    def _broker(self) -> Cluster | None:
+        # A process that only reads results need not have a usable broker.
+        with suppress(Exception), self._backend.app.connection_for_write() as connection:
             if connection.transport.driver_type == DRIVER:
-                self._broker = broker_cluster(connection)
+                return broker_cluster(connection)
+        return None
 
     def is_redriven(self, task_id: str) -> bool:
         return self._broker is not None and tracker_of(self._broker.client()).is_redriven(task_id)
 
-    def checker(self, result: Any, on_interval: Callable[[], object] | None) -> Callable[[], None]:
-        """Return an `on_interval` that also raises TaskGone for a result or its earlier steps."""
+    def checker(
+        self, result: Any, on_interval: Callable[[], object] | None, finished: set[str]
+    ) -> Callable[[], None]:
+        """Return an `on_interval` that also raises TaskGone for a result or its earlier steps.
+
+        Args:
+            finished: the ids of the tasks that need no lookup. The caller may add to it.
+        """
 
         def check() -> None:
             if on_interval is not None:
@@ -62,7 +73,6 @@ class Waiters:
             if self._broker is not None:
                 self._check(self._broker, result, finished)
 
-        finished: set[str] = set()
         return check
 
     def _check(self, broker: Cluster, result: Any, finished: set[str]) -> None:

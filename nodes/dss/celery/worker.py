@@ -29,7 +29,6 @@ from dss.celery.outages import (
     ACKNOWLEDGED_GRACE_S,
     GRACE_S,
     Abandoned,
-    TaskName,
     Waiter,
     bound,
     in_main_loop,
@@ -38,9 +37,9 @@ from dss.celery.outages import (
 from dss.celery.outbox import applied_settings
 from dss.celery.settings import BEAT_NAME, DRIVER, name_process
 from dss.celery.time_limits import WaitClock
+from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client_common.processes.janitor import Janitor, RunningTasks
 from dss.client_common.processes.linux import can_mark, marking
-from dss.client_common.task_logs import about
 
 CHILDREN_MAX: Final = 4_096
 """The most prefork children whose time limits are extended. It sizes the shared memory."""
@@ -205,8 +204,8 @@ class _Worker:
         grace_s = GRACE_S if request and request.task.acks_late else ACKNOWLEDGED_GRACE_S
         options["callback"] = partial(_report, options.get("callback"))
         delivery = request and getattr(request.message, "delivery", None)
-        queue = delivery.subscription.queue.name if delivery else None
-        task = TaskName(request.name, request.id, queue) if request else None
+        queue = delivery.subscription.queue.name if delivery else ""
+        task = TaskLabel(request.name, request.id, queue) if request else None
         if self._shared is not None:
             if on_error := options.get("error_callback"):
                 # With `retry_on_worker_lost`, the main loop sends the retry.
@@ -215,7 +214,7 @@ class _Worker:
             mark = subprocesses.assign_mark(request)
             if delivery:
                 delivery.find_slot = partial(self._shared.find_slot, mark)
-            args = (self._shared.path, grace_s, mark, task and tuple(task), target, *args)
+            args = (self._shared.path, grace_s, mark, task, target, *args)
             return self._on_apply(_run_in_child, args, kwargs, **options)
         caller = Waiter(self._is_stopping, grace_s, task=task)
         run = partial(_run_task, caller, delivery, target, *args, **kwargs)
@@ -235,7 +234,7 @@ def _report(callback: Callable[[Any], object] | None, outcome: Any) -> None:
 
 
 def _run_in_child(
-    path: str, grace_s: float, mark: int, task: Any, /, *args: Any, **options: Any
+    path: str, grace_s: float, mark: int, task: TaskLabel | None, /, *args: Any, **options: Any
 ) -> Any:
     shared = _open_shared(path)
     child = current_process().index
@@ -243,7 +242,7 @@ def _run_in_child(
     clock.reset()
     shared.tasks.publish(child, mark)
     with marking(mark):
-        caller = Waiter(shared.is_stopping, grace_s, clock, task and TaskName(*task))
+        caller = Waiter(shared.is_stopping, grace_s, clock, task)
         outcome = _run_task(caller, shared.slot(child, mark), *args, **options)
         subprocesses.stop_after_soft_limit(mark, outcome)
         # A task that a signal ends stays published, because its subprocesses may be left.
@@ -263,8 +262,6 @@ def _run(caller: Waiter, work: Callable[..., Any], /, *args: Any, **options: Any
         with bound(waiter, caller):
             return work(*args, **options)
     except Abandoned as error:
-        _log.error(
-            "the shutdown ends a waiting task, which only acks_late runs again: %s: %s",
-            caller.subject, error, extra=caller.task and about(*caller.task),
-        )  # fmt: skip
+        text = "%s: the shutdown ends a waiting task, which only acks_late runs again: %s"
+        log_task(_log, logging.ERROR, caller.task or TaskLabel("task", None, ""), text, error)
         return None

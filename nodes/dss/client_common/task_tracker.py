@@ -166,9 +166,9 @@ class TaskTracker:
         task.message_id = "" if status.state in _MAY_CONTINUE else status.id or ""
 
     async def _confirm(self, client: Any, task_id: str, task: _Task, queues: Sequence[str]) -> None:
-        end = task.end
+        end: Status = task.end
         queue, status = await _search(client, task_id, [task.queue, *queues])
-        if end is None or task.end is not end:
+        if task.end is not end:
             return
         # Without a history, the nodes know at most the attempt before the message that has ended.
         has_no_message = status.id is None and status.state in ("unknown", "retried")

@@ -27,6 +27,7 @@ from dss.client import sync
 from dss.client.cache import large_values
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
+from dss.client.queues.task_logs import log_task
 from dss.client.queues.task_status import TaskStatus
 from dss.client_common.task_tracker import REDRIVEN_BACKOFF
 from dss.dramatiq import activity
@@ -63,12 +64,13 @@ class TaskGone(ResultTimeout, ResultFailure):
 
 
 def _gone(message: Any, status: TaskStatus) -> TaskGone:
-    task = f"{message.actor_name}[{message.message_id}]"
-    error = TaskGone(f"task {task} has ended without a result: its state is {status.state}")
+    task = f"{message.actor_name} {message.message_id}"
+    text = f"task {task} has ended without a result: its state is {status.state}"
+    error = TaskGone(text)  # type: ignore[no-untyped-call]
     error.status = status
-    error.orig_exc_type = error.orig_exc_msg = ""
-    if status.state == "failed":
-        error.orig_exc_type, error.orig_exc_msg = status.error_type or "", status.error or ""
+    has_failed = status.state == "failed"
+    error.orig_exc_type = (has_failed and status.error_type) or ""
+    error.orig_exc_msg = (has_failed and status.error) or ""
     return error
 
 
@@ -89,10 +91,8 @@ def _retrying(request: Callable[[], T]) -> T:
             if (message := activity.current_message()) is None:
                 _log.warning("Dramatiq is waiting for the cache: %s", error)
             else:
-                _log.warning(
-                    "Dramatiq is waiting for the cache in task %s[%s]: %s", message.actor_name,
-                    message.message_id, error, extra=message.log_attributes,
-                )  # fmt: skip
+                text = "%s: Dramatiq is waiting for the cache: %s"
+                log_task(_log, logging.WARNING, message.label, text, error)
         time.sleep(OUTAGE_BACKOFF.delay_s(next(retries)))
 
 

@@ -54,6 +54,7 @@ from dss.client.queues.settings import (
 from dss.client.queues.slots import Slots
 from dss.client.queues.snooze import Snooze, snooze_in
 from dss.client.queues.subscription import Subscription
+from dss.client.queues.task_logs import log_task
 from dss.client.queues.task_options import Layouts, UniqueSend, id_text, unique_id_text
 from dss.client_common.task_tracker import ENDS_WITHOUT_RESULT, TaskTracker
 from dss.dramatiq import activity
@@ -257,11 +258,9 @@ class DssBroker(Broker):
             try:
                 if not isinstance(middleware, Retries | Callbacks):
                     middleware.after_process_message(self, message, exception=snooze)
-            except Exception:
-                self.logger.exception(
-                    "Unexpected failure in %r after %s[%s].", middleware, message.actor_name,
-                    message.message_id, extra=message.log_attributes,
-                )  # fmt: skip
+            except Exception as error:
+                text = "%s: Unexpected failure in %r."
+                log_task(self.logger, logging.ERROR, message.label, text, middleware, error=error)
 
     def close(self) -> None:
         """Requeue the messages that no actor has started.
@@ -338,10 +337,8 @@ class DssBroker(Broker):
             if not is_full(error.__cause__):
                 self._not_sent(failed, "its retry", error)
                 raise
-            self.logger.warning(
-                "Retrying by redelivery for %g s, starting with %s[%s]: %s", FULL_S,
-                failed.actor_name, failed.message_id, error, extra=failed.log_attributes,
-            )  # fmt: skip
+            text = "%s: Retrying by redelivery for %g s: %s"
+            log_task(self.logger, logging.WARNING, failed.label, text, FULL_S, error)
             self._full_until_s[retry.queue_name] = clock_s() + FULL_S
         else:
             failed.redelivery, failed.retried = None, True

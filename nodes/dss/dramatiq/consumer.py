@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 from collections import deque
@@ -26,8 +27,8 @@ from dss.client.queues.deferrals import defer
 from dss.client.queues.requests import Ending
 from dss.client.queues.snooze import Snooze
 from dss.client.queues.subscription import Subscription, exhausted_reason
+from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.worker.reports import Reporter
-from dss.client_common.task_logs import about
 from dss.dramatiq.acks import BACKLOG_LINGER_S, LINGER_S, SHARED_WAIT_S, AckBatch
 
 Run = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
@@ -76,8 +77,8 @@ class Received(MessageProxy):
         """
 
     @property
-    def log_attributes(self) -> dict[str, object]:
-        return about(self.actor_name, self.message_id, self.consumer.queue)
+    def label(self) -> TaskLabel:
+        return TaskLabel(str(self.actor_name), str(self.message_id), self.consumer.queue)
 
     @property
     def is_repeated(self) -> bool:
@@ -241,12 +242,12 @@ class DssConsumer(Consumer):
         ):
             return True
         if not self._unknown_retries:
-            self._broker.logger.warning(
-                "Actor %r is unknown to this worker. If newer workers have it, as in a rolling "
+            log_task(
+                self._broker.logger, logging.WARNING, message.label,
+                "%s: Actor %r is unknown to this worker. If newer workers have it, as in a rolling "
                 "deploy, use DssBroker(unknown_retries=100) to leave its messages for them.",
                 message.actor_name,
-                extra=message.log_attributes,
-            )
+            )  # fmt: skip
         return False
 
     def start(self, message: Received) -> None:

@@ -11,8 +11,8 @@ from celery import Celery, group, signals
 from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Reject
 
-import dss.celery  # noqa: F401 - registers dss://
-from dss.client import report_progress
+import dss.celery  # registers dss://
+import dss.client
 
 
 def record(name):
@@ -78,7 +78,7 @@ def create_app(settings):
             if step.startswith("retry"):
                 raise self.retry(exc=KeyError("busy"), countdown=0 if step == "retry" else 3_600)
             if step != "silent":
-                report_progress({"step": step})
+                dss.client.report_progress({"step": step})
             time.sleep(0.02)
 
     @app.task(name="keyed", bind=True, shared=False)

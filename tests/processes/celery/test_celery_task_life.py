@@ -8,7 +8,9 @@ from celery_lab import TIMEOUT_S, Lab
 
 from dss.celery import TaskGone
 from dss.celery.waiters import MOVED_KEY, tracker_of
+from dss.client import DssError
 from dss.client_common import task_tracker
+from helpers.processes.dss_up import Cluster
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -202,7 +204,6 @@ def test_rerun__is_retried_despite_an_earlier_revocation_and_obeys_a_later_one(l
     assert lab.runs().total() == 4
 
 
-@pytest.mark.smoke
 def test_purge__ends_the_wait_for_a_task_and_for_its_workflow(lab):
     add = lab.task("add", 1, 2)
     results = [
@@ -269,3 +270,28 @@ def test_dead_letter__its_log_record_names_the_task(lab):
     result = lab.task("requeue").delay()
     worker = lab.worker()
     lab.wait_for(worker, f"attributes: requeue {result.id} {lab.namespace}/celery")
+
+
+@pytest.mark.parametrize("released", ["9869a09"], indirect=True)
+def test_nodes_of_0_3_0__serve_new_workers_and_waiters(released, tmp_path):
+    cluster = Cluster(tmp_path / "data", (1, 1, 1), {"PYTHONPATH": str(released)})
+    lab = LifeLab(cluster, tmp_path)
+    lab.settings["task_acks_late"] = True
+    try:
+        cluster.start()
+        good, bad = lab.send("good", "one"), lab.send("bad", "retry")
+        with pytest.raises(DssError):
+            lab.queue().status(good.id)
+        worker = lab.worker()
+        with pytest.raises(KeyError):
+            bad.get(TIMEOUT_S)
+        with pytest.raises(ResultTimeout) as raised:
+            good.get(3)
+        assert not isinstance(raised.value, TaskGone)
+        lab.step("good", "return")
+        assert good.get(TIMEOUT_S) == 5
+        lab.wait_until_empty()
+        lab.stop(worker)
+    finally:
+        lab.close()
+        cluster.stop()
