@@ -11,13 +11,12 @@ import struct
 import zlib
 from collections.abc import Callable
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import cache
 from typing import Any, Final, NamedTuple, Protocol
 
 from celery import signals
 
 from dss.base.limits import PROGRESS_BYTES_MAX
-from dss.celery.outages import bound
 from dss.client.queues.task_logs import TaskLabel
 from dss.client.worker.progress import progress_sink
 
@@ -75,19 +74,24 @@ current: Final[ContextVar[Attempt | None]] = ContextVar("dss_celery_attempt", de
 def run(attempt: Attempt, task: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
     """Return a task's outcome, or the CancelledError with which it has stopped."""
     _refuse_retries_of_cancelled_tasks()
+    outer = current.set(attempt)
+    outer_sink = progress_sink.set(_report)
     try:
-        with bound(current, attempt), bound(progress_sink, partial(_report, attempt.link)):
-            return task(*args, **options)
+        return task(*args, **options)
     except asyncio.CancelledError:
         if not attempt.link.is_cancelled:
             raise
         return asyncio.CancelledError()
+    finally:
+        progress_sink.reset(outer_sink)
+        current.reset(outer)
 
 
-def _report(link: Link, progress_json: str) -> None:
-    if link.is_cancelled:  # A task that its pool cannot interrupt stops here.
-        raise asyncio.CancelledError
-    link.report(progress_json)
+def _report(progress_json: str) -> None:
+    if (attempt := current.get()) is not None:
+        if attempt.link.is_cancelled:  # A task that its pool cannot interrupt stops here.
+            raise asyncio.CancelledError
+        attempt.link.report(progress_json)
 
 
 @cache

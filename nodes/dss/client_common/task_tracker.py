@@ -166,7 +166,8 @@ class TaskTracker:
         task.message_id = "" if status.state in _MAY_CONTINUE else status.id or ""
 
     async def _confirm(self, client: Any, task_id: str, task: _Task, queues: Sequence[str]) -> None:
-        end: Status = task.end
+        end = task.end
+        assert end is not None
         queue, status = await _search(client, task_id, [task.queue, *queues])
         if task.end is not end:
             return

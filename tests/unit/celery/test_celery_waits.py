@@ -65,5 +65,5 @@ def test_revocation_lookup__waits_only_if_the_summary_may_be_incomplete(monkeypa
         cache.failures = 3
         return await stored.among(["a", "b", "c"])
 
-    assert asyncio.run(look_up()) == {"a", "b"}
+    assert asyncio.run(look_up()).keys() == {"a", "b"}
     assert cache.failures == (0 if flaw else 2)
