@@ -332,7 +332,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         if problem := self._run_waiting(self._connection.outbox.lost_bindings, exchange):
             raise OperationalError(f"the task was not sent, because {reason}: {problem}")
         label = TaskLabel(str(task.headers["task"]), task.task_id, "")
-        log_task(_log, logging.WARNING, label, "task %s was dropped, because %s", reason)
+        log_task(_log, logging.WARNING, label, "%s: a task was dropped, because %s", reason)
 
     def _run_command(self, work: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
         """Run a step of a control command, which kombu would retry forever during an outage."""
