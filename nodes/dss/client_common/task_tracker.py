@@ -166,10 +166,8 @@ class TaskTracker:
         task.message_id = "" if status.state in _MAY_CONTINUE else status.id or ""
 
     async def _confirm(self, client: Any, task_id: str, task: _Task, queues: Sequence[str]) -> None:
-        end = task.end
-        assert end is not None
         queue, status = await _search(client, task_id, [task.queue, *queues])
-        if task.end is not end:
+        if (end := task.end) is None:
             return
         # Without a history, the nodes know at most the attempt before the message that has ended.
         has_no_message = status.id is None and status.state in ("unknown", "retried")
