@@ -26,6 +26,7 @@ from dss.celery.settings import BEAT_NAME, DRIVER, OUTAGE, app_cluster, name_pro
 from dss.client.clock import clock_s
 from dss.client.errors import LockTimeout
 from dss.client.locks.held import LockLost
+from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.sync import Election, Held
 
 LEADER_TTL_S: Final = 5.0
@@ -209,13 +210,15 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _send(self, entry: Any, send: Callable[..., object]) -> None:
         self._outage = ""
+        label = TaskLabel(entry.task, None, "")
         try:
             send(entry, producer=self.producer)
-        except beat.SchedulingError:
+        except beat.SchedulingError as error:
             if not self._outage:
-                _log.exception("beat: skipped a run of %s", entry.name)
+                text = "beat: skipped a run of task %s in schedule %s"
+                log_task(_log, logging.ERROR, label, text, entry.name, error=error)
         if self._outage:
-            _log.warning("beat: will retry: %s", self._outage)
+            log_task(_log, logging.WARNING, label, "beat: will retry %s: %s", self._outage)
         else:
             self._unsent.pop(entry.name, None)
             self._unsaved.add(entry.name)

@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar
 from dss.base.backoff import Backoff
 from dss.celery.settings import OUTAGE
 from dss.celery.time_limits import WaitClock
+from dss.client.queues.task_logs import TaskLabel, log_task
 
 BACKOFF: Final = Backoff(0.1, 2.0, jitter=True)
 GRACE_S: Final = 10.0
@@ -47,6 +48,7 @@ class Waiter:
     grace_s: float = 0.0
     """How long a request is retried even though the worker is shutting down."""
     clock: WaitClock = field(default_factory=WaitClock)
+    task: TaskLabel | None = None
 
 
 waiter: Final[ContextVar[Waiter | None]] = ContextVar("dss_celery_waiter", default=None)
@@ -84,6 +86,10 @@ def wait_out(request: Callable[..., T], /, *args: Any, **options: Any) -> T:
                     raise Abandoned(error) from error
                 if now_s >= log_at_s:
                     log_at_s = now_s + LOG_S
-                    _log.warning("the Celery worker is waiting for the cluster: %s", error)
+                    text = "%s is waiting for the cluster: %s"
+                    if caller.task is None:
+                        _log.warning(text, "the Celery worker", error)
+                    else:
+                        log_task(_log, logging.WARNING, caller.task, text, error)
             time.sleep(BACKOFF.delay_s(retries))
             retries += 1
