@@ -55,6 +55,7 @@ class Connection:
         self.channels: set[Channel] = set()
         self.exchange_types: dict[str, str] = {}
         self._cluster = cluster
+        self._tracker = tracker_of(cluster)
         self._prefix = cluster.prefix
         self._pid = os.getpid()
         self._closed = False
@@ -74,7 +75,7 @@ class Connection:
         self.bindings = Bindings(client, self._prefix)
         self.revocations = revocations.Revocations(client.cache, self._prefix, expires_s)
         large = self._large = LargeMessages(client.cache, self._prefix)
-        self.outbox = Outbox(self.queues, self.bindings, large, tracker_of(self.dss))
+        self.outbox = Outbox(self.queues, self.bindings, large, self._tracker)
         self.inbox = Inbox(self.queues, self.revocations, large, lease_s, self._wake)
 
     @property

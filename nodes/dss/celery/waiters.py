@@ -35,10 +35,14 @@ class TaskGone(ResultTimeout, TaskRevokedError):  # type: ignore[misc]
     status: TaskStatus
 
 
+def tracker_of(broker: Cluster) -> TaskTracker:
+    """Return the tracker that this process's senders and waiters share in one namespace."""
+    return _tracker(broker.client(), broker.prefix)
+
+
 @cache
-def tracker_of(client: sync.Client) -> TaskTracker:
-    """Return the tracker that the senders and waiters of this process share."""
-    return TaskTracker(client)
+def _tracker(client: sync.Client, _prefix: str) -> TaskTracker:
+    return TaskTracker(client)  # Two applications may choose the same task id.
 
 
 class Waiters:
@@ -56,7 +60,7 @@ class Waiters:
         return None
 
     def is_redriven(self, task_id: str) -> bool:
-        return self._broker is not None and tracker_of(self._broker.client()).is_redriven(task_id)
+        return self._broker is not None and tracker_of(self._broker).is_redriven(task_id)
 
     def checker(
         self, result: Any, on_interval: Callable[[], object] | None, finished: set[str]
@@ -79,7 +83,7 @@ class Waiters:
         backend, client = self._backend, broker.client()
         queues = [broker.prefix + name for name in list(backend.app.amqp.queues)]
         unfinished = (one for one in _unfinished_ids(result, set()) if one not in finished)
-        found = tracker_of(client).find_end(unfinished, queues) if queues else None
+        found = tracker_of(broker).find_end(unfinished, queues) if queues else None
         if found is None:
             return
         task_id, status = found

@@ -50,10 +50,10 @@ class LifeLab(Lab):
 
     def forget_sends(self):
         """Make this process like one that has only the ids of its tasks."""
-        tracker_of(self.app.backend._cluster.client())._tasks.clear()
+        tracker_of(self.app.backend._cluster)._tasks.clear()
 
     def wait_until_found(self, result):
-        tracker = tracker_of(self.app.backend._cluster.client())
+        tracker = tracker_of(self.app.backend._cluster)
 
         def is_found():
             with pytest.raises(ResultTimeout) as raised:
