@@ -151,9 +151,12 @@ def possible_ends(cycles, task):
     """Return the final states for which the journal and the test's own steps give a cause."""
     journal, kind = cycles.journal(task), cycles.site.kind
     has_lost_attempt = task.saw_worker_die
+    # A message that expires after a failed attempt becomes a dead letter, and so does one that has
+    # passed Dramatiq's `max_age`.
+    is_late_letter = task.has_deadline and (journal["raise"] > 0 or kind == "dramatiq")
     causes = {
         "succeeded": journal["return"] > 0,
-        "failed": journal["raise"] >= ATTEMPTS or has_lost_attempt,
+        "failed": journal["raise"] >= ATTEMPTS or has_lost_attempt or is_late_letter,
         "cancelled": task.was_cancelled,
         "deleted": task.was_purged,
         "expired": task.has_deadline and kind != "django",
@@ -179,7 +182,7 @@ def check(cycles, task):
         assert end.state == "cancelled", trace
         # A worker that was killed after it had got the task cannot have started it since.
         assert journal["start"] == task.starts_at_cancellation, trace
-    if end.state == "failed" and not task.saw_worker_die:
+    if end.state == "failed" and not (task.saw_worker_die or task.has_deadline):
         assert (end.error_type, end.error) == ("ValueError", task.name), trace
     assert {status.progress for status in task.seen} <= {None, task.name}, trace
     if end.state == "acknowledged" and task.saw_worker_die:

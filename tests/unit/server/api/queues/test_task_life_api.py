@@ -15,7 +15,7 @@ from dss.server.api.common.auth import Guard
 from dss.server.core.queues.commands import SetClock
 from dss.server.observe.resources import Usage
 from dss.server.services.queues.admin import peek
-from dss.server.services.queues.tasks import situations, upkeep
+from dss.server.services.queues.tasks import lookups, situations, upkeep
 from helpers.in_process.queue_servers import run_with_queue_servers
 from helpers.inputs.token_specs import bearer_of, token_spec
 from helpers.waiting import until
@@ -28,6 +28,7 @@ both = pytest.mark.parametrize("settings", [{}, HISTORY], ids=["plain", "history
 def short_waits(monkeypatch):
     monkeypatch.setattr(upkeep, "INTERVAL_S", 0.02)
     monkeypatch.setattr(situations, "REPORT_S", 0.3)
+    monkeypatch.setattr(lookups, "RECONNECT_S", 0)
 
 
 class Jobs:
@@ -321,6 +322,27 @@ def test_early_ack__the_task_is_found_and_cancelled_before_its_first_heartbeat(s
         await jobs.beat(recent=[attempt | {"duration_ms": 5, "ago_ms": 0, "reason": ""}])
         assert (await cancelling)["state"] == "cancelled" == await jobs.state("order-42")
         assert await jobs.ids(state="acknowledged") == ([message["id"]] if settings else [])
+
+    with_jobs(scenario, settings)
+
+
+@both
+@pytest.mark.parametrize("by_task_id", [False, True])
+def test_early_ack_and_a_lost_node__the_task_runs_on_while_its_worker_reconnects(
+    monkeypatch, settings, by_task_id
+):
+    async def scenario(jobs):
+        await jobs.send_celery("order-42")
+        message = await jobs.receive(provisional=True)
+        await jobs.post("ack", receipt=message["receipt"], outcome="started")
+        service, later_ms = jobs.setting.services[1], 1_000 * (time.time() + 60)
+        monkeypatch.setattr(service.situations, "unix_ms", lambda: later_ms)
+        monkeypatch.setattr(lookups, "RECONNECT_S", 30)
+        service._lookups._on_link("queue-1", False, "killed")
+        state = asyncio.create_task(jobs.state("order-42" if by_task_id else message["id"]))
+        await asyncio.sleep(2 * situations.REPORT_S)
+        await jobs.beat(running=[delivery_of(message) | {"running_ms": 1, "task_id": "order-42"}])
+        assert await state == "running"
 
     with_jobs(scenario, settings)
 

@@ -25,6 +25,8 @@ from dss.server.transport.rpc import Method
 
 _MATCHES_MAX: Final = 4
 """How many messages of one task a step of its search returns. Each retry is a new message."""
+RECONNECT_S: Final = 5.0
+"""How long the workers of a lost queue node need to report to another one."""
 
 
 class Stored(msgspec.Struct, frozen=True, array_like=True):
@@ -73,10 +75,22 @@ class Lookups:
         self._peeker = peeker
         self._workers = workers
         self._finished = finished
+        self._node_lost_s = 0.0
+        """When a queue node, which may be this one, has last lost its workers' heartbeats."""
 
     def start(self) -> None:
+        self._node_lost_s = asyncio.get_running_loop().time()
+        self._transport.on_link(self._on_link)
         FIND.serve(self._transport, lambda _, request: self._find_as_leader(*request))
         ATTEMPTS.serve(self._transport, lambda _, request: self._local_attempts(*request))
+
+    def _on_link(self, node_id: str, is_up: bool, reason: str) -> None:
+        if not is_up and node_id in self._view.queue_nodes:
+            self._node_lost_s = asyncio.get_running_loop().time()
+
+    def reconnection_ends_s(self) -> float:
+        """Return the loop time until which `attempts` may miss the workers of a lost node."""
+        return self._node_lost_s + RECONNECT_S
 
     async def message(self, queue: str, partition: int, sequence: int) -> Stored:
         """Look up a message by its number, without a search.
@@ -168,7 +182,11 @@ class Lookups:
     async def attempts(self, queue: str, message_id: str, task_id: str) -> Attempts:
         """Return what the workers of all nodes have reported about a message or a task."""
         request = queue, message_id, task_id
-        responses, _ = await ATTEMPTS.call_each(self._transport, self._view.queue_nodes, request)
+        nodes = self._view.queue_nodes
+        responses, refused = await ATTEMPTS.call_each(self._transport, nodes, request)
+        # The link to a frozen node stays up for a while.
+        if any(self._transport.peer(node) for node in {*nodes} - {*responses, *refused}):
+            self._node_lost_s = asyncio.get_running_loop().time()
         parts = [self._local_attempts(*request), *responses.values()]
         finished = [part.last for part in parts if part.last is not None]
         return Attempts(

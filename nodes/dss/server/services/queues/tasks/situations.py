@@ -122,13 +122,24 @@ class Situations:
         situation.task_id = (task.id or "") if task and task.framework != "worker" else task_id
         is_leased = situation.state in UNFINISHED and item is not None and item.state == "leased"
         is_retry = situation.state in UNFINISHED and task and task.retries
-        if is_leased or is_retry or situation.state in ("acknowledged", "unknown"):
+        if is_leased or is_retry:
             attempts = await self._lookups.attempts(queue, situation.id, situation.task_id)
-            if situation.state in UNFINISHED:
-                _add_lease(situation, attempts)
-            else:
-                self._add_attempts(situation, _without_earlier_failure(situation, attempts))
+            _add_lease(situation, attempts)
+        elif situation.state in ("acknowledged", "unknown"):
+            await self._add_reports(queue, situation)
         return situation
+
+    async def _add_reports(self, queue: str, situation: Situation) -> None:
+        """Refine an end without an outcome. After an early ack, the task may still be running."""
+        clock, deadline_s = asyncio.get_running_loop().time, 0.0
+        while True:
+            attempts = await self._lookups.attempts(queue, situation.id, situation.task_id)
+            self._add_attempts(situation, _without_earlier_failure(situation, attempts))
+            deadline_s = deadline_s or self._lookups.reconnection_ends_s()
+            may_be_running = situation.state == "acknowledged" and situation.outcome == STARTED
+            if not may_be_running or clock() >= deadline_s:
+                return
+            await asyncio.sleep(POLL_S)
 
     async def _of_task(self, entry: QueueEntry, task_id: str) -> Situation:
         item = await self._lookups.task(entry, task_id)
@@ -148,9 +159,11 @@ class Situations:
 
     async def _of_reported(self, queue: str, task_id: str) -> Situation:
         """Look for a task that has no message. Wait for the heartbeats that may be about it."""
-        deadline_s = asyncio.get_running_loop().time() + REPORT_S
+        clock = asyncio.get_running_loop().time
+        reported_s, reconnected_s = clock() + REPORT_S, 0.0
         while True:
             attempts = await self._lookups.attempts(queue, "", task_id)
+            reconnected_s = reconnected_s or self._lookups.reconnection_ends_s()
             running = [attempt for worker in attempts.workers for attempt in worker.running]
             if running and (numbers := self._parse(running[-1].id)):
                 situation = await self._of_message(queue, *numbers, task_id)
@@ -159,8 +172,8 @@ class Situations:
                 self._add_attempts(situation, attempts)
             frameworks = (one.heartbeat.framework for one in attempts.workers if one.heartbeat)
             may_be_reported = any(name not in _USES_MESSAGE_IDS for name in frameworks)
-            is_over = asyncio.get_running_loop().time() >= deadline_s
-            if situation.state not in ("unknown", "retried") or is_over or not may_be_reported:
+            is_over = clock() >= max(reconnected_s, reported_s if may_be_reported else 0.0)
+            if situation.state not in ("unknown", "retried") or is_over:
                 return situation
             await asyncio.sleep(POLL_S)
 
