@@ -87,6 +87,7 @@ nav:
       - Python API: reference/python.md
       - reference/options.md
       - reference/timeouts.md
+      - reference/task-states.md
       - reference/tasks.md
       - reference/applications.md
       - reference/spans.md

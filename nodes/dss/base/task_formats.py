@@ -94,6 +94,8 @@ class Notifications(msgspec.Struct, frozen=True):
     """The results to store."""
     notices: list[Notice] = []
     """The messages to send."""
+    ends_workflow: bool = False
+    """True if the task has later steps in a Celery workflow, which do not run."""
 
 
 def scoped_unique_id(task: str, unique_id: str) -> str:
@@ -154,7 +156,7 @@ def celery_notifications(
             "ttl_ms": NOTICE_TTL_MS,
         }
         notices.append(Notice(queue, message))
-    return Notifications(writes, notices)
+    return Notifications(writes, notices, ends_workflow=WORKFLOW_HEADER in headers)
 
 
 def _celery_result_key(queue: str, headers: Mapping[str, str], task_id: str) -> str:

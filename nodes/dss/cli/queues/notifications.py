@@ -27,7 +27,6 @@ NOTIFY_BACKOFF_S: Final = 0.5
 SWAP_ATTEMPTS_MAX: Final = 5
 _IF_ABSENT: Final = {"If-None-Match": "*"}
 _WORKFLOW_ENDS: Final = "the rest of the task's chain or chord does not run"
-_DRAMATIQ: Final = "Dramatiq is not notified, so a caller that waits for the result times out"
 
 
 def notifications_in(status: dict[str, Any]) -> Notifications:
@@ -35,16 +34,12 @@ def notifications_in(status: dict[str, Any]) -> Notifications:
     return msgspec.convert(status.get("notifications", {}), Notifications)
 
 
-def notify_callers(
-    args: argparse.Namespace, task: dict[str, Any] | None, notifications: Notifications
-) -> None:
+def notify_callers(args: argparse.Namespace, notifications: Notifications) -> None:
     """Execute the notifications. The task is already cancelled, so a failure is only a warning."""
     steps = [partial(_send, args, notice) for notice in notifications.notices]
     steps += [partial(_write, args, write) for write in notifications.writes]
     warnings = list(map(_retry, steps))
-    if task and task["framework"] == "dramatiq" and not steps:
-        warnings.append(_DRAMATIQ)
-    if any(notice.message["body"]["message"] for notice in notifications.notices):
+    if notifications.ends_workflow:
         warnings.append(_WORKFLOW_ENDS)
     for warning in filter(None, warnings):
         print(escape_controls(f"warning: {warning}"), file=sys.stderr)

@@ -71,8 +71,7 @@ _COMMANDS = {
     "withdraw": ("commands:withdraw", "delete messages by id, unless they are leased", ""),
     "cancel": ("tasks:cancel", "cancel a task that is not running",
                "The result of a Worker or Django task becomes a failure, and that of a Celery task "
-               "becomes REVOKED. Dramatiq is not notified. `dss task cancel` also stops a running "
-               "task."),
+               "becomes REVOKED. `dss task cancel` also stops a running task."),
     "run-now": ("tasks:run_now", "end the delay of a task or message",
                 "This also ends the backoff before a retry. Limits and pauses still apply."),
     "interrupt": ("activity:interrupt", "cancel a running task",

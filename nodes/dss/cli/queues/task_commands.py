@@ -103,10 +103,8 @@ def cancel(args: argparse.Namespace) -> int:
     already = "was already cancelled" if before["state"] == "cancelled" else "is cancelled"
     Output(args.json).show(shown, f"{subject(args, known)} {already}")
     has_lost_response = "task" not in after and before["state"] == "waiting"
-    unstarted = before if has_lost_response else after
-    # A worker notifies the callers of a task that it has stopped.
-    if "notifications" in unstarted or before["state"] == "waiting":
-        notify_callers(args, known.get("task"), notifications_in(unstarted))
+    # There are none if a worker has stopped the task, because it notifies the callers itself.
+    notify_callers(args, notifications_in(before if has_lost_response else after))
     return 0
 
 

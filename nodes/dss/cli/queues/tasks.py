@@ -52,7 +52,7 @@ def cancel(args: argparse.Namespace) -> int:
     task = message.get("task")
     what = f"task {task['name']} (message {message['id']})" if task else f"message {message['id']}"
     Output(args.json).show({"id": message["id"], "task": task}, f"cancelled {what}")
-    notify_callers(args, task, notifications)
+    notify_callers(args, notifications)
     return 0
 
 

@@ -18,6 +18,7 @@ from dss.base.task_formats import scoped_unique_id
 from dss.client.affinity import to_io_thread
 from dss.client.clock import clock_s
 from dss.client.queues.queue import Queue
+from dss.client.queues.task_logs import TaskLabel, log_task
 
 LOGGED_MAX: Final = 1_024
 """How many warnings a process remembers, so that it logs each of them only once."""
@@ -113,11 +114,18 @@ class UniqueSend:
 
     def log_merge(self) -> None:
         """Log the first merge of each task, in case the application did not intend it."""
-        _warn_once(
-            f"task {self._task!r:.200} was merged into a waiting task with the same name and "
-            "unique_id, and will not run separately. If unique_id is an option of your own, rename "
-            "it. Further merges of this task are not logged"
-        )
+        assert self.match is not None
+        _log_first_merge(self._task, self.match[0].name)
+
+
+@lru_cache(LOGGED_MAX)
+def _log_first_merge(task: str, queue: str) -> None:
+    text = (
+        "task %.200r was merged into a waiting task with the same name and unique_id, and will not "
+        "run separately. If unique_id is an option of your own, rename it. Further merges of this "
+        "task are not logged"
+    )
+    log_task(_log, logging.WARNING, TaskLabel(task, None, queue), text)
 
 
 def _refusal_reason(error: DssError) -> str | None:

@@ -67,8 +67,6 @@ export const CANCEL = {
       refusal &&
         `${rows.length > 1 ? "At least one task" : "This task"} may run to its end: ${refusal}.`,
       has("celery") && "The rest of a chain or chord does not run.",
-      has("dramatiq") &&
-        "Dramatiq is not notified, so a caller that waits for the result times out.",
     ];
     return sentences.filter(Boolean).join(" ");
   },
