@@ -24,7 +24,15 @@ TRACED_ELSEWHERE = {
     "Worker.run": "QueueRunner._process_message",
 }
 """The public calls whose spans come from another wrapper."""
-WITHOUT_SPAN = {"Client.aclose", "Held.until_lost", "Session.do", "Task.finish"}
+WITHOUT_SPAN = {
+    "Client.aclose",
+    "Held.until_lost",
+    "Session.do",
+    "Task.finish",
+    "Task.status",
+    "Task.watch",
+    "Task.cancel",
+}
 
 
 def public_methods(kind):

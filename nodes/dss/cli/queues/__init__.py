@@ -2,4 +2,24 @@
 
 `parser.py` defines the arguments of each `dss queue` command, and names the function that runs it.
 `task_parser.py` and `worker_parser.py` do the same for `dss task` and `dss worker`.
+
+`dss queue`:
+
+* `commands.py`: configures queues, and sends, receives and settles messages.
+* `input.py`, `stdin.py`, `documents.py`: turn arguments and standard input into message bodies.
+* `admin.py`, `peek.py`: inspect, search and clean up queues.
+* `keys.py`: pauses a queue, and controls one of its keys.
+* `tasks.py`, `activity.py`: waiting tasks and schedules; workers and their tasks.
+
+`dss task` and `dss worker`:
+
+* `task_commands.py`, `task_history.py`: the commands for one task, and the search of a history.
+* `task_status.py`: reads and formats a task's status.
+* `worker.py`: imports a `Worker`, and runs it.
+
+Shared:
+
+* `nodes.py`: the HTTP client.
+* `notifications.py`: notifies the callers of a cancelled task.
+* `states.py`, `rates.py`, `times.py`: the text forms of states, rate limits and times.
 """

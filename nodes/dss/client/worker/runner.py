@@ -13,8 +13,8 @@ import asyncio
 import logging
 import signal
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
@@ -403,7 +403,12 @@ class QueueRunner:
         try:
             if isinstance(self._leases, SharedLeases):
                 self._leases.publish_start(message)
-            with self._time_limit(task, message), self._tracking(attempt):
+            subprocesses = attempt.subprocesses
+            with (
+                self._time_limit(task, message),
+                subprocesses.tracking(),
+                subprocesses.marking() if self._has_own_process else nullcontext(),
+            ):
                 value = await self._hooks.run_task(task, call, attempt, self._threads)
             if attempt.is_cancelled:
                 attempt.raise_if_interrupted()
@@ -452,16 +457,6 @@ class QueueRunner:
         self._end_attempt(message)
         self._leases.end_as(message, Ending("cancelled"))
         await self._settle("ack", message)
-
-    @contextmanager
-    def _tracking(self, attempt: Attempt) -> Iterator[None]:
-        """Track the processes that a task starts in the block."""
-        subprocesses = attempt.subprocesses
-        with (
-            subprocesses.tracking(),
-            subprocesses.marking() if self._has_own_process else nullcontext(),
-        ):
-            yield
 
     def _time_limit(self, task: AnyTask, message: Message) -> AbstractContextManager[None]:
         """Return a context in which the parent process enforces the timeout of a `def` task.

@@ -89,6 +89,8 @@ class TaskBase(Generic[P, R]):
         self.is_async = inspect.iscoroutinefunction(function)
         self._may_await = may_await
         self._signature = signature_of(function)
+        self._valid_call: tuple[int, tuple[str, ...]] | None = None
+        """The number of positional arguments, and the keywords, of the last call that matched."""
         self._converter = ArgumentConverter(name, function, self._signature)
         self.__doc__ = function.__doc__
 
@@ -101,10 +103,14 @@ class TaskBase(Generic[P, R]):
 
     def check(self, /, *args: Any, **kwargs: Any) -> None:
         """Raise Invalid unless the arguments match the function's signature."""
+        call = len(args), tuple(kwargs)
+        if call == self._valid_call:  # Binding is slow, and does not depend on the values.
+            return
         try:
             self._signature.bind(*args, **kwargs)
         except TypeError as error:
             raise Invalid(f"task {self.name}{self._signature}: {error}") from None
+        self._valid_call = call
 
     def arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]

@@ -175,7 +175,7 @@ def test_celery_task_group_snoozes__the_pool_gets_the_longest_snooze():
     def task():
         raise BaseExceptionGroup("requests", [Snooze(1), Snooze(9)])
 
-    assert run_task(False, task).delay == 9
+    assert run_task(False, None, task).delay == 9
 
 
 @pytest.mark.parametrize("obstacle", ["unstarted", "outage", "shutdown"])
