@@ -70,8 +70,6 @@ def run(
         for name, value in msgspec.to_builtins(args).items()
         if value or name == "paused"
     }
-    if "by" in fields:  # In an audit line, `by` names the token.
-        fields["id_kind"] = fields.pop("by")
     return caller.audit_outcome(operation.audit_event, work, queue=queue, **fields)
 
 
