@@ -134,8 +134,20 @@ async def _status(
     return 200, status
 
 
+def _may_peek(status: TaskStatus, caller: Caller, queue: str) -> bool:
+    """Check both queues, because a message that has moved to a dead-letter queue belongs to it."""
+    prefixes = caller.prefixes(QUEUE_PEEK)
+    return queue.startswith(prefixes) and (status.location or queue).startswith(prefixes)
+
+
 def _visible_status(status: TaskStatus, caller: Caller, queue: str) -> TaskStatus:
-    return status if queue.startswith(caller.prefixes(QUEUE_PEEK)) else without_contents(status)
+    return status if _may_peek(status, caller, queue) else without_contents(status)
+
+
+def _visible_history(page: HistoryPage, caller: Caller, queue: str) -> HistoryPage:
+    """Omit whole entries, because even one without contents shows that it matches a search."""
+    items = [entry for entry in page.items if _may_peek(entry, caller, queue)]
+    return HistoryPage(items, page.next)
 
 
 async def _cancel(
@@ -224,7 +236,7 @@ ROUTES: Final = (
     Route(
         name="task.cancel", id="cancel_task", method="POST", path=f"{QUEUE_PATH}/tasks/cancel",
         handler=serve, execute=_cancel, permission=on_queue(QUEUE_MANAGE), waits=True,
-        audit_event=TASK_CANCELLED,
+        audit_event=TASK_CANCELLED, redact=_visible_status,
         request=CancelTaskRequest, response=TaskStatus, errors=WRITE_ERRORS,
         summary="Cancel a task, whether it waits or runs",
     ),
@@ -238,6 +250,7 @@ ROUTES: Final = (
         name="task.history", id="list_ended_tasks",
         method="GET", path=f"{QUEUE_PATH}/tasks/history",
         handler=serve, execute=_history, permission=on_queue(QUEUE_PEEK), bulk_read=True,
+        redact=_visible_history,
         query=_HISTORY_QUERY, query_types=HistoryRequest, response=HistoryPage, errors=READ_ERRORS,
         summary="Search the tasks that have ended",
     ),

@@ -14,7 +14,7 @@ from dss.base.task_formats import (
     celery_notifications,
     worker_notifications,
 )
-from dss.server.api.queues.waiting import Waiting, prefetched_by, reason_of
+from dss.server.api.queues.waiting import RELEASES, Waiting, prefetched_by, reason_of
 from dss.server.core.queues.endings import CANCELLED, STARTED
 from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.service import QueueService
@@ -89,7 +89,7 @@ class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
 def without_contents(status: TaskStatus) -> TaskStatus:
     """Return what a token that may not peek at the queue can see of a status."""
     waiting = status.waiting
-    if waiting is not None and waiting.reason in ("released", "unknown_task", "wrong_arguments"):
+    if waiting is not None and waiting.reason in ("released", *RELEASES):
         waiting = Waiting(waiting.reason, "a consumer has requeued it")
     return msgspec.structs.replace(
         status, task=None, key=None, progress=None, error=None, notifications=None, waiting=waiting

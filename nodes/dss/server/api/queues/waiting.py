@@ -36,7 +36,7 @@ _DETAILS: Final = {
     "no_worker": "no worker is connected",
     "queued": "no worker has received it yet",
 }
-_RELEASES: Final = ("unknown_task", "wrong_arguments", "snoozed")
+RELEASES: Final = ("unknown_task", "wrong_arguments", "snoozed")
 """The SDK starts the reason of a release with one of these, written with a space."""
 
 
@@ -100,7 +100,7 @@ def _own_reason(message: PeekedItem, is_paused: bool) -> Waiting | None:
     """Return the reason that does not depend on the workers, if the message has one."""
     if message.state == "delayed":
         if text := message.released:
-            kinds = (one for one in _RELEASES if text.startswith(one.replace("_", " ")))
+            kinds = (one for one in RELEASES if text.startswith(one.replace("_", " ")))
             return Waiting(next(kinds, "released"), text)
         if not message.tries and SNOOZED_HEADER in (message.headers or ()):
             return _because("snoozed")

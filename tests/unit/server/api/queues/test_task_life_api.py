@@ -467,14 +467,15 @@ def test_put_of_a_program_that_knows_no_history__keeps_it():
     with_jobs(scenario, HISTORY)
 
 
-def test_token_that_cannot_peek__sees_the_state_without_contents():
+@pytest.mark.parametrize("reason", ["secret", "snoozed for secret", "unknown task secret"])
+def test_token_that_cannot_peek__sees_the_state_without_contents(reason):
     sender = token_spec("sender", "jobs", actions=["queue.send"])
 
     async def scenario(jobs):
         sent = await jobs.send("export", "secret", key="secret")
         await jobs.finish("nack", reason="ValueError: secret")
         message = await jobs.receive()
-        await jobs.post("release", receipt=message["receipt"], delay_ms=9_000, reason="secret")
+        await jobs.post("release", receipt=message["receipt"], delay_ms=9_000, reason=reason)
         assert "secret" in str(await jobs.status(sent))
         jobs.setting.http.headers.update(bearer_of("sender"))
         status = await jobs.status(sent, notifications="true")
@@ -483,6 +484,24 @@ def test_token_that_cannot_peek__sees_the_state_without_contents():
         assert "notifications" not in status
 
     with_jobs(scenario, guard=Guard([token_spec("all"), sender]))
+
+
+def test_message_in_a_dead_letter_queue__shows_its_contents_only_with_peek_on_that_queue():
+    owner = token_spec("owner", "jobs", actions=["queue.manage"])
+
+    async def scenario(jobs):
+        await jobs.configure("failures")
+        await jobs.configure(dead_letter_queue="failures")
+        sent = await jobs.send("export", "secret", key="secret")
+        await jobs.finish("reject", reason="ValueError: secret")
+        for token, may_peek in (("all", True), ("owner", False)):
+            jobs.setting.http.headers.update(bearer_of(token))
+            for status in (await jobs.status(sent, notifications="true"), await jobs.cancel(sent)):
+                assert (status["state"], status["location"]) == ("failed", "failures")
+                assert ("secret" in str(status)) == may_peek
+            assert await jobs.ids() == await jobs.ids(search="secret") == [sent] * may_peek
+
+    with_jobs(scenario, guard=Guard([token_spec("all"), owner]))
 
 
 @pytest.mark.parametrize("level", [6, 7])
