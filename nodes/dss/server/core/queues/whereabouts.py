@@ -33,6 +33,8 @@ class TaskFilter(msgspec.Struct, frozen=True, omit_defaults=True):
     """This and `name` are in the payload, so the queue service checks them."""
     includes_unfinished: bool = False
     """If True, also select the messages that are still in the queue."""
+    sent_since_ms: int | None = None
+    """The Unix time since which the messages were sent. It replaces `since_ms` and `until_ms`."""
 
 
 def find_message(machine: QueueMachine, queue: Queue, sequence: int) -> tuple[Queue, Record] | None:
@@ -73,6 +75,12 @@ def task_sources(
             # A moved message has no time of failure.
             between = (SENT, *log_times) if has_times else None
             sources.append((target.messages, replace(wanted, source=queue.name, between=between)))
+    if tasks.sent_since_ms is not None:
+        # The history has Unix times, and the other indexes have log times.
+        log_ms = machine.unix_clock.log_ms(tasks.sent_since_ms)
+        for position, (index, conditions) in enumerate(sources):
+            start_ms = tasks.sent_since_ms if index is queue.history else log_ms
+            sources[position] = index, replace(conditions, between=(SENT, start_ms, _LATEST_MS))
     return sources
 
 

@@ -411,6 +411,80 @@ def test_history__each_condition_selects_exactly_its_entries(monkeypatch, partit
     with_jobs(scenario, HISTORY | {"partitions": partitions})
 
 
+async def fill_history(jobs, count):
+    messages = [{"body": 40 * "x", "key": f"old-{number}"} for number in range(count)]
+    await jobs.post("messages", messages=messages)
+    await jobs.post("purge")
+    await asyncio.sleep(0.01)
+
+
+def test_lookup_of_a_recent_task__does_not_read_the_older_history(monkeypatch):
+    monkeypatch.setattr(peek, "SEARCH_MESSAGES_MAX", 8)
+    monkeypatch.setattr(lookups, "CLOCK_SLACK_MS", 0)
+
+    async def scenario(jobs):
+        await fill_history(jobs, 400)
+        steps = count_search_steps(monkeypatch)
+        for number in range(8):
+            await jobs.send_celery(f"order-{number}", key=f"first-{number}")
+            await asyncio.sleep(0.002)
+            retry = await jobs.send_celery(f"order-{number}", retries=1, key=f"retry-{number}")
+            steps.clear()
+            assert (await jobs.status(f"order-{number}"))["id"] == retry
+            assert len(steps) <= 3
+
+    with_jobs(scenario, HISTORY | {"partitions": 4})
+
+
+@pytest.mark.parametrize("budget", [("SEARCH_MESSAGES_MAX", 8), ("SEARCH_BYTES_MAX", 900)])
+def test_cancel_in_a_long_history__finds_the_retry_in_any_partition(monkeypatch, budget):
+    monkeypatch.setattr(peek, *budget)
+
+    async def scenario(jobs):
+        await fill_history(jobs, 100)
+        for number in range(8):
+            task_id = f"order-{number}"
+            await jobs.send_celery(task_id)
+            message = await jobs.receive(wait_ms=5_000)
+            running = [delivery_of(message) | {"running_ms": 1}]
+            cancelling = asyncio.create_task(jobs.cancel(message["id"]))
+            await until(lambda running=running: jobs.beat(running=running))
+            retry = await jobs.send_celery(task_id, retries=1, delay_ms=60_000, key=task_id)
+            await jobs.post("ack", receipt=message["receipt"], outcome="cancelled")
+            assert (await cancelling)["state"] == "cancelled" == await jobs.state(retry)
+
+    with_jobs(scenario, HISTORY | {"partitions": 4})
+
+
+def count_search_steps(monkeypatch):
+    """Return a list that gets, for each step of a search, how many steps were running with it."""
+    steps, running, original = [], set(), peek.Peeker.peek
+
+    async def counted(self, entry, request):
+        running.add(asyncio.current_task())
+        steps.append(len(running))
+        try:
+            return await original(self, entry, request)
+        finally:
+            running.discard(asyncio.current_task())
+
+    monkeypatch.setattr(peek.Peeker, "peek", counted)
+    return steps
+
+
+def test_many_searches_for_task_ids__take_turns(monkeypatch):
+    monkeypatch.setattr(peek, "SEARCH_MESSAGES_MAX", 8)
+
+    async def scenario(jobs):
+        await fill_history(jobs, 60)
+        steps = count_search_steps(monkeypatch)
+        states = await asyncio.gather(*(jobs.state(f"order-{number}") for number in range(20)))
+        assert set(states) == {"unknown"}
+        assert max(steps) <= 4
+
+    with_jobs(scenario, HISTORY)
+
+
 def test_rerun__copies_an_entry_and_redrives_a_dead_letter():
     async def scenario(jobs):
         sent = await jobs.send("export", 42, key="a", priority=3, headers={"trace": "1"})

@@ -278,10 +278,13 @@ class Peeker:
         )
         pages: dict[int, Page] = {}
         budget = _Budget(request)
-        for partition in sorted(partitions):
-            start = request.start(partition)
+        starts = {partition: request.start(partition) for partition in sorted(partitions)}
+        for position, (partition, start) in enumerate(starts.items()):
             if start is None:
                 continue
+            if request.tasks is not None and request.reads_payloads and request.only is None:
+                # The newest entries are wanted first, and each partition has some of them.
+                budget.share(len(starts) - position)
             page = await self._read_page(request, search, partition, start, budget)
             if page is not None:
                 pages[partition] = replace(page, searched=True, knows_keys=True, knows_history=True)
@@ -351,11 +354,19 @@ class _Budget:
         self._read_bytes = SEARCH_BYTES_MAX if request.reads_payloads else RECEIVE_BYTES_MAX
         self._returned_bytes = RECEIVE_BYTES_MAX
         self._has_read = self._has_returned = False
+        self._reserved_messages = self._reserved_bytes = 0
+        """What is kept for the partitions that are read later."""
+
+    def share(self, partitions: int) -> None:
+        """Limit the next partition to its share, given how many partitions remain to be read."""
+        self._reserved_messages = self._messages * (partitions - 1) // partitions
+        self._reserved_bytes = self._read_bytes * (partitions - 1) // partitions
 
     def to_read(self, records: list[Record]) -> list[Record]:
         """Return the leading records whose payloads may be read at once, and count them."""
-        sizes = [one.size + one.metadata_size for one in records[: self._messages]]
-        bytes_left = min(self._read_bytes, RECEIVE_BYTES_MAX)
+        allowed = records[: self._messages - self._reserved_messages]
+        sizes = [one.size + one.metadata_size for one in allowed]
+        bytes_left = min(self._read_bytes - self._reserved_bytes, RECEIVE_BYTES_MAX)
         count = _count_within(sizes, bytes_left, at_least_one=not self._has_read)
         self._messages -= count
         self._read_bytes -= sum(sizes[:count])

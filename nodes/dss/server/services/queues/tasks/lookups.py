@@ -25,6 +25,12 @@ from dss.server.transport.rpc import Method
 
 _MATCHES_MAX: Final = 4
 """How many messages of one task a step of its search returns. Each retry is a new message."""
+CLOCK_SLACK_MS: Final = 1_000
+"""Covers the error of converting a Unix time to a partition's log time."""
+STEPS_AT_ONCE: Final = 2
+"""How many first steps of searches a node executes at once, and separately how many later steps.
+Each waiting caller can start a search, and each step takes a share of every event loop iteration.
+"""
 RECONNECT_S: Final = 5.0
 """How long the workers of a lost queue node need to report to another one."""
 
@@ -75,6 +81,9 @@ class Lookups:
         self._peeker = peeker
         self._workers = workers
         self._finished = finished
+        self._first_steps = asyncio.Semaphore(STEPS_AT_ONCE)
+        self._later_steps = asyncio.Semaphore(STEPS_AT_ONCE)
+        """These are separate, so that long searches do not delay the lookup of a recent task."""
         self._node_lost_s = 0.0
         """When a queue node, which may be this one, has last lost its workers' heartbeats."""
 
@@ -160,24 +169,35 @@ class Lookups:
             Unavailable: a partition cannot be read.
             Conflict: the search takes too long.
         """
+        try:
+            async with asyncio.timeout(TASK_SEARCH_MS / 1_000):
+                return await self._search(entry, task_id, newest_only)
+        except TimeoutError:
+            raise Conflict(
+                "search_too_long",
+                f"queue {entry.name!r} and its history were not searched for the task id within "
+                f"{TASK_SEARCH_MS // 1_000} s: they are too long, or too many searches are "
+                "running. Use the message's id, or search the history page by page",
+            ) from None
+
+    async def _search(
+        self, entry: QueueEntry, task_id: str, newest_only: bool
+    ) -> PeekedItem | None:
         tasks = TaskFilter(task_id=task_id, includes_unfinished=True)
         request = PeekRequest(entry.name, _MATCHES_MAX, newest=True, tasks=tasks, body_bytes_max=0)
-        deadline_s = asyncio.get_running_loop().time() + TASK_SEARCH_MS / 1_000
-        found: list[PeekedItem] = []
+        slots = self._first_steps
+        latest: PeekedItem | None = None
         while True:
-            items, positions = await self._peeker.peek(entry, request)
-            found += items
-            # In a queue with several partitions, another one may hold a later retry.
-            if positions is None or newest_only or (found and len(entry.layout) == 1):
-                return max(found, key=_recency, default=None)
-            if asyncio.get_running_loop().time() >= deadline_s:
-                raise Conflict(
-                    "search_too_long",
-                    f"queue {entry.name!r} and its history are too long to be searched for a task "
-                    f"id within {TASK_SEARCH_MS // 1_000} s. Use the message's id, or search the "
-                    "history page by page",
-                )
-            request = replace(request, positions=positions)
+            async with slots:
+                items, positions = await self._peeker.peek(entry, request)
+            latest = max([*items, latest] if latest else items, key=_recency, default=None)
+            if positions is None or newest_only or (latest and len(entry.layout) == 1):
+                return latest
+            if latest is not None:
+                # Another partition may hold a later retry. Older messages need not be read.
+                tasks = replace(tasks, sent_since_ms=latest.life.sent_at_ms - CLOCK_SLACK_MS)
+            request = replace(request, positions=positions, tasks=tasks)
+            slots = self._later_steps
 
     async def attempts(self, queue: str, message_id: str, task_id: str) -> Attempts:
         """Return what the workers of all nodes have reported about a message or a task."""
