@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, cached_property
+from itertools import chain
 from typing import Any, Final
 
 from celery import states
@@ -82,8 +83,9 @@ class Waiters:
     def _check(self, broker: Cluster, result: Any, finished: set[str]) -> None:
         backend, client = self._backend, broker.client()
         queues = [broker.prefix + name for name in list(backend.app.amqp.queues)]
-        unfinished = (one for one in _unfinished_ids(result, set()) if one not in finished)
-        found = tracker_of(broker).find_end(unfinished, queues) if queues else None
+        tracker = tracker_of(broker)
+        awaited = _awaited_ids(result, tracker, finished, set())
+        found = tracker.find_end(awaited, queues) if queues else None
         if found is None:
             return
         task_id, status = found
@@ -103,15 +105,36 @@ class Waiters:
         raise error
 
 
-def _unfinished_ids(result: Any, seen: set[int]) -> Iterator[str]:
-    """Yield the ids of the tasks that a result depends on, except those known to be ready."""
-    while result is not None and id(result) not in seen:
+def _awaited_ids(
+    result: Any, tracker: TaskTracker, finished: set[str], seen: set[int]
+) -> Iterator[str]:
+    """Yield the ids of the unfinished tasks that a result depends on, the earliest step first.
+
+    Stop after a step that waits or runs. The later ones are not sent yet, so each search for one
+    would read all messages and histories of the application's queues in vain.
+    """
+    steps = []
+    while result is not None and id(result) not in seen and not _is_ready(result):
         seen.add(id(result))
-        if isinstance(result, ResultSet):
-            for member in result.results:
-                yield from _unfinished_ids(member, seen)
-        elif result._cache or result.id in getattr(result.backend, "_cache", ()):
-            return
-        else:
-            yield result.id
+        steps.append(result)
         result = getattr(result, "parent", None)
+    for step in reversed(steps):
+        task_ids: Iterable[str]
+        if isinstance(step, ResultSet):
+            members = (_awaited_ids(member, tracker, finished, seen) for member in step.results)
+            task_ids = chain.from_iterable(members)
+        else:
+            task_ids = () if step.id in finished else (step.id,)
+        is_pending = False
+        for task_id in task_ids:
+            is_pending |= tracker.is_pending(task_id)
+            yield task_id
+        if is_pending:
+            return
+
+
+def _is_ready(result: Any) -> bool:
+    """Return True if this process has already read a single task's final state."""
+    if isinstance(result, ResultSet):
+        return False
+    return bool(result._cache) or result.id in getattr(result.backend, "_cache", ())

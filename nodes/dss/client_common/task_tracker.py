@@ -63,6 +63,8 @@ class _Task:
     lookups: int = 0
     end: Status | None = None
     confirmed_s: float = -math.inf
+    is_pending: bool = False
+    """True if the task was waiting or running at its send or its last lookup."""
 
 
 class TaskTracker:
@@ -79,7 +81,7 @@ class TaskTracker:
         self._tasks = OrderedDict[str, _Task]()
         self._lookups = TaskSet()
         self._search_at_s = 0.0
-        """One search runs at a time, however many callers wait."""
+        """One search for an unknown message runs at a time, however many callers wait."""
         self._may_block_at_s = 0.0
 
     def __contains__(self, task_id: str) -> bool:
@@ -87,7 +89,12 @@ class TaskTracker:
 
     def record(self, task_id: str, queue: str, message_id: str) -> None:
         """Remember the message that a send has returned."""
-        self._add(task_id, _Task(queue, message_id))
+        self._add(task_id, _Task(queue, message_id, is_pending=True))
+
+    def is_pending(self, task_id: str) -> bool:
+        """Return True if the task was last known to wait or run."""
+        task = self._tasks.get(task_id)
+        return task is not None and task.is_pending
 
     def _add(self, task_id: str, task: _Task) -> _Task:
         self._tasks[task_id] = task
@@ -162,6 +169,7 @@ class TaskTracker:
     def _follow(self, task: _Task, queue: str, status: Status) -> None:
         task.end = status if status.state in self._ends else None
         task.confirmed_s = -math.inf
+        task.is_pending = not status.is_final
         task.queue = status.location if status.state == "moved" and status.location else queue
         task.message_id = "" if status.state in _MAY_CONTINUE else status.id or ""
 

@@ -219,6 +219,37 @@ def test_purge__ends_the_wait_for_a_task_and_for_its_workflow(lab):
         assert raised.value.status.state == "deleted"
 
 
+def test_wait_for_a_workflow__searches_only_for_a_step_that_can_have_been_sent(lab, monkeypatch):
+    searched, search = [], task_tracker._search
+
+    def recording_search(client, task_id, queues):
+        searched.append(task_id)
+        return search(client, task_id, queues)
+
+    monkeypatch.setattr("dss.celery.backend.ON_INTERVAL_S", 0.05)
+    monkeypatch.setattr(task_tracker, "_search", recording_search)
+    add, more = lab.task("add", 1, 2), lab.task("add", 1)
+    chained = (add.clone() | more.clone() | more.clone()).delay()
+    others = [
+        (add.clone() | group([more.clone(), more.clone()], app=lab.app)).delay(),
+        chord([add.clone(), add.clone()], lab.task("total"), app=lab.app).delay(),
+    ]
+    for result in (chained, *others):
+        with pytest.raises(ResultTimeout):
+            result.get(0.3)
+    assert searched == []
+
+    lab.queue().ack(*lab.queue().receive(wait=None))
+    lab.app.backend.mark_as_done(chained.parent.parent.id, 3)
+
+    def is_next_step_searched():
+        with pytest.raises(ResultTimeout):
+            chained.get(0.2)
+        return chained.parent.id in searched
+
+    wait_until("the second step is searched for", is_next_step_searched, 30)
+
+
 @pytest.mark.parametrize("history", [None, 3_600])
 def test_purge__ends_a_wait_in_another_process(lab, history):
     lab.queue().create(history=history)
