@@ -157,6 +157,9 @@ async def _cancel(
     found = await service.situations.of(entry, args.id, args.by)
     situation = await service.task_actions.cancel(entry, found, args.wait_ms, leased=args.leased)
     status = await describe(service, queue, situation)
+    may_be_rerun = found.outcome == CANCELLED and found.task_id and found.item is not None
+    if may_be_rerun and await service.situations.of_newer_message(entry, found) is not None:
+        return 200, status  # The rerun has the same task id, so notifications would fail it.
     if situation.outcome == CANCELLED:  # A worker notifies the callers of a task that it stops.
         status.notifications = notifications_for(service, queue, situation.item)
     return 200, status

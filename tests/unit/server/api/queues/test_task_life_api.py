@@ -485,6 +485,18 @@ def test_many_searches_for_task_ids__take_turns(monkeypatch):
     with_jobs(scenario, HISTORY)
 
 
+def test_cancel_of_a_cancelled_message__does_not_store_a_failure_for_its_rerun():
+    async def scenario(jobs):
+        sent = await jobs.send_celery("order-42")
+        for _ in range(2):  # The first response may be lost.
+            assert "notifications" in await jobs.cancel(sent)
+        await jobs.post("tasks/rerun", id=sent)
+        assert "notifications" not in await jobs.cancel(sent)
+        assert await jobs.state("order-42") == "waiting"
+
+    with_jobs(scenario, HISTORY | {"partitions": 1})
+
+
 def test_rerun__copies_an_entry_and_redrives_a_dead_letter():
     async def scenario(jobs):
         sent = await jobs.send("export", 42, key="a", priority=3, headers={"trace": "1"})
