@@ -411,6 +411,92 @@ def test_history__each_condition_selects_exactly_its_entries(monkeypatch, partit
     with_jobs(scenario, HISTORY | {"partitions": partitions})
 
 
+async def fill_history(jobs, count):
+    messages = [{"body": 40 * "x", "key": f"old-{number}"} for number in range(count)]
+    await jobs.post("messages", messages=messages)
+    await jobs.post("purge")
+    await asyncio.sleep(0.01)
+
+
+def test_lookup_of_a_recent_task__does_not_read_the_older_history(monkeypatch):
+    monkeypatch.setattr(peek, "SEARCH_MESSAGES_MAX", 8)
+    monkeypatch.setattr(lookups, "CLOCK_SLACK_MS", 0)
+
+    async def scenario(jobs):
+        await fill_history(jobs, 400)
+        steps = count_search_steps(monkeypatch)
+        for number in range(8):
+            await jobs.send_celery(f"order-{number}", key=f"first-{number}")
+            await asyncio.sleep(0.002)
+            retry = await jobs.send_celery(f"order-{number}", retries=1, key=f"retry-{number}")
+            steps.clear()
+            assert (await jobs.status(f"order-{number}"))["id"] == retry
+            assert len(steps) <= 3
+
+    with_jobs(scenario, HISTORY | {"partitions": 4})
+
+
+@pytest.mark.parametrize("budget", [("SEARCH_MESSAGES_MAX", 8), ("SEARCH_BYTES_MAX", 900)])
+def test_cancel_in_a_long_history__finds_the_retry_in_any_partition(monkeypatch, budget):
+    monkeypatch.setattr(peek, *budget)
+
+    async def scenario(jobs):
+        await fill_history(jobs, 100)
+        for number in range(8):
+            task_id = f"order-{number}"
+            await jobs.send_celery(task_id)
+            message = await jobs.receive(wait_ms=5_000)
+            running = [delivery_of(message) | {"running_ms": 1}]
+            cancelling = asyncio.create_task(jobs.cancel(message["id"]))
+            await until(lambda running=running: jobs.beat(running=running))
+            retry = await jobs.send_celery(task_id, retries=1, delay_ms=60_000, key=task_id)
+            await jobs.post("ack", receipt=message["receipt"], outcome="cancelled")
+            assert (await cancelling)["state"] == "cancelled" == await jobs.state(retry)
+
+    with_jobs(scenario, HISTORY | {"partitions": 4})
+
+
+def count_search_steps(monkeypatch):
+    """Return a list that gets, for each step of a search, how many steps were running with it."""
+    steps, running, original = [], set(), peek.Peeker.peek
+
+    async def counted(self, entry, request):
+        running.add(asyncio.current_task())
+        steps.append(len(running))
+        try:
+            return await original(self, entry, request)
+        finally:
+            running.discard(asyncio.current_task())
+
+    monkeypatch.setattr(peek.Peeker, "peek", counted)
+    return steps
+
+
+def test_many_searches_for_task_ids__take_turns(monkeypatch):
+    monkeypatch.setattr(peek, "SEARCH_MESSAGES_MAX", 8)
+
+    async def scenario(jobs):
+        await fill_history(jobs, 60)
+        steps = count_search_steps(monkeypatch)
+        states = await asyncio.gather(*(jobs.state(f"order-{number}") for number in range(20)))
+        assert set(states) == {"unknown"}
+        assert max(steps) <= 4
+
+    with_jobs(scenario, HISTORY)
+
+
+def test_cancel_of_a_cancelled_message__does_not_store_a_failure_for_its_rerun():
+    async def scenario(jobs):
+        sent = await jobs.send_celery("order-42")
+        for _ in range(2):  # The first response may be lost.
+            assert "notifications" in await jobs.cancel(sent)
+        await jobs.post("tasks/rerun", id=sent)
+        assert "notifications" not in await jobs.cancel(sent)
+        assert await jobs.state("order-42") == "waiting"
+
+    with_jobs(scenario, HISTORY | {"partitions": 1})
+
+
 def test_rerun__copies_an_entry_and_redrives_a_dead_letter():
     async def scenario(jobs):
         sent = await jobs.send("export", 42, key="a", priority=3, headers={"trace": "1"})
@@ -467,14 +553,15 @@ def test_put_of_a_program_that_knows_no_history__keeps_it():
     with_jobs(scenario, HISTORY)
 
 
-def test_token_that_cannot_peek__sees_the_state_without_contents():
+@pytest.mark.parametrize("reason", ["secret", "snoozed for secret", "unknown task secret"])
+def test_token_that_cannot_peek__sees_the_state_without_contents(reason):
     sender = token_spec("sender", "jobs", actions=["queue.send"])
 
     async def scenario(jobs):
         sent = await jobs.send("export", "secret", key="secret")
         await jobs.finish("nack", reason="ValueError: secret")
         message = await jobs.receive()
-        await jobs.post("release", receipt=message["receipt"], delay_ms=9_000, reason="secret")
+        await jobs.post("release", receipt=message["receipt"], delay_ms=9_000, reason=reason)
         assert "secret" in str(await jobs.status(sent))
         jobs.setting.http.headers.update(bearer_of("sender"))
         status = await jobs.status(sent, notifications="true")
@@ -483,6 +570,24 @@ def test_token_that_cannot_peek__sees_the_state_without_contents():
         assert "notifications" not in status
 
     with_jobs(scenario, guard=Guard([token_spec("all"), sender]))
+
+
+def test_message_in_a_dead_letter_queue__shows_its_contents_only_with_peek_on_that_queue():
+    owner = token_spec("owner", "jobs", actions=["queue.manage"])
+
+    async def scenario(jobs):
+        await jobs.configure("failures")
+        await jobs.configure(dead_letter_queue="failures")
+        sent = await jobs.send("export", "secret", key="secret")
+        await jobs.finish("reject", reason="ValueError: secret")
+        for token, may_peek in (("all", True), ("owner", False)):
+            jobs.setting.http.headers.update(bearer_of(token))
+            for status in (await jobs.status(sent, notifications="true"), await jobs.cancel(sent)):
+                assert (status["state"], status["location"]) == ("failed", "failures")
+                assert ("secret" in str(status)) == may_peek
+            assert await jobs.ids() == await jobs.ids(search="secret") == [sent] * may_peek
+
+    with_jobs(scenario, guard=Guard([token_spec("all"), owner]))
 
 
 @pytest.mark.parametrize("level", [6, 7])
