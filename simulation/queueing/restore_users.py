@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import asdict, replace
 
@@ -76,8 +76,9 @@ def _may_be_entry(item: RestoredMessage) -> bool:
 
 
 def _as_entry(item: RestoredMessage) -> RestoredEntry:
+    fields: dict[str, Any] = asdict(item) | {"dead": False}
     return RestoredEntry(
-        **asdict(item) | {"dead": False},
+        **fields,
         outcome=item.position,
         sent_at_ms=1,
         started_at_ms=item.position,

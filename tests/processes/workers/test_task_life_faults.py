@@ -45,6 +45,9 @@ def export(step):
     print(step, flush=True)
     if step == "reject":
         raise sync.Reject("no")
+    while step == "report":
+        sync.report_progress(step)
+        time.sleep(0.05)
     time.sleep(600 if step == "hang" else 0)
     return step
 
@@ -91,6 +94,30 @@ def test_cancel_with_processes__the_child_is_killed_and_the_log_names_the_task(c
         process.terminate()
         out, log = process.communicate(timeout=60)
     assert (out, f"export {sent} was cancelled: killing worker process" in log) == ("next\n", True)
+
+
+@pytest.mark.parametrize("processes", [0, 1])
+def test_cancel_while_the_worker_is_stalled__it_stops_the_task_once_it_resumes(
+    cluster, export, processes
+):
+    sent = export.send("report")
+    with worker_process(cluster, export.queue, processes) as process:
+        assert process.stdout.readline() == "report\n"
+        os.killpg(process.pid, signal.SIGSTOP)
+        assert export.cancel(sent, wait=60).state == "cancelled"
+        os.killpg(process.pid, signal.SIGCONT)
+        process.terminate()  # The worker then waits for the task, which never ends by itself.
+        _, log = process.communicate(timeout=60)
+    assert f"export {sent} was cancelled" in log
+    assert_cancelled(export, sent)
+
+
+def test_watch_with_a_keepalive__repeats_an_unchanged_status(export):
+    sent = export.send("next")
+    statuses = export.watch(sent, keepalive=0.01)
+    assert [next(statuses).state for _ in range(4)] == ["waiting"] * 4
+    export.cancel(sent)
+    assert list(statuses)[-1].state == "cancelled"
 
 
 def test_worker_dies_after_a_cancellation__the_task_is_not_retried(cluster, export):

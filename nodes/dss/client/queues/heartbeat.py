@@ -51,6 +51,9 @@ from dss.client.transport.older_nodes import OlderNode
 INTERVAL_S: Final = 1.0
 PROGRESS_INTERVAL_S: Final = 0.2
 """The interval while a task's progress keeps changing."""
+LOOKUPS_MAX: Final = 32
+LOOKUP_S: Final = 1.0
+"""These bound the lookups of tasks that run without a lease, which delay the next heartbeat."""
 REQUEST_S: Final = 3.0
 END_S: Final = 0.5
 """How long the last heartbeat may delay a shutdown."""
@@ -202,6 +205,8 @@ class Heartbeats:
                 self._interrupted = interrupted
                 heartbeat = self._heartbeat()
             self._sent, self._interrupted = (link, heartbeat), []
+            if any(attempt.uninterruptible for attempt in heartbeat.running):
+                await self._stop_cancelled_without_lease()
         except OlderNode:
             if any(attempt.progress_json for attempt in heartbeat.running):
                 self._sends_progress_from_s = clock_s() + OLDER_NODE_S
@@ -240,6 +245,31 @@ class Heartbeats:
             if (delivery := Interruption(one.message.id, one.message.deliveries)) in requested
             and (one.cancelling or self._stop(one))
         ]
+
+    async def _stop_cancelled_without_lease(self) -> None:
+        """Stop the tasks whose cancellation this worker has missed while it was stalled.
+
+        An interruption of a lost delivery is refused, because another worker may run the task by
+        now. That does not matter if the message itself is cancelled.
+        """
+        lost = [one for one in self._sample().running if not self._is_current(one)]
+        for attempt in [one for one in lost if not one.cancelling][:LOOKUPS_MAX]:
+            request = {"id": attempt.message.id, "by": "message"}
+            try:
+                async with asyncio.timeout(LOOKUP_S):
+                    status = await self._queue.call("task.status", request)
+            except (DssError, TimeoutError):
+                return
+            if status["state"] != "cancelled" and not status.get("cancelling"):
+                continue
+            # The attempt may have ended during the lookup.
+            for current in self._sample().running:
+                if current.message is attempt.message and not current.cancelling:
+                    stop = (
+                        current.interrupt if callable(current.interrupt) else current.request_stop
+                    )
+                    if stop is not None:
+                        stop()
 
     def _stop(self, attempt: Running) -> bool:
         """Interrupt an attempt, or tell it to stop. Return False if neither is possible."""

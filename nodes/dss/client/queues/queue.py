@@ -382,13 +382,19 @@ class Queue:
         """
         return await task_lookups.status(self._requests, id)
 
-    async def watch(self, id: str) -> AsyncIterator[TaskStatus]:
+    async def watch(
+        self, id: str, *, keepalive: Duration | None = None
+    ) -> AsyncIterator[TaskStatus]:
         """Yield a task's status, and again after each change, until the task has ended.
 
         The watcher polls up to ten times a second, so it can skip brief states. It waits during an
         outage.
+
+        Args:
+            keepalive: seconds after which an unchanged status is yielded again, so that a web
+                server can notice that its client has left.
         """
-        async for status in task_lookups.watch(self._requests, id, self.status):
+        async for status in task_lookups.watch(self._requests, id, self.status, keepalive):
             yield status
 
     async def cancel(self, id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:

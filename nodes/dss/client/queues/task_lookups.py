@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -17,7 +18,7 @@ from dss.base.backoff import Backoff
 from dss.base.errors import DssError, Invalid, NotFound
 from dss.base.limits import WAIT_MS_MAX
 from dss.base.task_formats import Notifications
-from dss.client.checks import Duration, check_wait
+from dss.client.checks import Duration, check_wait, seconds_of
 from dss.client.clock import clock_s
 from dss.client.keywords import HistoryKeywords
 from dss.client.queues.leases import retry_during_outage
@@ -62,9 +63,12 @@ def _checked(task_id: str) -> str:
 
 
 async def watch(
-    queue: QueueRequests, task_id: str, lookup: Callable[[str], Awaitable[TaskStatus]]
+    queue: QueueRequests,
+    task_id: str,
+    lookup: Callable[[str], Awaitable[TaskStatus]],
+    keepalive: Duration | None,
 ) -> AsyncIterator[TaskStatus]:
-    """Yield a task's status, and each change up to its end.
+    """Yield a task's status, and each change up to its end. Repeat it after `keepalive`.
 
     Args:
         lookup: returns the status for an id. Only the first lookup needs to search for a task id.
@@ -77,12 +81,19 @@ async def watch(
         return found
 
     message_id, shown, polls = _checked(task_id), None, 0
+    keepalive_s = math.inf if keepalive is None else seconds_of("keepalive", keepalive)
+    if not keepalive_s > 0:
+        raise Invalid(f"keepalive is a positive number of seconds, or None, not {keepalive!r:.60}")
+    repeat_at_s = math.inf
     while True:
         current = await retry_during_outage(queue.name, partial(read, message_id))
         message_id = current.id or message_id
-        if (essence := _essence(current)) != shown:
-            shown, polls = essence, 0
+        has_changed = _essence(current) != shown
+        if has_changed:
+            shown, polls = _essence(current), 0
+        if has_changed or clock_s() >= repeat_at_s:
             yield current
+            repeat_at_s = clock_s() + keepalive_s
         if current.is_final:
             return
         await asyncio.sleep(WATCH_BACKOFF.delay_s(polls))

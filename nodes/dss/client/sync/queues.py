@@ -207,9 +207,9 @@ class Queue(Wrapper[queues.Queue]):
         """Return the state of a task, or of any other message."""
         return self._loop.run(self._inner.status(id))
 
-    def watch(self, id: str) -> Iterator[TaskStatus]:
+    def watch(self, id: str, *, keepalive: Duration | None = None) -> Iterator[TaskStatus]:
         """Yield a task's status, and again after each change, until the task has ended."""
-        yield from self._loop.iterate(self._inner.watch(id))
+        yield from self._loop.iterate(self._inner.watch(id, keepalive=keepalive))
 
     def cancel(self, id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
         """Cancel a task, whether it waits or runs, and return its status afterwards."""

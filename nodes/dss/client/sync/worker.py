@@ -130,12 +130,12 @@ class Task(SendableTask[P, R]):
         """Return the state of a call of the task."""
         return self._worker.connected().run(partial(self._status, message_id))
 
-    def watch(self, message_id: str) -> Iterator[TaskStatus]:
+    def watch(self, message_id: str, *, keepalive: Duration | None = None) -> Iterator[TaskStatus]:
         """Yield a call's status, and again after each change, until the call has ended."""
         client = self._worker.connected()
 
         async def start(inner: Client) -> AsyncIterator[TaskStatus]:
-            return self._watch(message_id, inner)
+            return self._watch(message_id, keepalive, inner)
 
         async def following(_: Client) -> TaskStatus | None:
             return await anext(changes, None)

@@ -94,9 +94,13 @@ class SendableTask(TaskBase[P, R]):
         status = await task_lookups.status(queue, message_id, by="message")
         return await self._completed(status, message_id, client)
 
-    def _watch(self, message_id: str, client: Client) -> AsyncIterator[TaskStatus]:
+    def _watch(
+        self, message_id: str, keepalive: Duration | None, client: Client
+    ) -> AsyncIterator[TaskStatus]:
         queue = requests_of(client.queue(self.queue))
-        return task_lookups.watch(queue, message_id, partial(self._status, client=client))
+        return task_lookups.watch(
+            queue, message_id, partial(self._status, client=client), keepalive
+        )
 
     async def _cancel(self, message_id: str, wait: Duration | None, client: Client) -> TaskStatus:
         queue = client.queue(self.queue)

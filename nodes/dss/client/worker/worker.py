@@ -137,9 +137,11 @@ class Task(SendableTask[P, R]):
         """Do as `Queue.status` for a call. A stored result also shows how the call has ended."""
         return await self._status(message_id, self._worker.connected())
 
-    async def watch(self, message_id: str) -> AsyncIterator[TaskStatus]:
-        """Yield a call's status, and again after each change, until the call has ended."""
-        async for status in self._watch(message_id, self._worker.connected()):
+    async def watch(
+        self, message_id: str, *, keepalive: Duration | None = None
+    ) -> AsyncIterator[TaskStatus]:
+        """Yield a call's status after each change, until the call has ended. See `Queue.watch`."""
+        async for status in self._watch(message_id, keepalive, self._worker.connected()):
             yield status
 
     async def cancel(self, message_id: str, *, wait: Duration | None = CANCEL_WAIT_S) -> TaskStatus:
