@@ -81,6 +81,12 @@ def create_app(settings):
                 dss.client.report_progress({"step": step})
             time.sleep(0.02)
 
+    @app.task(name="poll", bind=True, max_retries=None, shared=False)
+    def poll(self, name):
+        record(name)
+        time.sleep(0.02)
+        raise self.retry(countdown=0)
+
     @app.task(name="keyed", bind=True, shared=False)
     def keyed(self, name):
         record(f"{name}={self.request.get('dss_key') or self.request.get('dss_inherited_key')}")

@@ -140,6 +140,26 @@ def test_retry_before_the_worker_learns_of_the_cancellation__is_cancelled_too(la
     lab.wait_until_empty()
 
 
+@pytest.mark.parametrize("history", [3_600, None])
+@pytest.mark.parametrize("acks_late", [True, False])
+def test_task_that_keeps_retrying_at_once__never_starts_after_its_cancellation(
+    lab, acks_late, history
+):
+    lab.settings["task_acks_late"] = acks_late
+    lab.queue().create(history=history)
+    lab.worker("-c", "2")
+    starts = {}
+    for name in "abcd":
+        result = lab.task("poll", name).delay()
+        wait_until("it has been retried", lambda name=name: lab.runs()[name] > 2, TIMEOUT_S)
+        assert lab.queue().cancel(result.id).state == "cancelled"
+        starts[name] = lab.runs()[name]
+        with pytest.raises(TaskRevokedError):
+            result.get(TIMEOUT_S)
+    lab.wait_until_empty()
+    assert lab.runs() == starts
+
+
 def test_prefetched_task__is_cancelled_and_never_starts(lab):
     lab.worker("-c", "1")
     first = lab.send("first", "silent")

@@ -138,6 +138,39 @@ def test_cancellation__ends_a_message_in_each_phase_and_its_wait(site):
     assert site.runs == ["backing_off", "running"]
 
 
+@pytest.mark.parametrize("history", [3_600, None])
+def test_message_that_keeps_retrying_at_once__never_starts_after_its_cancellation(site, history):
+    site.queue.create(history=history)
+
+    @dramatiq.actor(broker=site.broker, max_retries=1_000_000)
+    def poll(name):
+        site.runs.append(name)
+        time.sleep(0.02)
+        raise dramatiq.Retry(delay=0)
+
+    site.worker()
+    starts = {}
+    for name in "abcd":
+        message = poll.send(name)
+        wait_until("it has been retried", lambda name=name: site.runs.count(name) > 2, TIMEOUT_S)
+        assert site.queue.cancel(message.message_id).state == "cancelled"
+        starts[name] = site.runs.count(name)
+    site.broker.join("default", timeout=1_000 * TIMEOUT_S)
+    assert {name: site.runs.count(name) for name in starts} == starts
+
+
+def test_id_of_a_retried_message__cancels_the_retry_and_starts_no_duplicate(site):
+    site.worker()
+    message = site.send("task", "retry later")
+    retry = site.expect(message, state="waiting", attempts=1)
+    wait_until("the first message has ended", lambda: site.history(message), TIMEOUT_S)
+    [first] = site.queue.history(id=message.message_id)
+    with pytest.raises(DssError, match="still waiting"):
+        site.queue.rerun(first.id)
+    status = site.queue.cancel(first.id)
+    assert (status.state, status.id) == ("cancelled", retry.id)
+
+
 @pytest.mark.smoke(first_only=True)
 @pytest.mark.parametrize("is_sender", [True, False])
 def test_purge__ends_the_wait(site, is_sender):

@@ -111,7 +111,8 @@ async def cancel(
     # If the response to the cancellation is lost, its retry may no longer find the task's message.
     body = await _call(queue, "task.status", by_task_id | {"notifications": True})
     before, prepared = status_of(body), body.get("notifications")
-    if before.is_final and before.state != "cancelled":
+    # The node follows a message that was retried or acknowledged to its task's newest message.
+    if before.is_final and before.state not in ("cancelled", "retried", "acknowledged"):
         return before
     request = by_task_id | given(id=before.id)
     while True:

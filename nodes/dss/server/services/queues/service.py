@@ -53,6 +53,7 @@ from dss.server.services.queues.send.sender import Sender
 from dss.server.services.queues.send.unique_tasks import UniqueTasks
 from dss.server.services.queues.tasks.actions import Actions
 from dss.server.services.queues.tasks.lookups import Lookups
+from dss.server.services.queues.tasks.retry_holds import RetryHolds
 from dss.server.services.queues.tasks.situations import Situations
 from dss.server.services.queues.tasks.upkeep import Upkeep
 from dss.server.services.queues.types import AnyMessage, Counts, Leased, Outcome, count_succeeded
@@ -142,7 +143,7 @@ class QueueService:
             refusal,
         )
         self._limits = QueueLimits(transport, partitions)
-        self._sender = Sender(
+        sender = Sender(
             partitions,
             self._registry,
             self._scheduler,
@@ -150,14 +151,16 @@ class QueueService:
             self._limits,
             UniqueTasks(partitions, self.payloads),
         )
+        self._retry_holds = RetryHolds(transport, view, sender)
         self._peeker = Peeker(transport, self.partitions, self.payloads)
         self._lookups = Lookups(
             transport, view, partitions, self.payloads, self._peeker, self.workers, self.finished
         )
         self.situations = Situations(self._lookups, lambda: partitions.count, self.unix_ms)
         self.task_actions = Actions(
-            partitions, self.situations, self.workers, self.finished, self.management, self.send
-        )
+            partitions, self.situations, self.workers, self.finished, self.management,
+            self._retry_holds, self.send,
+        )  # fmt: skip
         self._upkeep = Upkeep(partitions, self.capacity, self.workers)
         self.shared_reasons: dict[str, tuple[float, Any]] = {}
         """When each queue's last explanation of its backlog expires, and that explanation."""
@@ -174,6 +177,7 @@ class QueueService:
         self._receiver.start()
         self._peeker.start()
         self._lookups.start()
+        self._retry_holds.start()
         self._upkeep.start()
         self._letters.start()
         self.busiest_keys.start()
@@ -319,7 +323,7 @@ class QueueService:
         if self._view.unconfirmed:
             raise Unavailable(self._view.unconfirmed, retry_after_ms=1_000)
         self._maintenance.before_send(entry)
-        outcomes = await self._sender.send(entry, messages)
+        outcomes = await self._retry_holds.send(entry, messages)
         self.counts[queue].sent += count_succeeded(outcomes)
         return outcomes
 

@@ -375,6 +375,50 @@ def test_cancel__follows_a_retry_that_is_sent_as_a_new_message(settings):
     with_jobs(scenario, settings)
 
 
+@both
+@pytest.mark.parametrize("outcome", ["retried", "cancelled"])
+def test_retry_during_a_cancellation__is_never_delivered_and_the_id_can_be_reused(
+    settings, outcome
+):
+    async def scenario(jobs):
+        await jobs.send_celery("order-42")
+        message = await jobs.receive()
+        cancelling = asyncio.create_task(jobs.cancel("order-42"))
+        await until(lambda: jobs.beat(running=[delivery_of(message) | {"running_ms": 1}]))
+        retry = await jobs.send_celery("order-42", retries=1)
+        other = await jobs.send_celery("order-43")
+        assert (await jobs.receive(max=10, wait_ms=5_000))["id"] == other
+        await jobs.post("ack", receipt=message["receipt"], outcome=outcome)
+        status = await cancelling
+        assert (status["state"], status["id"]) == ("cancelled", retry)
+        reused = await jobs.send_celery("order-42")
+        assert (await jobs.receive(wait_ms=5_000))["id"] == reused
+
+    with_jobs(scenario, settings | {"partitions": 1})
+
+
+@pytest.mark.parametrize("outcome", ["retried", "started"])
+def test_id_of_a_retried_message__stands_for_the_newest_message_of_its_task(monkeypatch, outcome):
+    monkeypatch.setattr(situations, "REPORT_S", 0)
+
+    async def scenario(jobs):
+        first = await jobs.send_celery("order-42")
+        await jobs.finish(outcome=outcome)
+        retry = await jobs.send_celery("order-42", retries=1, delay_ms=60_000)
+
+        async def rerun_refusal(message_id):
+            return (await jobs.setting.post("jobs/tasks/rerun", {"id": message_id}))[1].get("code")
+
+        assert await rerun_refusal(first) == "not_ended"
+        status = await jobs.cancel(first)
+        assert (status["state"], status["id"]) == ("cancelled", retry)
+        assert status["notifications"]["writes"][0]["key"] == "jobs/task/order-42"
+        assert await rerun_refusal(first) is None
+        assert await rerun_refusal(first) == await rerun_refusal(retry) == "not_ended"
+
+    with_jobs(scenario, HISTORY | {"partitions": 1})
+
+
 @pytest.mark.parametrize("partitions", [1, 4])
 def test_history__each_condition_selects_exactly_its_entries(monkeypatch, partitions):
     monkeypatch.setattr(peek, "SEARCH_MESSAGES_MAX", 7)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -30,6 +31,7 @@ from dss.server.services.queues.admin.items import UNREADABLE, PeekedItem
 from dss.server.services.queues.admin.management import Management
 from dss.server.services.queues.receive.workers import Workers
 from dss.server.services.queues.replicas.partitions import Partitions
+from dss.server.services.queues.tasks.retry_holds import RetryHolds
 from dss.server.services.queues.tasks.situations import (
     POLL_S,
     REPORT_S,
@@ -42,6 +44,11 @@ from dss.server.services.queues.types import AnyMessage, Outcome, as_kind
 _DROPPED_HEADERS: Final = (*DEAD_HEADERS, SNOOZED_HEADER)
 _RETRY_BY_SENDING: Final = ("celery", "dramatiq")
 """The frameworks whose task can have several messages."""
+_SUPERSEDED: Final = ("retried", "acknowledged")
+"""The states of an ended message that do not show whether its task has ended."""
+_MAY_HAVE_RETRY: Final = (*_SUPERSEDED, "cancelled", "unknown")
+"""A worker can be interrupted, or can die, just after it has sent a task's retry."""
+_RENEW_HOLD_S: Final = 1.0
 _FOLLOW_MS: Final = 5_000
 """How long a cancellation that has returned still follows a running task to its retry. By then, the
 worker knows of the cancellation, and sends no retry.
@@ -49,6 +56,44 @@ worker knows of the cancellation, and sends no retry.
 _FOLLOWED_MAX: Final = 200
 
 Send = Callable[[str, Sequence[AnyMessage]], Awaitable[Sequence[Outcome]]]
+
+
+def _retries_by_sending(situation: Situation) -> bool:
+    """Return True if the task may have other messages with the same task id."""
+    task = situation.item.task if situation.item else None
+    return bool(situation.task_id) and (task is None or task.framework in _RETRY_BY_SENDING)
+
+
+class _Hold:
+    """The hold of one cancellation on its task's retries. A waiting task needs none.
+
+    Args:
+        is_enabled: False if the cancellation leaves a running task alone, and so its retries.
+    """
+
+    def __init__(self, holds: RetryHolds, queue: str, *, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
+        self._holds = holds
+        self._queue = queue
+        self._task_id = ""
+        self._renewed_s = -math.inf
+
+    async def renew(self, situation: Situation) -> None:
+        if not self._is_enabled:
+            return
+        self._task_id = situation.task_id
+        await self._holds.hold(self._queue, self._task_id)
+        self._renewed_s = asyncio.get_running_loop().time()
+
+    async def keep(self, situation: Situation) -> None:
+        """Place the hold if the task can send retries, and renew it when that is due."""
+        is_due = asyncio.get_running_loop().time() >= self._renewed_s + _RENEW_HOLD_S
+        if is_due and _retries_by_sending(situation):
+            await self.renew(situation)
+
+    async def release(self) -> None:
+        if self._task_id:
+            await self._holds.release(self._queue, self._task_id)
 
 
 class Actions:
@@ -61,6 +106,7 @@ class Actions:
         workers: Workers,
         finished: Finished,
         management: Management,
+        holds: RetryHolds,
         send: Send,
     ) -> None:
         self._partitions = partitions
@@ -68,6 +114,7 @@ class Actions:
         self._workers = workers
         self._finished = finished
         self._management = management
+        self._holds = holds
         self._send = send
         self._followers = TaskSet()
 
@@ -79,36 +126,38 @@ class Actions:
     ) -> Situation:
         """Cancel a task, and wait up to `wait_ms` for its end. Return its situation then.
 
+        The cancellation applies to the task, so it follows the task to its retries.
         The result keeps the task's last message even if the queue has deleted it, because the
         caller derives the notifications from it.
 
         Args:
             leased: if False, raise Conflict instead of cancelling a task that a worker has.
         """
-        after = await self._cancel_with_retry(entry, situation, wait_ms, leased)
+        after = await self._cancel(entry, situation, wait_ms, leased)
         if after.state in UNFINISHED and after.task_id and len(self._followers) < _FOLLOWED_MAX:
             self._followers.spawn(self._follow(entry, after))
         return after
 
     async def _follow(self, entry: QueueEntry, situation: Situation) -> None:
         with suppress(DssError):
-            await self._cancel_with_retry(entry, situation, _FOLLOW_MS, leased=True)
-
-    async def _cancel_with_retry(
-        self, entry: QueueEntry, situation: Situation, wait_ms: int, leased: bool
-    ) -> Situation:
-        """Also cancel a retry that a worker has sent just before the task was stopped."""
-        after = await self._cancel(entry, situation, wait_ms, leased)
-        may_have_run = situation.worker is not None or situation.state == "running"
-        if may_have_run and after.task_id and after.state in ("cancelled", "acknowledged"):
-            retry = await self._situations.of_newer_message(entry, after)
-            if retry is not None and retry.state in UNFINISHED:
-                return await self._cancel(entry, retry, wait_ms, leased)
-        return after
+            await self._cancel(entry, situation, _FOLLOW_MS, leased=True)
 
     async def _cancel(
         self, entry: QueueEntry, situation: Situation, wait_ms: int, leased: bool
     ) -> Situation:
+        hold = _Hold(self._holds, entry.name, is_enabled=leased)
+        if situation.state in _SUPERSEDED and _retries_by_sending(situation):
+            await hold.renew(situation)
+            situation = await self._newest(entry, situation)
+        after = await self._cancel_messages(entry, situation, wait_ms, leased, hold)
+        if after.state not in UNFINISHED:
+            await hold.release()
+        return after
+
+    async def _cancel_messages(
+        self, entry: QueueEntry, situation: Situation, wait_ms: int, leased: bool, hold: _Hold
+    ) -> Situation:
+        """Cancel one message of a task after the other, until the task has ended."""
         clock = asyncio.get_running_loop().time
         began_s = clock()
         handled: set[tuple[str, int]] = set()
@@ -120,12 +169,17 @@ class Actions:
             if item is not None and is_stored and not item.life.outcome:
                 result = await self._cancel_message(entry.name, item, leased)
                 if result == Withdrawn():
-                    return self._cancelled(entry.name, situation, item)
+                    ended = self._cancelled(entry.name, situation, item)
+                    if not item.deliveries:
+                        return ended
+                    situation = await self._with_retry(entry, ended, ended, hold)
+                    continue
                 if result.missing:
-                    situation = await self._refreshed(entry, situation)
+                    situation = await self._refreshed(entry, situation, hold)
                     continue
             if not leased:
                 raise Conflict("leased", f"a worker has received message {situation.id}")
+            await hold.keep(situation)
             if is_new:
                 handled.add((delivery.id, delivery.deliveries))
                 await self._workers.announce_cancelled([(entry.name, delivery)])
@@ -135,9 +189,7 @@ class Actions:
             if not is_new and clock() >= began_s + wait_s:
                 break
             await asyncio.sleep(min(POLL_S, wait_ms / 1_000))
-            situation = await self._refreshed(entry, situation)
-            if situation.outcome == CANCELLED and item is not None:
-                return self._cancelled(entry.name, situation, item)
+            situation = await self._refreshed(entry, situation, hold)
         return situation
 
     async def _cancel_message(self, queue: str, item: PeekedItem, leased: bool) -> Withdrawn:
@@ -165,15 +217,57 @@ class Actions:
         stored = replace(situation.stored, item=ended, holder=queue)
         return Situation("cancelled", item.id, stored, task_id=situation.task_id)
 
-    async def _refreshed(self, entry: QueueEntry, before: Situation) -> Situation:
+    async def _refreshed(self, entry: QueueEntry, before: Situation, hold: _Hold) -> Situation:
         """Look up a task again. Follow it to its next message if its worker has retried it."""
         after = await self._situations.of_message(entry.name, before.id, before.task_id)
-        if after.state in ("retried", "unknown") and after.task_id:
-            return await self._situations.of(entry, after.task_id, "task")
-        return after
+        if after.outcome == CANCELLED and before.item is not None:
+            after = self._cancelled(entry.name, after, before.item)
+        return await self._with_retry(entry, before, after, hold)
+
+    async def _with_retry(
+        self, entry: QueueEntry, before: Situation, after: Situation, hold: _Hold
+    ) -> Situation:
+        """Return the situation of a message's retry, or `after` if the message has none.
+
+        Args:
+            before: an earlier situation of the message, which the queue may have deleted since.
+        """
+        if after.state not in _MAY_HAVE_RETRY or not _retries_by_sending(before):
+            return after
+        await hold.renew(before)
+        newer = await self._situations.of_newer_message(entry, before)
+        if newer is not None and newer.item and RERUN_HEADER in (newer.item.headers or {}):
+            return after  # Another request has ended the task, and a user has run it again.
+        if newer is not None and (before.item is not None or newer.state in UNFINISHED):
+            if newer.state in UNFINISHED:
+                return newer
+            return await self._with_retry(entry, newer, newer, hold)
+        return await self._newest(entry, after) if after.state in ("retried", "unknown") else after
+
+    async def _newest(self, entry: QueueEntry, earlier: Situation) -> Situation:
+        """Return the situation of a task's newest message, or `earlier` if none is known."""
+        clock = asyncio.get_running_loop().time
+        deadline_s = clock() + REPORT_S
+        while True:
+            newest = await self._situations.of(entry, earlier.task_id, "task")
+            # A retry that was acknowledged early is visible only after its worker's heartbeat.
+            if newest.state != "retried" or clock() >= deadline_s:
+                return earlier if newest.state == "unknown" else newest
+            await asyncio.sleep(POLL_S)
+
+    async def _to_rerun(self, entry: QueueEntry, situation: Situation) -> Situation:
+        """Return the situation that decides whether a message's task can run again."""
+        if situation.state in UNFINISHED or not _retries_by_sending(situation):
+            return situation
+        if situation.state in _SUPERSEDED:
+            newest = await self._newest(entry, situation)
+            return newest if newest.item or newest.state in UNFINISHED else situation
+        newer = await self._situations.of_newer_message(entry, situation)
+        return newer if newer is not None and newer.state in UNFINISHED else situation
 
     async def rerun(self, entry: QueueEntry, situation: Situation, dedup_id: str | None) -> str:
         """Redrive a dead letter, or send a copy of an entry of the history. Return the new id."""
+        situation = await self._to_rerun(entry, situation)
         item = situation.item
         if situation.state in UNFINISHED:
             raise Conflict("not_ended", f"the task is still {situation.state}")

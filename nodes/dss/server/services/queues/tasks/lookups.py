@@ -190,7 +190,7 @@ class Lookups:
         while True:
             async with slots:
                 items, positions = await self._peeker.peek(entry, request)
-            latest = max([*items, latest] if latest else items, key=_recency, default=None)
+            latest = max([*items, latest] if latest else items, key=recency, default=None)
             if positions is None or newest_only or (latest and len(entry.layout) == 1):
                 return latest
             if latest is not None:
@@ -221,5 +221,6 @@ class Lookups:
         )
 
 
-def _recency(item: PeekedItem) -> tuple[int, int, int]:
+def recency(item: PeekedItem) -> tuple[int, int, int]:
+    """Return the key that sorts the messages of one task, oldest first."""
     return item.life.sent_at_ms, item.task.retries if item.task else 0, item.sequence

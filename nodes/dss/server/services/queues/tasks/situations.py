@@ -22,7 +22,7 @@ from dss.server.core.queues.receipts import parse_id
 from dss.server.services.queues.admin.finished import FinishedTask
 from dss.server.services.queues.admin.items import PeekedItem
 from dss.server.services.queues.receive.workers import WorkerRecord
-from dss.server.services.queues.tasks.lookups import Attempts, Lookups, Stored
+from dss.server.services.queues.tasks.lookups import Attempts, Lookups, Stored, recency
 
 REPORT_S: Final = 2.0
 """How long a worker needs to report the start or the end of an attempt: two heartbeats."""
@@ -98,6 +98,9 @@ class Situations:
         """Look for a later message of a task among the newest messages of its queue."""
         newer = await self._lookups.task(entry, earlier.task_id, newest_only=True)
         if newer is None or newer.id == earlier.id:
+            return None
+        # Without a history, an older message that is not settled yet can be the only match.
+        if earlier.item is not None and recency(newer) < recency(earlier.item):
             return None
         return await self._of_item(entry.name, newer, earlier.task_id)
 
