@@ -4,6 +4,10 @@ A queue node cannot write to the cache, and a task's caller waits there for its 
 cancels a waiting task therefore executes its `Notifications`, with their own token. Only a Celery
 worker can reach a result backend outside the queue's namespace, or decode a workflow. For such a
 task, the notifications queue a *notice*, from which a worker stores the results.
+
+Likewise, whoever reruns a task deletes its earlier result. The client reads the result's version
+before the rerun, and deletes only that version afterwards. A refused rerun thus keeps the result,
+and the result of a fast new run is never deleted.
 """
 
 from __future__ import annotations
@@ -114,6 +118,11 @@ def worker_result_key(queue: str, message_id: str) -> str:
     return fitting_key(f"{RESULTS_PREFIX}{queue}/{message_id}")
 
 
+def dramatiq_result_key(prefix: str, actor: str, task_id: str) -> str:
+    """Return the cache key of a Dramatiq result, given its namespace with the final slash."""
+    return fitting_key(f"{prefix}results/{actor}/{task_id}")
+
+
 def default_prefix(queue: str) -> str:
     """Return the first segment of a Celery queue's name, which is usually the whole namespace."""
     return f"{queue.partition('/')[0]}/"
@@ -143,7 +152,7 @@ def celery_notifications(
     """
     writes, notices = [], []
     if REPLY_TO_HEADER not in headers:
-        key = _celery_result_key(queue, headers, task_id)
+        key = celery_result_key(queue, headers, task_id)
         value = _celery_result(task_id, now_s)
         content_type = "application/octet-stream"
         writes.append(ResultWrite(key, value, content_type, CANCELLED_TTL_MS, _CELERY_SUCCESS))
@@ -159,7 +168,8 @@ def celery_notifications(
     return Notifications(writes, notices, ends_workflow=WORKFLOW_HEADER in headers)
 
 
-def _celery_result_key(queue: str, headers: Mapping[str, str], task_id: str) -> str:
+def celery_result_key(queue: str, headers: Mapping[str, str], task_id: str) -> str:
+    """Return the cache key of a Celery result, given the headers of the task's message."""
     default, prefix = default_prefix(queue), headers.get(PREFIX_HEADER, "")
     # A producer must not be able to direct an administrator's write to another namespace.
     return fitting_key(f"{prefix if prefix.startswith(default) else default}task/{task_id}")

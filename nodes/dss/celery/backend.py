@@ -411,7 +411,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 if value is None:
                     continue
                 meta = self.decode_result(value)
-                if meta["status"] == states.FAILURE and self._waiters.is_redriven(ids[key]):
+                if meta["status"] == states.FAILURE and self._is_outdated(ids[key], key, entry):
                     redriven.append(key)
                     continue
                 if on_message is not None:
@@ -429,6 +429,16 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                     on_interval()
                 if clock_s() >= deadline_s:
                     raise ResultTimeout("The operation timed out.") from outage
+
+    def _is_outdated(self, task_id: str, key: str, failure: sync.Entry) -> bool:
+        """Return True if a failure belongs to the run before a redrive."""
+        if self._waiters.is_redriven(task_id):
+            return True
+        try:
+            current = self.cache.entry(key)
+        except OUTAGE:
+            return False
+        return current is None or current.version != failure.version
 
     # --- chords -----------------------------------------------------------------------------
 

@@ -61,7 +61,11 @@ class Waiters:
         return None
 
     def is_redriven(self, task_id: str) -> bool:
-        return self._broker is not None and tracker_of(self._broker).is_redriven(task_id)
+        broker = self._broker
+        return broker is not None and tracker_of(broker).is_redriven(task_id, self._queues(broker))
+
+    def _queues(self, broker: Cluster) -> list[str]:
+        return [broker.prefix + name for name in list(self._backend.app.amqp.queues)]
 
     def checker(
         self, result: Any, on_interval: Callable[[], object] | None, finished: set[str]
@@ -82,7 +86,7 @@ class Waiters:
 
     def _check(self, broker: Cluster, result: Any, finished: set[str]) -> None:
         backend, client = self._backend, broker.client()
-        queues = [broker.prefix + name for name in list(backend.app.amqp.queues)]
+        queues = self._queues(broker)
         tracker = tracker_of(broker)
         awaited = _awaited_ids(result, tracker, finished, set())
         found = tracker.find_end(awaited, queues) if queues else None

@@ -46,7 +46,7 @@ from dss.client.locks.handles import LockHandle, RwLock
 from dss.client.locks.manager import Locks
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest
-from dss.client.notifications import notify
+from dss.client.notifications import notify, outdating
 from dss.client.queues.queue import Queue
 from dss.client.transport.cache_balancer import CacheBalancer
 from dss.client.transport.cache_router import CacheRouter
@@ -224,7 +224,8 @@ class Client:
 
     def queue(self, name: str) -> Queue:
         """Return the queue with this name. No request is sent until the queue is used."""
-        return Queue(self._queues, name, partial(notify, self.cache, self.queue))
+        notifier = partial(notify, self.cache, self.queue)
+        return Queue(self._queues, name, notifier, partial(outdating, self.cache))
 
 
 @scrubbed

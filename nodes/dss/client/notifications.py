@@ -1,24 +1,29 @@
-"""Executes the requests that notify the callers of a cancelled task (base/task_formats.py)."""
+"""Updates the result of a task that is cancelled or rerun (base/task_formats.py)."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
 from dss.base.errors import Conflict, DssError, Indeterminate
 from dss.base.task_formats import Notice, Notifications, ResultWrite
+from dss.client.cache import large_values
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.queues.queue import Queue
+from dss.client.queues.task_logs import TaskLabel, log_task
 
 NOTIFY_S: Final = 15.0
 """How long each request is retried, so that it outlasts a failover."""
 NOTIFY_BACKOFF_S: Final = 0.5
+
+_log = logging.getLogger("dss.client")
 
 
 async def notify(
@@ -28,6 +33,30 @@ async def notify(
     errors = [await _retry(partial(_send, queue_of(one.queue), one)) for one in steps.notices]
     errors += [await _retry(partial(_write, cache, write)) for write in steps.writes]
     return next(filter(None, errors), None)
+
+
+@asynccontextmanager
+async def outdating(cache: Cache, key: str, task: TaskLabel) -> AsyncIterator[None]:
+    """Enclose a rerun, and then delete the result that the task had before. Only log a failure."""
+    earlier = None
+
+    async def read() -> None:
+        nonlocal earlier
+        earlier = await cache.entry(key)
+
+    async def delete() -> None:
+        if earlier is None:
+            return
+        with suppress(Conflict):  # The new run has already replaced or deleted the result.
+            await cache.set(key, b"", ttl=0, if_version=earlier.version)
+        if large_values.is_reference(earlier.value):
+            await large_values.discard(cache, key, earlier.value)
+
+    error = await _retry(read)
+    yield
+    if error := error or await _retry(delete):
+        text = "%s runs again, but callers get its earlier result until it starts: %s"
+        log_task(_log, logging.WARNING, task, text, error)
 
 
 async def _send(queue: Queue, notice: Notice) -> None:

@@ -8,6 +8,9 @@ Only a message's positive end counts. An id that is unknown may belong to a step
 yet, or to a task that was acknowledged early. One search confirms the end, because a retry or a
 rerun has the same task id in a newer message. Lookups run in the background, so that slow or
 unavailable queue nodes never delay a result.
+
+The exceptions are a stored failure and a confirmed end, which a redrive or a rerun outdates. A
+waiter checks that once before it reports them, with a short timeout.
 """
 
 from __future__ import annotations
@@ -42,13 +45,18 @@ LOOKUP_S: Final = 30.0
 """The timeout of a lookup in the background."""
 BLOCKING_LOOKUP_S: Final = 1.0
 """The timeout of a lookup that delays a result."""
+BLOCKING_SEARCH_SHARE: Final = 0.1
+"""The share of `LOOKUP_S` for which searches may delay results. A group can have many failures."""
 GRACE_S: Final = 1.0
-"""How long a worker or a canceller has to store a result after the end of a message."""
+"""How long a worker or a canceller has to store a result after the end of a message. A worker has
+as long to settle a message after it has stored a failure, or to delete a failure after a start.
+"""
 FRESH_S: Final = 3.0
 """How long a confirmed end is valid. The task can be run again at any time."""
 
 ENDS_WITHOUT_RESULT: Final = ("cancelled", "expired", "deleted")
-_MAY_CONTINUE: Final = ("retried", "acknowledged", "unknown")
+_MAY_CONTINUE: Final = ("retried", "acknowledged", "unknown", "succeeded", "failed")
+"""The states of a message whose task may have a newer one. A rerun deletes the earlier result."""
 
 Status = Any
 """A `TaskStatus` of the SDK, which is in a higher layer."""
@@ -65,6 +73,11 @@ class _Task:
     confirmed_s: float = -math.inf
     is_pending: bool = False
     """True if the task was waiting or running at its send or its last lookup."""
+    has_succeeded: bool = False
+    running_since_s: float = math.inf
+    """When a waiter first found the task running although it has a stored failure."""
+    previous: tuple[str, str] | None = None
+    """The task id and queue of the preceding step of a pipeline."""
 
 
 class TaskTracker:
@@ -83,6 +96,7 @@ class TaskTracker:
         self._search_at_s = 0.0
         """One search for an unknown message runs at a time, however many callers wait."""
         self._may_block_at_s = 0.0
+        self._may_block_for_search_at_s = -math.inf
 
     def __contains__(self, task_id: str) -> bool:
         return task_id in self._tasks
@@ -90,6 +104,22 @@ class TaskTracker:
     def record(self, task_id: str, queue: str, message_id: str) -> None:
         """Remember the message that a send has returned."""
         self._add(task_id, _Task(queue, message_id, is_pending=True))
+
+    def record_step(self, task_id: str, previous_id: str, previous_queue: str) -> None:
+        """Remember that a task is sent only after another one has succeeded."""
+        self._add(task_id, _Task(previous=(previous_id, previous_queue)))
+
+    def earlier_steps(self, task_id: str) -> list[tuple[str, str]]:
+        """Return the id and queue of the unfinished steps before a task, the earliest first."""
+        steps: dict[str, str] = {}
+        while (
+            (task := self._tasks.get(task_id)) and task.previous and task.previous[0] not in steps
+        ):
+            task_id, queue = task.previous
+            if (step := self._tasks.get(task_id)) is not None and step.has_succeeded:
+                break
+            steps[task_id] = queue
+        return list(reversed(steps.items()))
 
     def is_pending(self, task_id: str) -> bool:
         """Return True if the task was last known to wait or run."""
@@ -118,7 +148,11 @@ class TaskTracker:
         }
         for task_id, task in tasks.items():
             if task.end is not None and now_s < task.confirmed_s + FRESH_S:
-                return task_id, task.end
+                end = task.end
+                # The task may have been run again since its end was confirmed.
+                if not self.is_redriven(task_id, queues):
+                    return task_id, end
+                task.end = None
         due = [(task_id, task) for task_id, task in tasks.items() if task.due_s <= now_s]
         located = [pair for pair in due if pair[1].message_id and pair[1].end is None]
         chosen = nsmallest(LOOKUPS_MAX, located, key=lambda pair: pair[1].due_s)
@@ -171,7 +205,9 @@ class TaskTracker:
         task.confirmed_s = -math.inf
         task.is_pending = not status.is_final
         task.queue = status.location if status.state == "moved" and status.location else queue
-        task.message_id = "" if status.state in _MAY_CONTINUE else status.id or ""
+        task.has_succeeded = status.state == "succeeded"
+        may_continue = task.end is None and status.state in _MAY_CONTINUE
+        task.message_id = "" if may_continue else status.id or ""
 
     async def _confirm(self, client: Any, task_id: str, task: _Task, queues: Sequence[str]) -> None:
         queue, status = await _search(client, task_id, [task.queue, *queues])
@@ -184,36 +220,91 @@ class TaskTracker:
         else:
             self._follow(task, queue, status)
 
-    def is_redriven(self, task_id: str) -> bool:
-        """Return True if the task's known message waits again, so that its failure is outdated."""
-        task = self._tasks.get(task_id)
-        if task is None or not task.message_id or monotonic() < self._may_block_at_s:
-            return False
+    def is_redriven(self, task_id: str, queues: Sequence[str]) -> bool:
+        """Return True if a task's message is in its queue again, so that its failure is outdated.
 
-        def look_up(client: Any) -> Coroutine[Any, Any, Status]:
-            lookup = client.queue(task.queue).status(task.message_id)
-            return asyncio.wait_for(lookup, BLOCKING_LOOKUP_S)
+        After False, read the failure again: the new run may have replaced it during the lookup.
+
+        Args:
+            queues: the queues that may have the task.
+        """
+        if monotonic() < self._may_block_at_s:
+            return False
+        task = self._tasks.get(task_id) or self._add(task_id, _Task())
+
+        def look_up(client: Any) -> Coroutine[Any, Any, str]:
+            return self._current_state(client, task_id, task, queues)
 
         try:
-            status = self._client.run(look_up)
+            state = self._client.run(look_up)
         except (DssError, TimeoutError):
             self._may_block_at_s = monotonic() + LOOKUP_S
             return False
-        if status.state == "moved" and status.location not in (None, task.queue):
-            task.queue = status.location
-            return True
-        return bool(status.state == "waiting")
+        if state != "running":
+            task.running_since_s = math.inf
+            return state in ("waiting", "moved")
+        # The new run is about to delete the failure, or the failed run is about to end. The wait is
+        # bounded, because the waiter may be an error handler that the failed run has called.
+        task.running_since_s = min(task.running_since_s, monotonic())
+        return monotonic() < task.running_since_s + GRACE_S
+
+    async def _current_state(
+        self, client: Any, task_id: str, task: _Task, queues: Sequence[str]
+    ) -> str:
+        """Return the state of a task's newest message, or "unknown" if a search takes too long."""
+        deadline_s = asyncio.get_running_loop().time() + BLOCKING_LOOKUP_S
+        if task.message_id:
+            async with asyncio.timeout_at(deadline_s):
+                status = await _stored_status(client.queue(task.queue), task.message_id)
+            may_be_rerun = task.end is not None and status.state in self._ends
+            if status.state not in ("retried", "unknown") and not may_be_rerun:
+                return _locate(task, task.queue, status)
+        began_s = monotonic()
+        if began_s < self._may_block_for_search_at_s or not (task.queue or queues):
+            return "unknown"
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                queue, status = await _search(client, task_id, [task.queue, *queues], stored=True)
+        except (DssError, TimeoutError):  # Lookups by message id may still work.
+            self._may_block_for_search_at_s = monotonic() + LOOKUP_S
+            return "unknown"
+        # This is a token bucket, which is full after `LOOKUP_S` without a search.
+        since_s = max(self._may_block_for_search_at_s, began_s - LOOKUP_S)
+        self._may_block_for_search_at_s = since_s + (monotonic() - began_s) / BLOCKING_SEARCH_SHARE
+        return _locate(task, queue, status) if status.id else "unknown"
 
 
-async def _search(client: Any, task_id: str, queues: Sequence[str]) -> tuple[str, Status]:
-    """Return the queue and the status that give a task the best chance of a result."""
+def _locate(task: _Task, queue: str, status: Status) -> str:
+    """Remember where a task's message is, and return its state."""
+    task.queue, task.message_id = queue, status.id or task.message_id
+    if status.state != "moved":
+        return str(status.state)
+    task.queue = status.location or queue
+    return "moved" if task.queue != queue else "unknown"
+
+
+async def _search(
+    client: Any, task_id: str, queues: Sequence[str], *, stored: bool = False
+) -> tuple[str, Status]:
+    """Return the queue and the status that give a task the best chance of a result.
+
+    Args:
+        stored: read only messages. A node otherwise waits for heartbeats about an unknown task.
+    """
     names = [name for name in dict.fromkeys(queues) if name][:SEARCHED_QUEUES_MAX]
-    lookups = [client.queue(name).status(task_id) for name in names]
+    lookups = [
+        _stored_status(queue, task_id) if stored else queue.status(task_id)
+        for queue in map(client.queue, names)
+    ]
     statuses = await asyncio.gather(*lookups, return_exceptions=True)
     for status in statuses:
         if isinstance(status, BaseException):
             raise status
     return max(zip(names, statuses, strict=True), key=lambda pair: _rank(pair[1]))
+
+
+async def _stored_status(queue: Any, task_id: str) -> Status:
+    return await queue._stored_status(task_id)  # noqa: SLF001
 
 
 def _rank(status: Status) -> tuple[bool, bool, bool]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import secrets
 import time
@@ -16,14 +17,18 @@ from dss.base.errors import DssError, Invalid
 from dss.base.redaction import conceal, scrubbed
 from dss.base.task_formats import DJANGO_HEADER, worker_result_key
 from dss.client.checks import Duration
+from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import check_queue_settings
+from dss.client.queues.task_lookups import stored_status
+from dss.client.queues.task_status import TaskStatus
 from dss.client.sync import Client, connect
 from dss.client.worker import sending
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.results import Outcome
 from dss.client.worker.tasks import RetryPolicy
-from dss.client.worker.waiting import current_end
+from dss.client.worker.waiting import Sighting, current_end
+from dss.client_common.task_tracker import BLOCKING_LOOKUP_S
 from dss.django_tasks.discovery import check_discoverable, import_task_modules, imported_task
 from dss.django_tasks.framework import backends, base, exceptions, normalize_json, signals
 from dss.django_tasks.records import Record, RecordStore, Submission
@@ -153,7 +158,7 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
         Raises:
             TaskResultDoesNotExist: the id is wrong, or the result has expired.
         """
-        return self._record(result_id).message_id
+        return self._locate(result_id)[0].message_id
 
     def _record(self, result_id: str) -> Record:
         if not self.supports_get_result:
@@ -164,27 +169,56 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
             raise exceptions.TaskResultDoesNotExist(result_id)
         return record
 
-    def _current(self, result_id: str) -> tuple[Record, Outcome | None]:
-        """Return a task's record, corrected by its queue, and its outcome if it has ended."""
+    def _locate(self, result_id: str) -> tuple[Record, Sighting]:
+        """Return a task's record and sighting. Follow the task if it has a newer message."""
         record = self._record(result_id)
-        queue, message_id = record.queue, record.message_id
         attempt = current_attempt.get()
-        if attempt is not None and attempt.message.id == message_id:
-            return record, None  # The task or a signal's receiver is ahead of the queue.
+        if attempt is not None and attempt.message.id == record.message_id:
+            return record, Sighting(record.queue)  # The task or a signal is ahead of the queue.
+        seen, is_stored = self._sight(record.queue, record.message_id)
+        status = seen.status
+        # A rerun deletes the stored outcome, unless it redrives a dead letter, which keeps its id.
+        if is_stored or status is None or not status.is_final or status.state == "failed":
+            return record, seen
+        if status.state == "unknown" and record.status == "FAILED":
+            return record, seen
+        # A rerun and `dss queue restore` give a task a new message, which only a search finds.
+        task_id = status.task_id or result_id
+        # The search delays a known end only briefly. Without it, the task would seem to be lost.
+        timeout_s = None if status.state in ("unknown", "succeeded") else BLOCKING_LOOKUP_S
+
+        async def search(aio: Any) -> TaskStatus:
+            async with asyncio.timeout(timeout_s):
+                return await stored_status(requests_of(aio.queue(seen.queue)), task_id)
+
+        try:
+            newest = self.client.run(search)
+        except (DssError, TimeoutError):
+            return record, Sighting(seen.queue) if status.state == "unknown" else seen
+        if newest.id in (None, record.message_id):
+            return record, seen
+        if status.state != "unknown":  # A rerun starts without the earlier run's attempts.
+            record = Record(record.submission, record.path, record.args, record.kwargs, "", "")
+        record.queue, record.message_id = seen.queue, newest.id
+        return record, self._sight(record.queue, record.message_id)[0]
+
+    def _sight(self, queue: str, message_id: str) -> tuple[Sighting, bool]:
+        """Return a message's sighting, and whether the cache has an outcome for it."""
         entry = self.client.cache.entry(worker_result_key(queue, message_id), type=Outcome)
         stored = None if entry is None else entry.value
         seen = self.client.run(lambda aio: current_end(aio, queue, message_id, stored))
+        return seen, stored is not None
+
+    def _current(self, result_id: str) -> tuple[Record, Outcome | None]:
+        """Return a task's record, corrected by its queue, and its outcome if it has ended."""
+        record, seen = self._locate(result_id)
         outcome, status = seen.outcome, seen.status
         if outcome is not None or seen.is_gone:  # The task may have ended since the first read.
-            record = self._records.load(result_id, [seen.queue, queue]) or record
+            latest = self._records.load(result_id, [seen.queue, record.queue])
+            if latest is not None and latest.message_id == record.message_id:
+                record = latest
         if outcome is not None or status is None:
             return record, outcome
-        if status.state == "unknown" and record.status != "FAILED":
-            # `dss queue restore` gives a message a new id, so only a search finds its task.
-            try:
-                status = self.client.queue(seen.queue).status(result_id)
-            except DssError:
-                return record, None
         if not status.is_final:
             record.apply_unfinished(status)
             return record, None

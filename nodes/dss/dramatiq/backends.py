@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 import msgspec
 from dramatiq.encoder import Encoder
@@ -23,6 +23,7 @@ from dss.base.backoff import Backoff
 from dss.base.errors import Conflict, DssError, Indeterminate, TooLarge
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
 from dss.base.names import fitting_key
+from dss.base.task_formats import dramatiq_result_key
 from dss.client import sync
 from dss.client.cache import large_values
 from dss.client.clock import clock_s
@@ -56,15 +57,17 @@ class TaskGone(ResultTimeout, ResultFailure):
     Dramatiq's `ResultTimeout` and its `ResultFailure`.
 
     Attributes:
-        status: the message's `TaskStatus`.
+        status: the `TaskStatus` of that message, which may be an earlier step of its pipeline.
     """
 
     __module__ = "dss.dramatiq"
     status: TaskStatus
 
 
-def _gone(message: Any, status: TaskStatus) -> TaskGone:
+def _gone(message: Any, ended_id: str, status: TaskStatus) -> TaskGone:
     task = f"{message.actor_name} {message.message_id}"
+    if ended_id != message.message_id:
+        task = f"{ended_id}, an earlier step of the pipeline of {task},"
     text = f"task {task} has ended without a result: its state is {status.state}"
     error = TaskGone(text)  # type: ignore[no-untyped-call]
     error.status = status
@@ -117,12 +120,12 @@ class DssResultBackend(ResultBackend):
         encoder: Encoder | None = None,
     ) -> None:
         super().__init__(namespace=namespace, encoder=encoder)
-        self._prefix = f"{prefix_of(namespace)}results/"
+        self._prefix = prefix_of(namespace)
         self.client = client or sync.connect(name="dramatiq")
 
     def build_message_key(self, message: Any) -> str:
         """Return the cache key of a message's result. A redrive to another queue keeps it."""
-        return fitting_key(f"{self._prefix}{message.actor_name}/{message.message_id}")
+        return dramatiq_result_key(self._prefix, message.actor_name, message.message_id)
 
     def get_result(self, message: Any, *, block: bool = False, timeout: int | None = None) -> Any:
         """Return a message's result. With `block`, wait up to `timeout` ms.
@@ -153,27 +156,39 @@ class DssResultBackend(ResultBackend):
                 continue
             if entry is not None:
                 result = self._decode(key, entry)
-                if not (self._is_failure(result) and self._is_redriven(message)):
+                if not (self._is_failure(result) and self._is_outdated(message, key, entry)):
                     return result
                 time.sleep(min(left_s, REDRIVEN_BACKOFF.delay_s(polls)))
-            elif (status := self._find_end(message)) is not None:
+            elif (end := self._find_end(message)) is not None:
                 if (result := self._get(key)) is Missing:
-                    raise _gone(message, status)
+                    raise _gone(message, *end)
                 return result
             if clock_s() >= deadline_s:
                 break
         return Missing
 
     @staticmethod
-    def _find_end(message: Any) -> TaskStatus | None:
+    def _find_end(message: Any) -> tuple[str, TaskStatus] | None:
+        """Return the id and status of the message, or of an earlier step, if it has ended."""
         for tracker, queue in trackers_of(message):
-            if (found := tracker.find_end([message.message_id], [queue])) is not None:
-                return cast("TaskStatus", found[1])
+            task_id = message.message_id
+            for step_id, step_queue in [*tracker.earlier_steps(task_id), (task_id, queue)]:
+                if (found := tracker.find_end([step_id], [step_queue])) is not None:
+                    return found
+                if tracker.is_pending(step_id):  # The later steps are not sent yet.
+                    break
         return None
 
-    @staticmethod
-    def _is_redriven(message: Any) -> bool:
-        return any(tracker.is_redriven(message.message_id) for tracker, _ in trackers_of(message))
+    def _is_outdated(self, message: Any, key: str, failure: sync.Entry) -> bool:
+        """Return True if a failure belongs to the run before a redrive."""
+        for tracker, queue in trackers_of(message):
+            if tracker.is_redriven(message.message_id, [queue]):
+                return True
+        try:
+            current = self.client.cache.entry(key)
+        except (Indeterminate, *RETRYABLE):
+            return False
+        return current is None or current.version != failure.version
 
     def _is_failure(self, result: Any) -> bool:
         try:

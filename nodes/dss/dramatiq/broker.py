@@ -420,6 +420,17 @@ class DssBroker(Broker):
         self._tracker.record(message.message_id, self._prefix + message.queue_name, sent_id)
         if unique is not None and unique.match and not unique.may_be_resent:
             unique.log_merge()
+        if not in_worker:
+            self._record_pipeline(message)
+
+    def _record_pipeline(self, message: Message[Any]) -> None:
+        """Let a wait for a later step of the message's pipeline follow the earlier steps."""
+        task_id, queue_name = message.message_id, message.queue_name
+        step = message.options.get("pipe_target")
+        while isinstance(step, dict) and isinstance(step.get("message_id"), str):
+            self._tracker.record_step(step["message_id"], task_id, f"{self._prefix}{queue_name}")
+            task_id, queue_name = step["message_id"], step.get("queue_name", "")
+            step = (step.get("options") or {}).get("pipe_target")
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 5_000) -> Consumer:
         """Return a consumer of the queue. It yields None after `timeout` ms without a message."""

@@ -1,5 +1,10 @@
 """The status, progress, cancellation, history and reruns of Celery tasks, with real workers."""
 
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 from celery import chord, group
 from celery.exceptions import Reject, TaskRevokedError
@@ -8,9 +13,10 @@ from celery_lab import TIMEOUT_S, Lab
 
 from dss.celery import TaskGone
 from dss.celery.waiters import MOVED_KEY, tracker_of
-from dss.client import DssError
+from dss.client import Conflict, DssError
+from dss.client.queues.requests import QueueRequests
 from dss.client_common import task_tracker
-from helpers.processes.dss_up import Cluster
+from helpers.processes.dss_up import Cluster, environment
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -277,7 +283,54 @@ def test_task_that_can_still_run__is_not_reported_as_gone(lab, monkeypatch):
         lab.client.cache.set(f"{lab.namespace}/{MOVED_KEY}", result is rerun, ttl=600)
 
 
-def test_redrive__outdates_the_stored_failure(lab):
+@pytest.mark.parametrize("tool", ["sdk", "command"])
+def test_rerun__deletes_the_earlier_result_before_it_starts(lab, cluster, tool):
+    lab.queue().create(history=3_600)
+    task_id = lab.task("add", 1, 2).delay().id
+    lab.app.backend.mark_as_done(task_id, 3)
+    with pytest.raises(Conflict):
+        lab.queue().rerun(task_id)
+    assert lab.app.AsyncResult(task_id).state == "SUCCESS"
+    lab.queue().ack(*lab.queue().receive(wait=None))
+    if tool == "sdk":
+        lab.queue().rerun(task_id)
+    else:
+        command = [
+            Path(sys.executable).with_name("dss"),
+            "task",
+            "rerun",
+            lab.queue().name,
+            task_id,
+        ]
+        variables = environment() | {"DSS_ENDPOINTS": cluster.endpoints()}
+        subprocess.run(command, env=variables, check=True, timeout=TIMEOUT_S)
+    assert lab.app.AsyncResult(task_id).state == "PENDING"
+    lab.queue().cancel(task_id)
+    with pytest.raises(TaskRevokedError):
+        lab.app.AsyncResult(task_id).get(TIMEOUT_S)
+
+
+def test_rerun__keeps_a_result_that_the_new_run_has_already_stored(lab, monkeypatch):
+    lab.queue().create(history=3_600)
+    task_id = lab.task("add", 1, 2).delay().id
+    lab.app.backend.mark_as_failure(task_id, KeyError())
+    lab.queue().purge()
+    call = QueueRequests.call
+
+    async def call_with_fast_worker(requests, op, *args, **options):
+        response = await call(requests, op, *args, **options)
+        if op == "task.rerun":
+            await asyncio.to_thread(lab.app.backend.mark_as_done, task_id, 3)
+        return response
+
+    monkeypatch.setattr(QueueRequests, "call", call_with_fast_worker)
+    lab.queue().rerun(task_id)
+    assert lab.app.AsyncResult(task_id).result == 3
+
+
+@pytest.mark.parametrize("is_sender", [True, False])
+def test_redrive__outdates_the_stored_failure(lab, monkeypatch, is_sender):
+    monkeypatch.setattr(task_tracker, "BLOCKING_LOOKUP_S", TIMEOUT_S)
     lab.settings["task_acks_late"] = True
     worker = lab.worker()
     result = lab.send("task", "reject")
@@ -286,6 +339,8 @@ def test_redrive__outdates_the_stored_failure(lab):
     lab.stop(worker)
     lab.step("task", "again")
     assert lab.queue().redrive() == 1
+    if not is_sender:
+        lab.forget_sends()
     with pytest.raises(ResultTimeout):
         lab.app.AsyncResult(result.id).get(0.5)
     lab.worker()

@@ -162,6 +162,23 @@ lost = export.enqueue()
 queue.delete()
 assert seen(lost) == ("FAILED", "TaskGone")
 """
+RERUNS = """
+queue.create(history=3_600)
+endings = [
+    (lambda result: work(7), ("SUCCESSFUL",)),
+    (lambda result: queue.cancel(result.id), ("FAILED", "TaskFailed")),
+    (lambda result: queue.purge(), ("FAILED", "TaskGone")),
+]
+for first_end, _ in endings:
+    for second_end, expected in endings:
+        result = export.enqueue()
+        first_end(result)
+        message_id = queue.rerun(result.id)
+        assert seen(result) == ("READY",)
+        assert backend.message_id(result.id) == message_id
+        second_end(result)
+        assert seen(result) == expected
+"""
 CANCELLATIONS = """
 running = worker()
 thread = threading.Thread(target=running.run, daemon=True)
@@ -182,8 +199,8 @@ assert (starts, finished) == (["def", "async def", "subprocess"], [])
 
 @pytest.mark.parametrize(
     "program",
-    [pytest.param(ENDINGS, marks=pytest.mark.smoke), CANCELLATIONS],
-    ids=["endings", "cancellations"],
+    [pytest.param(ENDINGS, marks=pytest.mark.smoke), RERUNS, CANCELLATIONS],
+    ids=["endings", "reruns", "cancellations"],
 )
 def test_result__follows_its_task(cluster, tmp_path, program):
     (tmp_path / "settings.py").write_text(SETTINGS)

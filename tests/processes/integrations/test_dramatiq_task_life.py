@@ -197,12 +197,43 @@ def test_rerun__starts_without_the_earlier_result_retries_and_age(site):
     assert site.runs.count("retried") == 3
 
 
-def test_redrive__outdates_the_stored_failure(site):
+def test_rerun__deletes_the_earlier_result_before_it_starts(site, monkeypatch):
+    monkeypatch.setattr("dss.client_common.task_tracker.BLOCKING_LOOKUP_S", TIMEOUT_S)
+    worker = site.worker()
+    message = site.send("task", "return")
+    site.expect(message, state="succeeded")
+    worker.stop()
+    site.queue.rerun(message.message_id)
+    with pytest.raises(ResultTimeout):
+        site.result(message, 0)
+    site.queue.cancel(message.message_id)
+    with pytest.raises(TaskGone, match="cancelled"):
+        site.result(message)
+    site.queue.rerun(message.message_id)
+    with pytest.raises(ResultTimeout) as raised:
+        site.result(message, 0)
+    assert not isinstance(raised.value, TaskGone)
+
+
+def test_cancelled_step__ends_the_wait_for_its_pipeline(site):
+    steps = dramatiq.pipeline([site.actor.message("a") for _ in range(3)], broker=site.broker).run()
+    site.queue.cancel(steps.messages[0].message_id)
+    with pytest.raises(TaskGone, match=f"{steps.messages[0].message_id}, .* cancelled"):
+        steps.get_result(block=True, timeout=15_000)
+
+
+@pytest.mark.parametrize("is_sender", [True, False])
+def test_redrive__outdates_the_stored_failure(site, monkeypatch, is_sender):
+    monkeypatch.setattr("dss.client_common.task_tracker.BLOCKING_LOOKUP_S", TIMEOUT_S)
     worker = site.worker()
     message = site.send("task", "fail")
-    with pytest.raises(ResultFailure):
-        site.result(message)
+    site.expect(message, state="failed")
     worker.pause()
+    # This process is also the worker, which has recorded the retry.
+    site.broker._tracker._tasks.clear()
+    if is_sender:
+        *_, first = site.queue.history(id=message.message_id)
+        site.broker._tracker.record(message.message_id, site.queue.name, first.id)
     site.steps["task"] = "again"
     assert site.queue.redrive() == 1
     with pytest.raises(ResultTimeout):

@@ -1,11 +1,12 @@
-"""Executes the requests that notify the callers of a cancelled task (base/task_formats.py)."""
+"""Updates the result of a task that is cancelled or rerun (base/task_formats.py)."""
 
 from __future__ import annotations
 
 import argparse
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -27,6 +28,8 @@ NOTIFY_BACKOFF_S: Final = 0.5
 SWAP_ATTEMPTS_MAX: Final = 5
 _IF_ABSENT: Final = {"If-None-Match": "*"}
 _WORKFLOW_ENDS: Final = "the rest of the task's chain or chord does not run"
+_NOT_NOTIFIED: Final = "a caller that waits for the result is not notified"
+_NOT_DELETED: Final = "callers get the task's earlier result until it starts"
 
 
 def notifications_in(status: dict[str, Any]) -> Notifications:
@@ -38,10 +41,44 @@ def notify_callers(args: argparse.Namespace, notifications: Notifications) -> No
     """Execute the notifications. The task is already cancelled, so a failure is only a warning."""
     steps = [partial(_send, args, notice) for notice in notifications.notices]
     steps += [partial(_write, args, write) for write in notifications.writes]
-    warnings = list(map(_retry, steps))
+    warnings = [_retry(step, _NOT_NOTIFIED) for step in steps]
     if notifications.ends_workflow:
         warnings.append(_WORKFLOW_ENDS)
-    for warning in filter(None, warnings):
+    for warning in warnings:
+        _warn(warning)
+
+
+@contextmanager
+def outdating(args: argparse.Namespace, key: str | None) -> Iterator[None]:
+    """Enclose a rerun, and then delete the result that the task had before. A failure is only a
+    warning.
+    """
+    path = "/v1/cache:value" + query(key=key)
+    version = ""
+
+    def request(method: str, **options: Any) -> str:
+        """Return the value's version, or "" if the value is missing or has changed."""
+        try:
+            response = cache_request(http_client(args), method, path, **options)
+        except Problem as problem:
+            if problem.status not in (404, 412):
+                raise
+            return ""
+        return response.headers.get("etag", "").removeprefix("W/")
+
+    def read() -> None:
+        nonlocal version
+        version = request("GET")
+
+    warning = _retry(read, _NOT_DELETED) if key else ""
+    yield
+    if version:
+        warning = _retry(partial(request, "DELETE", headers={"If-Match": version}), _NOT_DELETED)
+    _warn(warning)
+
+
+def _warn(warning: str) -> None:
+    if warning:
         print(escape_controls(f"warning: {warning}"), file=sys.stderr)
 
 
@@ -84,7 +121,7 @@ def _send(args: argparse.Namespace, notice: Notice) -> None:
         client.request("POST", notice.queue, "/messages", notice.message | {"priority": 0})
 
 
-def _retry(step: Callable[[], None]) -> str:
+def _retry(step: Callable[[], object], consequence: str) -> str:
     """Retry through a failover. Return a warning or ""."""
     deadline_s = time.monotonic() + NOTIFY_S
     while True:
@@ -93,7 +130,7 @@ def _retry(step: Callable[[], None]) -> str:
         except CliError as error:
             status = error.status if isinstance(error, Problem) else 503
             if (status < 500 and status != 429) or time.monotonic() >= deadline_s:
-                return f"a caller that waits for the result is not notified: {error}"
+                return f"{consequence}: {error}"
             time.sleep(NOTIFY_BACKOFF_S)
         else:
             return ""

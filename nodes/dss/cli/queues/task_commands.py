@@ -18,7 +18,7 @@ from dss.cli.common.json_bodies import dumps
 from dss.cli.common.output import Output, escape_controls
 from dss.cli.common.suggestions import command
 from dss.cli.queues.nodes import QueueClient
-from dss.cli.queues.notifications import notifications_in, notify_callers
+from dss.cli.queues.notifications import notifications_in, notify_callers, outdating
 from dss.cli.queues.states import UNFINISHED
 from dss.cli.queues.task_status import (
     LOOKUP_WAIT_MS,
@@ -149,10 +149,18 @@ def rerun(args: argparse.Namespace) -> int:
     body = {"id": args.id, "by": args.by}
     client = QueueClient(args)
     try:
-        found = client.request("POST", args.queue, "/tasks/rerun", body, LOOKUP_WAIT_MS).json()
+        before = read_status(client, args.queue, args.id, args.by, notifications=True)
     except Problem as problem:
-        is_missing = problem.code == "not_stored"
-        if is_missing and read_status(client, args.queue, args.id, args.by)["state"] == "unknown":
+        if problem.status != 403:  # The rerun itself needs only `queue.manage`.
+            raise
+        before = {}
+    if before.get("id") and before["state"] not in UNFINISHED:  # This avoids a second search.
+        body = {"id": before["id"], "by": "message"}
+    try:
+        with outdating(args, before.get("result_key")):
+            found = client.request("POST", args.queue, "/tasks/rerun", body, LOOKUP_WAIT_MS).json()
+    except Problem as problem:
+        if problem.code == "not_stored" and before.get("state") == "unknown":
             raise _unknown(args) from None
         raise
     Output(args.json).show(found, f"task {args.id} runs again as message {found['id']}")

@@ -62,9 +62,16 @@ class Queue:
         await queue.ack(*await queue.receive(10, wait=1))
     """
 
-    def __init__(self, channel: Channel, name: str, notify: task_lookups.Notify) -> None:
+    def __init__(
+        self,
+        channel: Channel,
+        name: str,
+        notify: task_lookups.Notify,
+        outdating: task_lookups.Outdating,
+    ) -> None:
         self.name = name
         self._notify = notify
+        self._outdating = outdating
         self._channel = channel
         self._requests = QueueRequests(channel, name)
 
@@ -382,6 +389,9 @@ class Queue:
         """
         return await task_lookups.status(self._requests, id)
 
+    async def _stored_status(self, id: str) -> TaskStatus:
+        return await task_lookups.stored_status(self._requests, id)
+
     async def watch(self, id: str) -> AsyncIterator[TaskStatus]:
         """Yield a task's status, and again after each change, until the task has ended.
 
@@ -420,10 +430,12 @@ class Queue:
     async def rerun(self, id: str) -> str:
         """Send an entry of the history again, or redrive a dead letter. Return the message's id.
 
+        This deletes the earlier result of a Celery, Dramatiq or Django task.
+
         Raises:
             Conflict: the task has not ended, or the queue no longer has its message.
         """
-        return await task_lookups.rerun(self._requests, id)
+        return await task_lookups.rerun(self._requests, id, self._outdating)
 
     # --- dead letters ---------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, Literal
@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from dss.base.backoff import Backoff
-from dss.base.errors import DssError, Invalid, NotFound
+from dss.base.errors import DssError, Forbidden, Invalid, NotFound
 from dss.base.limits import WAIT_MS_MAX
 from dss.base.task_formats import Notifications
 from dss.client.checks import Duration, check_wait
@@ -35,6 +35,8 @@ _MAY_CONTINUE: Final = ("retried", "acknowledged", "unknown")
 Notify = Callable[[Notifications], Awaitable[DssError | None]]
 """Executes the notifications of a cancelled task, which need the cache. Returns an error, if any.
 """
+Outdating = Callable[[str, TaskLabel], AbstractAsyncContextManager[None]]
+"""Encloses a rerun, and deletes the earlier result under a cache key."""
 IdKind = Literal["message"] | None
 """With "message", a node does not search the queue for an id that no message can have."""
 
@@ -43,6 +45,11 @@ _log = logging.getLogger("dss.client")
 
 async def status(queue: QueueRequests, task_id: str, *, by: IdKind = None) -> TaskStatus:
     return status_of(await _call(queue, "task.status", given(id=_checked(task_id), by=by)))
+
+
+async def stored_status(queue: QueueRequests, task_id: str) -> TaskStatus:
+    """Return what a task's message alone shows. This never waits for a worker's heartbeat."""
+    return status_of(await _call(queue, "task.status", {"id": task_id, "heartbeats": False}))
 
 
 async def _call(queue: QueueRequests, op: str, args: dict[str, Any]) -> dict[str, Any]:
@@ -134,9 +141,19 @@ async def cancel(
     return after
 
 
-async def rerun(queue: QueueRequests, task_id: str) -> str:
-    args = {"id": _checked(task_id), "dedup_id": secrets.token_urlsafe(12)}
-    return str((await queue.call("task.rerun", args))["id"])
+async def rerun(queue: QueueRequests, task_id: str, outdating: Outdating) -> str:
+    """Run an ended task again, and delete its earlier result. Return the id of its message."""
+    args = {"id": _checked(task_id)}
+    body: dict[str, Any] = {"state": "unknown"}
+    with suppress(Forbidden):  # The rerun itself needs only `queue.manage`.
+        body = await _call(queue, "task.status", args | {"notifications": True})
+    before, key = status_of(body), body.get("result_key")
+    if before.is_final and before.id:  # This avoids a second search.
+        args = {"id": before.id, "by": "message"}
+    args["dedup_id"] = secrets.token_urlsafe(12)
+    label = TaskLabel(before.name, before.task_id or task_id, queue.name, before.id)
+    async with outdating(key, label) if key else nullcontext():
+        return str((await queue.call("task.rerun", args))["id"])
 
 
 async def history(queue: QueueRequests, match: HistoryKeywords) -> AsyncIterator[TaskStatus]:

@@ -31,6 +31,7 @@ from dss.server.api.queues.task_status import (
     describe,
     describe_known,
     notifications_for,
+    outdated_result_key,
     without_contents,
 )
 from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
@@ -66,6 +67,7 @@ class TaskId(msgspec.Struct, forbid_unknown_fields=True):
 
 class StatusRequest(TaskId, forbid_unknown_fields=True):
     notifications: bool = False
+    heartbeats: bool = True
 
 
 class CancelTaskRequest(TaskId, forbid_unknown_fields=True):
@@ -127,10 +129,12 @@ class HistoryPage(msgspec.Struct):
 async def _status(
     service: QueueService, queue: str, args: StatusRequest, _: BodyRenderer
 ) -> Result:
-    situation = await service.situations.of(await service.get(queue), args.id, args.by)
+    look_up = service.situations.of if args.heartbeats else service.situations.of_stored
+    situation = await look_up(await service.get(queue), args.id, args.by)
     status = await describe(service, queue, situation)
     if args.notifications:
         status.notifications = notifications_for(service, queue, situation.item)
+        status.result_key = outdated_result_key(queue, situation.item)
     return 200, status
 
 
@@ -214,7 +218,9 @@ _ID_QUERY: Final = (
 _STATUS_QUERY: Final = {
     "id": _ID_QUERY,
     "by": "`message` or `task`, if the id's form could be of either kind",
-    "notifications": "`true` to get the notifications that a cancellation would return",
+    "notifications": "`true` to get the notifications that a cancellation would return, and "
+    "the `result_key` for a rerun",
+    "heartbeats": "`false` to read only the task's message, and never wait for a worker's report",
 }
 _HISTORY_QUERY: Final = {
     "limit": "The page size, 1 to 1,000; default 100",

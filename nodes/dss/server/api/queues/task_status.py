@@ -10,9 +10,13 @@ import msgspec
 
 from dss.base.error_text import TIMEOUT_REASON_START
 from dss.base.task_formats import (
+    REPLY_TO_HEADER,
     Notifications,
     celery_notifications,
+    celery_result_key,
+    dramatiq_result_key,
     worker_notifications,
+    worker_result_key,
 )
 from dss.server.api.queues.waiting import RELEASES, Waiting, prefetched_by, reason_of
 from dss.server.core.queues.endings import CANCELLED, STARTED
@@ -84,6 +88,10 @@ class TaskStatus(msgspec.Struct, omit_defaults=True, kw_only=True):
     """The requests that notify the callers who wait for the result of a cancelled task. The client
     that has cancelled the task executes them. It needs `queue.peek`.
     """
+    result_key: str | None = None
+    """The cache key of the result that a rerun outdates. The client reads the value's version
+    before the rerun, and deletes that version afterwards. It needs `queue.peek`.
+    """
 
 
 def without_contents(status: TaskStatus) -> TaskStatus:
@@ -92,8 +100,9 @@ def without_contents(status: TaskStatus) -> TaskStatus:
     if waiting is not None and waiting.reason in ("released", *RELEASES):
         waiting = Waiting(waiting.reason, "a consumer has requeued it")
     return msgspec.structs.replace(
-        status, task=None, key=None, progress=None, error=None, notifications=None, waiting=waiting
-    )
+        status, task=None, key=None, progress=None, error=None, notifications=None, result_key=None,
+        waiting=waiting,
+    )  # fmt: skip
 
 
 async def describe(service: QueueService, queue: str, situation: Situation) -> TaskStatus:
@@ -199,3 +208,16 @@ def notifications_for(
         origin, task.name, task.id, item.headers or {}, item.body, now_s,
         is_ordered=entry is not None and entry.settings.ordered,
     )  # fmt: skip
+
+
+def outdated_result_key(queue: str, item: PeekedItem | None) -> str | None:
+    """Return the cache key of the result that callers would mistake for that of a rerun."""
+    if item is None or (task := item.task) is None or not task.id:
+        return None
+    origin, headers = item.source or queue, item.headers or {}
+    if task.framework == "celery" and REPLY_TO_HEADER not in headers:
+        return celery_result_key(origin, headers, task.id)
+    if task.framework == "dramatiq":
+        return dramatiq_result_key(f"{origin.rpartition('/')[0]}/", task.name, task.id)
+    # The caller of a `Worker` task waits by message id, so it never confuses two messages.
+    return worker_result_key(origin, item.id) if task.framework == "django" else None

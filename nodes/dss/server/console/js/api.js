@@ -88,7 +88,7 @@ function client(target) {
     post: write("POST"),
     put: write("PUT"),
     patch: write("PATCH"),
-    delete: (route, query) => write("DELETE")(route, undefined, query),
+    delete: (route, query, headers) => write("DELETE")(route, undefined, query, headers),
   };
 }
 

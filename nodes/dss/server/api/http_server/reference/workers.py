@@ -47,7 +47,8 @@ OPERATIONS: Final = {
     ),
     "POST /v1/queues/{name}/tasks/rerun": OperationDoc(
         "An entry of the history is sent as a new message, with the same body, headers, key and "
-        "priority. A dead letter is redriven.",
+        "priority. A dead letter is redriven. Callers get the task's earlier result until the new "
+        "run starts, unless the client deletes the `result_key` of the task's status.",
         {200: Reply("The task is in the queue again.", {"id": "7-1077"})},
         request={"id": "7-1042"},
         errors={409: "`not_ended`, `not_stored`, or `moved` to a dead-letter queue."},

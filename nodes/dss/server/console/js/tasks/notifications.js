@@ -1,5 +1,5 @@
-// Executes the requests that notify the callers of a cancelled task, like client/notifications.py.
-// The queue nodes supply their contents (base/task_formats.py).
+// Updates the result of a task that is cancelled or rerun, like client/notifications.py.
+// The queue nodes supply the keys and values (base/task_formats.py).
 
 import { cache, path, queues, withRetries } from "../api.js";
 
@@ -25,6 +25,27 @@ export async function notify(notifications, allows) {
   return results.find((result) => result.reason)?.reason.message;
 }
 
+/** Calls `rerun`, and deletes the result from before it. Returns why that has failed, or nothing. */
+export async function outdating(key, allows, rerun) {
+  let failure;
+  const attempt = (request) =>
+    withRetries(request).catch((error) => {
+      if (error.code !== "not_found" && error.status !== 412) failure = error.message;
+    });
+  if (key && !(allows("cache.read", key) && allows("cache.write", key))) {
+    failure = "this token may not delete the result";
+  }
+  const earlier = key && !failure && (await attempt(() => cache.raw("cache:value", { key })));
+  await rerun();
+  if (earlier) await attempt(() => cache.delete("cache:value", { key }, ifUnchanged(earlier)));
+  return failure;
+}
+
+// A proxy that compresses the response marks its ETag as weak, which If-Match never accepts.
+const ifUnchanged = (response) => ({
+  "If-Match": response.headers.get("ETag").replace(/^W\//, ""),
+});
+
 const send = ({ queue, message }) => queues.post(path`queues/${queue}/messages`, message);
 
 async function write({ key, value, content_type, ttl_ms, keep_pattern }) {
@@ -49,7 +70,6 @@ async function write({ key, value, content_type, ttl_ms, keep_pattern }) {
     if (!stored) continue;
     const start = new Uint8Array(await stored.arrayBuffer()).subarray(0, KEEP_PATTERN_BYTES);
     if (new RegExp(keep_pattern, "y").test(String.fromCharCode(...start))) return;
-    // A proxy that compresses the response marks its ETag as weak, which If-Match never accepts.
-    if (await putIf({ "If-Match": stored.headers.get("ETag").replace(/^W\//, "") })) return;
+    if (await putIf(ifUnchanged(stored))) return;
   }
 }

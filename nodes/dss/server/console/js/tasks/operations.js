@@ -10,7 +10,7 @@
 //                 many it has succeeded, and what has happened to the others or needs attention
 
 import { path, queues, withRetries } from "../api.js";
-import { notify } from "./notifications.js";
+import { notify, outdating } from "./notifications.js";
 import { holderOf, isDeadLetter, isUnfinished } from "./rows.js";
 
 const BATCH = 100;
@@ -94,9 +94,15 @@ const RUN_AGAIN = {
   appliesTo: (row) => row.isStored && !isUnfinished(row) && !isDeadLetter(row),
   order: (a, b) => a.sent_at_ms - b.sent_at_ms,
   effect: () => "This sends a new message with the same arguments, so the effects are repeated.",
-  async run([row]) {
-    await queues.post(route(row, "tasks/rerun"), { id: row.id, by: "message" });
-    return { count: 1 };
+  async run([row], allows) {
+    const { result_key } = await withRetries(() => statusOf(row, { notifications: true }));
+    const failure = await outdating(result_key, allows, () =>
+      queues.post(route(row, "tasks/rerun"), { id: row.id, by: "message" }),
+    );
+    return {
+      count: 1,
+      problem: failure && `Resent, but callers get the earlier result until it starts: ${failure}`,
+    };
   },
 };
 

@@ -90,6 +90,17 @@ class Situations:
                 return situation
         return Situation("unknown") if by == "message" else await self._of_task(entry, text)
 
+    async def of_stored(self, entry: QueueEntry, text: str, by: IdKind | None = None) -> Situation:
+        """Return what a task's message alone shows, without waiting for any heartbeat."""
+        parse = self._parse if by == "message" else self.issued_numbers
+        numbers = None if by == "task" else parse(text)
+        if numbers is None and by != "message" and (item := await self._lookups.task(entry, text)):
+            numbers = item.partition, item.sequence
+        if numbers is None:
+            return Situation("unknown")
+        stored = await self._lookups.message(entry.name, *numbers)
+        return Situation(stored_state(entry.name, stored), f"{numbers[0]}-{numbers[1]}", stored)
+
     async def of_message(self, queue: str, message_id: str, task_id: str) -> Situation:
         """Look up a task again, with the ids of an earlier situation."""
         return await self._of_message(queue, *parse_id(message_id), task_id)
