@@ -154,6 +154,17 @@ def test_history__is_turned_on_filtered_and_runs_a_task_again(console, client, n
     expect(console.card("Settings")).to_contain_text("History1 d, up to 1 GiB")
 
 
+def test_run_again__deletes_the_earlier_result(console, client, new_queue):
+    queue = new_queue("shop/default", history=3_600)
+    body = b'{"actor_name": "mail", "message_id": "abc", "args": [], "kwargs": {}}'
+    queue.send(body, headers={"actor": "mail"})
+    queue.purge()
+    client.cache.set("shop/results/mail/abc", b"1", ttl=600)
+    console.open("queues/shop%2Fdefault?tab=history")
+    console.confirm("Run again", console.row("mail"))
+    assert (len(queue.peek()), client.cache.get("shop/results/mail/abc")) == (1, None)
+
+
 def test_all_tasks_of_one_name__are_cancelled_with_an_exact_count(console, new_queue, tmp_path):
     queue = new_queue("bulk")
     others = [call("mail.digest", 1), call("other", "mail")]
