@@ -25,7 +25,7 @@ export async function notify(notifications, allows) {
   return results.find((result) => result.reason)?.reason.message;
 }
 
-/** Calls `rerun`, and deletes the result from before it. Returns why that has failed, or nothing. */
+/** Calls `rerun`, and deletes the earlier result. Returns why that has failed, or nothing. */
 export async function outdating(key, allows, rerun) {
   let failure;
   const attempt = (request) =>
