@@ -439,18 +439,26 @@ def test_history__each_condition_selects_exactly_its_entries(monkeypatch, partit
             await asyncio.sleep(0.003)
         await jobs.send("export")
 
-        assert await jobs.ids(limit=4) == [one["id"] for one in entries]
+        def by_partition(ids):
+            """Keep each partition's own order. Their clocks can differ by some milliseconds."""
+            return sorted(ids, key=lambda one: one.partition("-")[0])
+
+        async def check(selected, **query):
+            expected = by_partition([one["id"] for one in selected])
+            assert by_partition(await jobs.ids(limit=4, **query)) == expected
+
+        await check(entries)
+        sent_ms = [one["sent_at_ms"] for one in await jobs.history(limit=4)]
+        assert sent_ms == sorted(sent_ms, reverse=True)
         for field in ("id", "name", "key", "state"):
             for value in {one[field] for one in entries[:6]}:
-                expected = [one["id"] for one in entries if one[field] == value]
-                assert await jobs.ids(limit=4, **{field: value}) == expected
-        assert await jobs.ids(search="ORDER-7.") == [entries[-8]["id"]]
-        times = {"since_ms": entries[20]["at"] - 1, "until_ms": entries[10]["at"] + 1}
-        assert await jobs.ids(**times) == [one["id"] for one in entries[10:21]]
-        both_ways = [
-            one["id"] for one in entries if (one["name"], one["state"]) == ("export", "failed")
-        ]
-        assert await jobs.ids(name="export", state="failed") == both_ways
+                await check([one for one in entries if one[field] == value], **{field: value})
+        await check([entries[-8]], search="ORDER-7.")
+        ends_ms = sorted(one["at"] for one in entries)[10:20]
+        within = [one for one in entries if one["at"] in ends_ms]
+        await check(within, since_ms=ends_ms[0], until_ms=ends_ms[-1])
+        failed = [one for one in entries if (one["name"], one["state"]) == ("export", "failed")]
+        await check(failed, name="export", state="failed")
 
     with_jobs(scenario, HISTORY | {"partitions": partitions})
 
