@@ -33,7 +33,7 @@ WORKER = """
 import logging, os, sys, time
 from dss.client import sync
 
-logging.basicConfig(format="%(message)s")
+logging.basicConfig(format="%(message)s", level=logging.INFO)
 endpoints, queue, processes, grace = sys.argv[1:]
 worker = sync.Worker(
     sync.connect(endpoints), queue=queue, processes=int(processes) or None, lease=2,
@@ -146,8 +146,10 @@ def test_worker_cuts_off_a_task__the_failure_has_the_true_reason(
     sent = export.send("hang")
     with worker_process(cluster, export.queue, processes, grace=grace) as process:
         assert process.stdout.readline() == "hang\n"
-        for number in signals:
+        for number in signals[:-1]:
             process.send_signal(number)
+            next(line for line in process.stderr if line.startswith("stopping: "))
+        process.send_signal(signals[-1])
         assert process.wait(60) == 0
     status = next(one for one in export.watch(sent) if one.state == "waiting")
     # Only a parent process can requeue a task whose thread runs until the exit.

@@ -18,7 +18,7 @@ from kombu.utils import json
 
 from dss.base.errors import Conflict, DssError, Indeterminate, NotFound
 from dss.base.limits import MESSAGE_PRIORITY_MAX
-from dss.base.task_formats import NOTICE_HEADER
+from dss.base.task_formats import NOTICE_HEADER, rerun_time_s
 from dss.celery.envelope import Envelope, decode, early_eta
 from dss.celery.transfer import outcomes
 from dss.celery.transfer.redis_broker import RedisBroker
@@ -173,7 +173,7 @@ class ToRedis:
         envelope = candidate.envelope
         if envelope is None or self._obstacle(message, candidate):
             outcome = ""
-        elif self._is_revoked(envelope):
+        elif self._is_revoked(envelope, message):
             outcome = self._withdraw(queue, message.id) or outcomes.REVOKED
         else:
             _set_eta(envelope, message)
@@ -183,9 +183,12 @@ class ToRedis:
         is_gone = outcome in (outcomes.MOVED, outcomes.REVOKED, outcomes.TAKEN)
         self._report(queue, outcome, int(is_gone))
 
-    def _is_revoked(self, envelope: Envelope) -> bool:
-        is_stored = self._run(self._old.revocations._look_up, [envelope.task_id])
-        return bool(is_stored) or self._selection.is_revoked(envelope)
+    def _is_revoked(self, envelope: Envelope, message: PeekedMessage) -> bool:
+        revoked = self._run(self._old.revocations._look_up, [envelope.task_id], True)
+        # A revocation does not apply to a later rerun.
+        rerun_s = rerun_time_s(message.headers) or 0.0
+        is_stored = any(revoked_s > rerun_s for revoked_s in revoked.values())
+        return is_stored or self._selection.is_revoked(envelope)
 
     def _record(
         self, queue: str, message_id: str, envelope: Envelope, priority: int, acked: int
