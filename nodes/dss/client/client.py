@@ -48,6 +48,7 @@ from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest
 from dss.client.notifications import notify, outdating
 from dss.client.queues.queue import Queue
+from dss.client.queues.task_lookups import Results
 from dss.client.transport.cache_balancer import CacheBalancer
 from dss.client.transport.cache_router import CacheRouter
 from dss.client.transport.channel import Channel, DirectTransport
@@ -224,8 +225,8 @@ class Client:
 
     def queue(self, name: str) -> Queue:
         """Return the queue with this name. No request is sent until the queue is used."""
-        notifier = partial(notify, self.cache, self.queue)
-        return Queue(self._queues, name, notifier, partial(outdating, self.cache))
+        results = Results(partial(notify, self.cache, self.queue), partial(outdating, self.cache))
+        return Queue(self._queues, name, results)
 
 
 @scrubbed

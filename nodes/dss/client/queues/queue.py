@@ -62,16 +62,9 @@ class Queue:
         await queue.ack(*await queue.receive(10, wait=1))
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        name: str,
-        notify: task_lookups.Notify,
-        outdating: task_lookups.Outdating,
-    ) -> None:
+    def __init__(self, channel: Channel, name: str, results: task_lookups.Results) -> None:
         self.name = name
-        self._notify = notify
-        self._outdating = outdating
+        self._results = results
         self._channel = channel
         self._requests = QueueRequests(channel, name)
 
@@ -416,7 +409,7 @@ class Queue:
         Args:
             wait: seconds to wait for a worker to give up the task. None waits without limit.
         """
-        return await task_lookups.cancel(self._requests, id, wait, self._notify)
+        return await task_lookups.cancel(self._requests, id, wait, self._results.notify)
 
     async def history(self, **match: Unpack[HistoryKeywords]) -> AsyncIterator[TaskStatus]:
         """Yield the ended tasks that meet all given conditions, most recently sent first.
@@ -441,7 +434,7 @@ class Queue:
         Raises:
             Conflict: the task has not ended, or the queue no longer has its message.
         """
-        return await task_lookups.rerun(self._requests, id, self._outdating)
+        return await task_lookups.rerun(self._requests, id, self._results.outdating)
 
     # --- dead letters ---------------------------------------------------------------------
 

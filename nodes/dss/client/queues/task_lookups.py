@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -42,6 +42,13 @@ IdKind = Literal["message"] | None
 """With "message", a node does not search the queue for an id that no message can have."""
 
 _log = logging.getLogger("dss.client")
+
+
+class Results(NamedTuple):
+    """What a queue does to the stored results of its tasks, which are in the cache."""
+
+    notify: Notify
+    outdating: Outdating
 
 
 async def status(queue: QueueRequests, task_id: str, *, by: IdKind = None) -> TaskStatus:

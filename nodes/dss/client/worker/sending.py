@@ -105,7 +105,7 @@ class SendableTask(TaskBase[P, R]):
     async def _cancel(self, message_id: str, wait: Duration | None, client: Client) -> TaskStatus:
         queue = client.queue(self.queue)
         # A task without results needs neither the cache nor the right to write to it.
-        notify = None if self.retry_policy.result_ttl is None else queue._notify
+        notify = None if self.retry_policy.result_ttl is None else queue._results.notify
         status = await task_lookups.cancel(
             requests_of(queue), message_id, wait, notify, by="message"
         )
