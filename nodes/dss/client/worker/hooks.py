@@ -138,8 +138,12 @@ class Hooks:
         The `async def` hooks run on the event loop, outside the `def` hooks. The `def` hooks run
         where the task's function runs, so they can use its thread-local state.
         """
+        needs_connections = task.is_async and django_has_databases()
+        has_context = needs_connections or self._async_task or self._task
+        if task.is_async and not has_context and task.retry_policy.timeout is None:
+            return await task.finish(task.function(*call.args, **call.kwargs))
         async with AsyncExitStack() as stack:
-            if task.is_async and django_has_databases():
+            if needs_connections:
                 await stack.enter_async_context(own_connections())
             for hook in self._async_task:
                 await stack.enter_async_context(hook(call))

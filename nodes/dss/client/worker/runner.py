@@ -145,6 +145,8 @@ class QueueRunner:
         self._subscription = Subscription(
             leases, self._capacity.slots, self._attempts_of, reads_limits=not only_queue
         )
+        self._last_receipt = ""
+        self._last_task_name: str | None = None
         self._threads = Threads()
         self._jobs: dict[asyncio.Task[None], Message] = {}
         self._running: dict[str, Attempt] = {}
@@ -271,8 +273,12 @@ class QueueRunner:
         return job
 
     def _task_of(self, message: Message) -> AnyTask | None:
-        call = _call_of(message)
-        return self._tasks.get(call.name) if call else None
+        # Starting a message needs its task several times in a row.
+        if message.receipt != self._last_receipt:
+            call = _call_of(message)
+            self._last_receipt = message.receipt
+            self._last_task_name = call.name if call else None
+        return None if self._last_task_name is None else self._tasks.get(self._last_task_name)
 
     def _attempts_of(self, message: Message) -> int:
         task = self._task_of(message)

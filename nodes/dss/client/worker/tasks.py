@@ -135,8 +135,10 @@ class TaskBase(Generic[P, R]):
             TypeError: the result is a generator. The blocking worker also raises this for a
                 coroutine, which it cannot await.
         """
-        while self._may_await and inspect.isawaitable(result):
+        while result is not None and self._may_await and inspect.isawaitable(result):
             result = await result
+        if result is None:
+            return None
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError(
