@@ -179,7 +179,7 @@ async def start_chain_or_chord(actor: Actor) -> None:
     result_id = workflow.delay().id
     record(actor.name, "accepted", last.kwargs["work"], due_s=due_s)
     record(actor.site.name("celery-results"), "accepted", result_id, due_s=time.monotonic())
-    actor.site.task_formats.append(result_id)
+    actor.site.celery_results.append(result_id)
 
 
 async def read_celery_results(actor: Actor) -> None:
