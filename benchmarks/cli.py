@@ -33,6 +33,13 @@ def positive(kind: Callable[[str], float]) -> Callable[[str], float]:
     return number
 
 
+def checkout(text: str) -> Path:
+    """Parse the path of a checkout of DSS."""
+    if not (Path(text) / "nodes" / "dss").is_dir():
+        raise argparse.ArgumentTypeError(f"{text} is not a checkout of DSS: it has no nodes/dss")
+    return Path(text)
+
+
 def add_choices(
     parser: argparse.ArgumentParser, option: str, known: Iterable[str], description: str
 ) -> None:

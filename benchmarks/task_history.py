@@ -169,12 +169,11 @@ def main() -> None:
         "--tasks", type=cli.positive(int), default=1_000_000, help="the tasks of the large queue"
     )
     parser.add_argument(
-        "--baseline", type=Path, help="a checkout of another commit, to compare workers with"
+        "--baseline",
+        type=cli.checkout,
+        help="a checkout of another commit, to compare workers with",
     )
-    arguments = parser.parse_args()
-    if arguments.baseline and not (arguments.baseline / "nodes" / "dss").is_dir():
-        parser.error(f"{arguments.baseline} is not a checkout of DSS: it has no nodes/dss")
-    uvloop.run(run(arguments))
+    uvloop.run(run(parser.parse_args()))
 
 
 if __name__ == "__main__":

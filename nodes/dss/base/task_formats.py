@@ -1,13 +1,13 @@
 """The formats of tasks that the nodes, the SDK and the `dss` command all need to know.
 
-A queue node cannot write to the cache, and a task's caller waits there for its result. Whoever
-cancels a waiting task therefore executes its `Notifications`, with their own token. Only a Celery
-worker can reach a result backend outside the queue's namespace, or decode a workflow. For such a
-task, the notifications queue a *notice*, from which a worker stores the results.
+A queue node cannot write to the cache, and a task's caller waits there for its result. The client
+that cancels a waiting task therefore executes its `Notifications`, with its own token. Only a
+Celery worker can reach a result backend outside the queue's namespace, or decode a workflow. For
+such a task, the notifications queue a *notice*, from which a worker stores the results.
 
-Likewise, whoever reruns a task deletes its earlier result. The client reads the result's version
-before the rerun, and deletes only that version afterwards. A refused rerun thus keeps the result,
-and the result of a fast new run is never deleted.
+The client that reruns a task also deletes its earlier result. It reads the result's version before
+the rerun, and deletes only that version afterwards. A refused rerun thus keeps the result, and the
+result of a fast new run is never deleted.
 """
 
 from __future__ import annotations

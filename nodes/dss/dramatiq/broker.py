@@ -81,6 +81,7 @@ _brokers: Final[WeakSet[DssBroker]] = WeakSet()
 
 def trackers_of(message: Any) -> list[tuple[TaskTracker, str]]:
     """Return the trackers that may find a message, each with the name of its queue there."""
+    # Iterating over the WeakSet itself fails if another thread adds a broker meanwhile.
     known = [ref() for ref in _brokers.data.copy()]  # type: ignore[attr-defined]
     brokers = [one for one in known if one is not None]
     senders = [one for one in brokers if message.message_id in one._tracker]

@@ -1,4 +1,4 @@
-"""A task has one state that can be read by its id, and whoever waits for it learns how it ended."""
+"""A task has one state that can be read by its id, and its caller learns how it ended."""
 
 from __future__ import annotations
 

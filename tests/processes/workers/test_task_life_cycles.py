@@ -1,4 +1,4 @@
-"""From its send to its end, a task is in one state, and whoever waits for it learns how it ended.
+"""From its send to its end, a task is in one state, and its caller learns how it ended.
 
 Each case generates sends, cancellations, purges, killed workers and failovers from a seed, for one
 task API. It then compares what DSS has reported with the journal that the tasks have written.

@@ -6,7 +6,7 @@ deduplicated leads to the outcome of the original message.
 No worker stores the failure of a task that it does not know, or that a node has dead-lettered, for
 example at the end of its TTL. A reader that finds no outcome checks the queue (waiting.py).
 
-Whoever cancels a waiting task stores a failure here too (base/task_formats.py).
+The client that cancels a waiting task stores a failure here too (base/task_formats.py).
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ async function read(key) {
   const { cron, task, sent_s = marker.handled ? marker.run_s : null, next_s } = marker;
   const text = (value) => (typeof value === "string" ? value : null);
   const names = { queue: text(marker.queue) ?? queue ?? "", name: text(marker.name) ?? name };
-  // Whoever may write one queue's markers must not direct a user's send to another queue.
+  // A token that may write one queue's markers must not direct a user's send to another queue.
   const isOwn = key.startsWith(`${PREFIX}${names.queue}/`);
   const sending = {
     messageId: text(marker.message_id),
