@@ -112,6 +112,15 @@ class AttemptCount(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     """The longest duration, in ms."""
 
 
+class OutboxLag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+    """How far the relay of a worker's outboxes is behind."""
+
+    lag_ms: _Number
+    """The age of the oldest row that waits to be relayed, in ms."""
+    refused: _Number
+    """How many rows their queues have refused. They do not count for `lag_ms`."""
+
+
 class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """A worker's current state, and what it has finished since its previous heartbeat."""
 
@@ -139,6 +148,8 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """The CRC-32 of `unknown task 'NAME'` for each task that the worker can run. The client's
     receives get the messages that were released with these reasons before their delay ends.
     """
+    outbox: OutboxLag | None = None
+    """The state of the worker's relay. Absent if the worker has no outbox."""
 
 
 class Interruptions(msgspec.Struct):

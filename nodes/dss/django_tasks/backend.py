@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
 import msgspec
+from django.conf import settings as django_settings
 from django.core.exceptions import ImproperlyConfigured
 
 from dss.base.errors import DssError, Invalid
@@ -21,22 +22,32 @@ from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import check_queue_settings
 from dss.client.queues.task_lookups import stored_status
 from dss.client.queues.task_status import TaskStatus
-from dss.client.sync import Client, connect
+from dss.client.sync import Client, Worker, connect
 from dss.client.worker import sending
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.options import WorkerOptions
+from dss.client.worker.outbox.base import KEEP_S
+from dss.client.worker.outbox.rows import PENDING, new_id, new_row
 from dss.client.worker.results import Outcome
 from dss.client.worker.tasks import RetryPolicy
 from dss.client.worker.waiting import Sighting, current_end
 from dss.client_common.task_tracker import BLOCKING_LOOKUP_S
 from dss.django_tasks.discovery import check_discoverable, import_task_modules, imported_task
 from dss.django_tasks.framework import backends, base, exceptions, normalize_json, signals
+from dss.django_tasks.outbox import TaskOutbox, record_of
 from dss.django_tasks.records import Record, RecordStore, Submission
 
 CONNECT_OPTIONS: Final = ("endpoints", "token", "name", "headers", "ca_file")
 WORKER_OPTIONS: Final = tuple(name for name in WorkerOptions._fields if name != "queues")
 TASK_OPTIONS: Final = ("retries", "pause", "pause_max", "timeout", "result_ttl")
-_OPTIONS: Final = (*CONNECT_OPTIONS, *WORKER_OPTIONS, *TASK_OPTIONS, "imports", "schedules")
+_OPTIONS: Final = (
+    *CONNECT_OPTIONS,
+    *WORKER_OPTIONS,
+    *TASK_OPTIONS,
+    "imports",
+    "schedules",
+    "outbox",
+)
 _TASK_DEFAULTS: Final = {"retries": 0, "result_ttl": 86_400.0}
 """Django's own backends do not retry a task, and its API expects results to be stored."""
 _SEND_OPTIONS: Final = ("key", "unique_id")
@@ -96,6 +107,18 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
                 f"TASKS: queue_settings names {min(unknown)!r}: correct it, or add it to QUEUES"
             )
         self.supports_get_result = self.result_ttl_s is not None
+        self._outbox = self.outbox_for(Worker())
+
+    def outbox_for(self, worker: Worker) -> TaskOutbox | None:
+        """Give a worker the outbox of the option "outbox", if that is set."""
+        database = self.options.get("outbox")
+        if database is None:
+            return None
+        if not isinstance(database, str) or database not in django_settings.DATABASES:
+            raise ImproperlyConfigured(
+                f'TASKS: "outbox" is a key of DATABASES, such as "default", not {database!r:.60}'
+            )
+        return TaskOutbox(worker, using=database)
 
     def options_named(self, names: Sequence[str]) -> dict[str, Any]:
         """Return those of these OPTIONS that are set."""
@@ -128,10 +151,12 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
         check_discoverable(task)  # `validate_task` also runs before @task has bound the name
         plain_args, plain_kwargs = normalize_json(args), normalize_json(kwargs)
         run_after_s = None if task.run_after is None else task.run_after.timestamp()
-        is_scoped = self.supports_get_result and self._records.needs_queue_keys()
-        submission = Submission(
-            secrets.token_hex(16), time.time(), int(task.priority), run_after_s, is_scoped
-        )
+        if self._outbox is None:
+            result_id = secrets.token_hex(16)
+            is_scoped = self.supports_get_result and self._records.needs_queue_keys()
+        else:  # Every token allows the queue's key, so the send need not contact DSS.
+            result_id, is_scoped = new_id(), True
+        submission = Submission(result_id, time.time(), int(task.priority), run_after_s, is_scoped)
         body = {"task": task.module_path, "args": plain_args, "kwargs": plain_kwargs}
         options = {
             **send_options(task),
@@ -139,12 +164,18 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
             "dedup_id": submission.id,  # it lets the SDK retry a send whose outcome is unknown
             "headers": {DJANGO_HEADER: msgspec.json.encode(submission).decode()},
         }
-        queue, client = task.queue_name, self.client
-        settings = self._queue_settings.get(queue)
-        message_id = client.run(lambda aio: sending.send_task(queue, body, options, aio, settings))
-        record = Record(submission, task.module_path, plain_args, plain_kwargs, queue, message_id)
-        if self.result_ttl_s is not None:
-            self._records.save(record, self.result_ttl_s, new=True)
+        queue = task.queue_name
+        record = Record(submission, task.module_path, plain_args, plain_kwargs, queue, "")
+        if self._outbox is not None:
+            keep_s = KEEP_S + (self.result_ttl_s or 0)
+            self._outbox._insert([new_row(result_id, queue, body, options, keep_s)])
+        else:
+            settings = self._queue_settings.get(queue)
+            record.message_id = self.client.run(
+                lambda aio: sending.send_task(queue, body, options, aio, settings)
+            )
+            if self.result_ttl_s is not None:
+                self._records.save(record, self.result_ttl_s, new=True)
         result = record.to_result(task, self.alias)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -157,24 +188,36 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
 
         Raises:
             TaskResultDoesNotExist: the id is wrong, or the result has expired.
+            Unavailable: the task is still in the outbox after ten seconds.
         """
+        if self._outbox is not None and _is_result_id(result_id):
+            self._outbox.relayed_row(result_id)
         return self._locate(result_id)[0].message_id
 
     def _record(self, result_id: str) -> Record:
         if not self.supports_get_result:
             raise NotImplementedError('this backend stores no results: its "result_ttl" is None')
-        is_valid = isinstance(result_id, str) and _RESULT_ID.fullmatch(result_id)
-        record = self._records.load(result_id, sorted(self.queues)) if is_valid else None
+        record = self._load(result_id) if _is_result_id(result_id) else None
         if record is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
         return record
+
+    def _load(self, result_id: str) -> Record | None:
+        row = None if self._outbox is None else self._outbox._visible_row(result_id)
+        if row is None:
+            return self._records.load(result_id, sorted(self.queues))
+        if row.state == PENDING:
+            return record_of(row)
+        if row.message_id is None:
+            return None
+        return self._records.load(result_id, [row.queue]) or record_of(row)
 
     def _locate(self, result_id: str) -> tuple[Record, Sighting]:
         """Return a task's record and sighting. Follow the task if it has a newer message."""
         record = self._record(result_id)
         attempt = current_attempt.get()
-        if attempt is not None and attempt.message.id == record.message_id:
-            return record, Sighting(record.queue)  # The task or a signal is ahead of the queue.
+        if not record.message_id or (attempt and attempt.message.id == record.message_id):
+            return record, Sighting(record.queue)  # The outbox, the task or a signal is ahead.
         seen, is_stored = self._sight(record.queue, record.message_id)
         status = seen.status
         # A rerun deletes the stored outcome, unless it redrives a dead letter, which keeps its id.
@@ -238,6 +281,10 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
                 f"{result_id} belongs to the task {record.path!r:.200}, which this program lacks"
             )
         return record.to_result(task, self.alias, outcome)
+
+
+def _is_result_id(text: object) -> bool:
+    return isinstance(text, str) and _RESULT_ID.fullmatch(text) is not None
 
 
 def send_options(task: Any) -> dict[str, Any]:

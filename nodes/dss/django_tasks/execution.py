@@ -52,6 +52,7 @@ def worker(alias: str = "default") -> Worker:
         **backend.options_named(WORKER_OPTIONS),
     )
     made._framework = "django"
+    backend.outbox_for(made)
     registered = {}
     for path, task in imported_tasks().items():
         options = backend.task_options(task)

@@ -29,6 +29,7 @@ from dss.base.heartbeats import (
     Heartbeat,
     Interruption,
     Interruptions,
+    OutboxLag,
     Outcome,
     RunningAttempt,
     task_hash,
@@ -97,6 +98,7 @@ class Sample(NamedTuple):
     stopping: bool
     running: Iterable[Running]
     known: Iterable[str] = ()
+    outbox: OutboxLag | None = None
 
 
 class Heartbeats:
@@ -119,7 +121,8 @@ class Heartbeats:
         """The last heartbeat that a node has confirmed, and the connection that was in use."""
         self._sent_s = self._refused_s = -math.inf
         self._is_hurried = False
-        self._sends_progress_from_s = 0.0
+        self._sends_new_fields_from_s = 0.0
+        """Until then, heartbeats omit the fields that an older node has refused."""
         self._clock_offset_s = math.inf
         """The nodes' Unix time minus `clock_s`, once a node has responded."""
 
@@ -208,8 +211,8 @@ class Heartbeats:
             if any(attempt.uninterruptible for attempt in heartbeat.running):
                 await self._stop_cancelled_without_lease()
         except OlderNode:
-            if any(attempt.progress_json for attempt in heartbeat.running):
-                self._sends_progress_from_s = clock_s() + OLDER_NODE_S
+            if heartbeat.outbox or any(attempt.progress_json for attempt in heartbeat.running):
+                self._sends_new_fields_from_s = clock_s() + OLDER_NODE_S
             else:
                 self._refused_s = clock_s()
         except (DssError, TimeoutError) as error:
@@ -305,12 +308,13 @@ class Heartbeats:
     def _heartbeat(self, uninterruptible: str = "") -> Heartbeat:
         sample = self._sample()
         running, now_s = list(sample.running), clock_s()
+        sends_new_fields = now_s >= self._sends_new_fields_from_s
         attempts = [
             RunningAttempt(
                 one.message.id, one.message.deliveries, max(0, int(1_000 * (now_s - one.began_s))),
                 _cut(one.name), _cut(one.task_id), one.pid or os.getpid(),
                 self._refusal(one, uninterruptible), one.cancelling,
-                one.progress_json if now_s >= self._sends_progress_from_s else "",
+                one.progress_json if sends_new_fields else "",
             )
             for one in nsmallest(HEARTBEAT_ITEMS_MAX, running, key=lambda one: one.began_s)
         ]  # fmt: skip
@@ -321,7 +325,7 @@ class Heartbeats:
             self._worker, sample.framework, sample.slots, sample.used,
             "stopping" if sample.stopping else "running", attempts, prefetched, [],
             *(([], []) if uninterruptible else self._take_finished()),
-            _hashes(tuple(sample.known)),
+            _hashes(tuple(sample.known)), sample.outbox if sends_new_fields else None,
         )  # fmt: skip
 
     def _take_finished(self) -> tuple[list[AttemptCount], list[FinishedAttempt]]:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dss.base.limits import HEARTBEAT_CHARS_MAX
-from dss.base.task_formats import DJANGO_HEADER, LARGE_VALUE_START
+from dss.base.task_formats import DJANGO_HEADER, LARGE_VALUE_START, OUTBOX_HEADER
 from dss.client.queues.messages import Message
 
 _MALFORMED: Final = (msgspec.DecodeError, ValueError, LookupError, TypeError, RecursionError)
@@ -48,7 +48,7 @@ def task_id_of(message: Message) -> str:
     if DJANGO_HEADER in message.headers:
         with suppress(*_MALFORMED):
             return str(msgspec.json.decode(message.headers[DJANGO_HEADER])["id"])
-    return message.id
+    return message.headers.get(OUTBOX_HEADER, message.id)
 
 
 def _id_in_envelope(body: bytes, headers: dict[str, str]) -> str | None:

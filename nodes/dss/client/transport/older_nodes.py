@@ -17,7 +17,7 @@ _FIELDS: Final = {
          "provisional", "started", "final_delivery", "delay_ms", "interrupted", "report",
          "max_in_flight", "rate", "fair", "key_max_in_flight", "key_rate", "unique_id",
          "unstarted", "snoozed", "draining", "key", "outcome", "progress_json", "history_ms",
-         "history_max_bytes")
+         "history_max_bytes", "outbox")
     ),
     "cache": frozenset(
         ("claim", "keep_control_state", "request_id", "tag_states", "tags", "ttl_from")

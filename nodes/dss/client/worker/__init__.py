@@ -17,6 +17,7 @@ Sending tasks:
 * `sending.py`: sends a call, and looks it up.
 * `waiting.py`: waits for a call's result, or learns that none will come.
 * `thread_sends.py`: lets `def` tasks use the asyncio `Task.send` and `Task.result`.
+* `outbox/`: sends calls in database transactions, and relays them after the commit.
 * `schedules.py`: enqueues each run of a periodic task once, however many workers there are.
 * `cron.py`: computes the run times of a cron expression.
 

@@ -32,6 +32,8 @@ from dss.client.worker.django_connections import close_before_fork
 from dss.client.worker.forced_stops import ForcedStop
 from dss.client.worker.hooks import Hook, Hooks
 from dss.client.worker.options import WorkerOptions, check_queues
+from dss.client.worker.outbox.base import OutboxBase
+from dss.client.worker.outbox.relay import Relays
 from dss.client.worker.processes import Parent, Processes
 from dss.client.worker.reports import Reporter
 from dss.client.worker.runner import WorkerContext, run_queues
@@ -90,6 +92,7 @@ class WorkerBase(Generic[C]):
         self._initial_queues = self._options.queues or ()
         self._tasks: dict[str, SendableTask[..., Any]] = {}
         self._schedules: dict[str, Schedule] = {}
+        self._outboxes: list[OutboxBase] = []
         self._hooks = Hooks(may_await=self._may_await)
         self._is_running = False
         self._stop_requested = False
@@ -234,7 +237,9 @@ class WorkerBase(Generic[C]):
             running_workers.remove(self)
             self._is_running = False
 
-    def _context(self, client: Client, recycle: Callable[[str], None]) -> WorkerContext:
+    def _context(
+        self, client: Client, recycle: Callable[[str], None], relays: Relays
+    ) -> WorkerContext:
         capacity = Capacity(self._options, recycle)
         return WorkerContext(
             self._tasks,
@@ -244,6 +249,7 @@ class WorkerBase(Generic[C]):
             client.cache,
             Reporter(client._locks.pool._name),
             self._framework,
+            relays.lag,
         )
 
     async def _apply_queue_settings(self, client: Client) -> None:
@@ -286,13 +292,15 @@ class WorkerBase(Generic[C]):
 
         self._stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stop)
         schedulers = Schedulers(client, self._schedules.values())
+        relays = Relays(client, self._outboxes)
         try:
             if not self._stop_requested:
-                context = self._context(client, lambda _: None)
+                context = self._context(client, lambda _: None, relays)
                 await run_queues(queues, context, stopping, force_stop)
         finally:
             self._stop = None
             await schedulers.end()
+            await relays.end()
 
     def _work_as_parent(self, run: RunOnClient, child: Callable[[Parent], None]) -> None:
         """Supervise child processes that each call `child`. The schedules run in this process."""
@@ -336,7 +344,13 @@ class WorkerBase(Generic[C]):
             )
             for index, name in enumerate(self.queues)
         ]
-        await parent.run_child(partial(run_queues, queues, self._context(client, parent.recycle)))
+        # The parent has no relay, because each fork would copy its database connection.
+        relays = Relays(client, self._outboxes)
+        try:
+            context = self._context(client, parent.recycle, relays)
+            await parent.run_child(partial(run_queues, queues, context))
+        finally:
+            await relays.end()
 
 
 def log_to_terminal() -> None:

@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
-from dss.base.heartbeats import Outcome, unknown_task_reason
+from dss.base.heartbeats import OutboxLag, Outcome, unknown_task_reason
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.base.task_formats import CANCELLED_REASON
 from dss.base.tasks import TaskSet
@@ -101,6 +101,7 @@ class WorkerContext(NamedTuple):
     cache: Cache
     reporter: Reporter
     framework: str = "worker"
+    outbox_lag: Callable[[], OutboxLag | None] = lambda: None
 
 
 async def run_queues(
@@ -131,7 +132,8 @@ class QueueRunner:
 
     def __init__(self, leases: Leases, context: WorkerContext, *, only_queue: bool) -> None:
         self._queue = leases.queue
-        self._tasks, options, self._hooks, self._capacity, self._cache, self._reporter, _ = context
+        self._tasks, options, self._hooks, self._capacity, self._cache, self._reporter, *_ = context
+        self._outbox_lag = context.outbox_lag
         self._framework = context.framework
         self._has_own_process = isinstance(leases, SharedLeases) and options.slots == 1
         """True if killing a task's process affects no other task."""
@@ -629,7 +631,10 @@ class QueueRunner:
             for receipt, one in self._running.copy().items()
         ]
         used, is_stopping = len(self._capacity.jobs), self._capacity.slots.is_draining
-        return Sample(self._framework, self._concurrency, used, is_stopping, running, self._tasks)
+        return Sample(
+            self._framework, self._concurrency, used, is_stopping, running, self._tasks,
+            self._outbox_lag(),
+        )  # fmt: skip
 
     async def _log_progress(self) -> None:
         logged = self._progress()

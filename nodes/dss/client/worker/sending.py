@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import AsyncIterator, Callable, Mapping
+from copy import copy
+from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, Self
 
 import msgspec
 
 from dss.base.errors import Invalid, NotFound, TooLarge
 from dss.base.limits import BODY_BYTES_MAX
+from dss.base.task_formats import CANCELLED_REASON
 from dss.client.checks import Duration, check_priority, check_wait, seconds_of
 from dss.client.client import Client
+from dss.client.clock import clock_s
 from dss.client.json_text import json_text
 from dss.client.queues import task_lookups
 from dss.client.queues.queue import requests_of
@@ -21,6 +25,9 @@ from dss.client.queues.task_status import TaskStatus
 from dss.client.worker.django_connections import django_has_databases
 from dss.client.worker.errors import TaskFailed, TaskGone
 from dss.client.worker.options import WorkerOptions
+from dss.client.worker.outbox.base import OutboxBase
+from dss.client.worker.outbox.lookups import Location, Locator
+from dss.client.worker.outbox.rows import is_row_id
 from dss.client.worker.tasks import P, R, RetryPolicy, TaskBase
 from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
 from dss.client.worker.waiting import gone_reason, wait_for_end, with_stored_outcome
@@ -34,6 +41,7 @@ may have expired, or no worker may be running.
 class _HasQueue(Protocol):
     queue: str
     _options: WorkerOptions
+    _outboxes: list[OutboxBase]
 
 
 class SendableTask(TaskBase[P, R]):
@@ -89,7 +97,24 @@ class SendableTask(TaskBase[P, R]):
             )
         transaction.on_commit(lambda: send(msgspec.json.decode(text)))
 
+    def _locator(self, row_id: str, client: Client) -> Locator:
+        return Locator(self._default._outboxes, self.queue, str(row_id), client)
+
+    def _in_queue(self, queue: str) -> Self:
+        task = copy(self)
+        task._options = {"queue": queue}
+        return task
+
+    async def _status_at(self, found: Location, row_id: str, client: Client) -> TaskStatus:
+        if found.message_id is None:
+            return found.status
+        status = await self._in_queue(found.queue)._status(found.message_id, client)
+        return replace(status, task_id=row_id)
+
     async def _status(self, message_id: str, client: Client) -> TaskStatus:
+        if is_row_id(message_id):
+            found = await self._locator(message_id, client).locate()
+            return await self._status_at(found, message_id, client)
         queue = requests_of(client.queue(self.queue))
         status = await task_lookups.status(queue, message_id, by="message")
         return await self._completed(status, message_id, client)
@@ -97,12 +122,22 @@ class SendableTask(TaskBase[P, R]):
     def _watch(
         self, message_id: str, keepalive: Duration | None, client: Client
     ) -> AsyncIterator[TaskStatus]:
+        async def committed_status(_: str) -> TaskStatus:
+            found = await self._locator(message_id, client).committed()
+            return await self._status_at(found, message_id, client)
+
         queue = requests_of(client.queue(self.queue))
-        return task_lookups.watch(
-            queue, message_id, partial(self._status, client=client), keepalive
-        )
+        lookup = committed_status if is_row_id(message_id) else partial(self._status, client=client)
+        return task_lookups.watch(queue, message_id, lookup, keepalive)
 
     async def _cancel(self, message_id: str, wait: Duration | None, client: Client) -> TaskStatus:
+        if is_row_id(message_id):
+            check_wait(wait)
+            found = await self._locator(message_id, client).hold()
+            if found.message_id is None:
+                return found.status
+            status = await self._in_queue(found.queue)._cancel(found.message_id, wait, client)
+            return replace(status, task_id=message_id)
         queue = client.queue(self.queue)
         # A task without results needs neither the cache nor the right to write to it.
         notify = None if self.retry_policy.result_ttl is None else queue._results.notify
@@ -124,7 +159,12 @@ class SendableTask(TaskBase[P, R]):
             )
         if not isinstance(message_id, str):
             raise Invalid(f"result takes the id that send returned, not {message_id!r:.60}")
-        seen = await wait_for_end(client, self.queue, message_id, check_wait(wait))
+        queue, wait_s = self.queue, check_wait(wait)
+        if is_row_id(message_id):
+            deadline_s = clock_s() + wait_s
+            queue, message_id = await self._relayed(message_id, wait_s, client)
+            wait_s = max(0.0, deadline_s - clock_s())
+        seen = await wait_for_end(client, queue, message_id, wait_s)
         outcome, status = seen.outcome, seen.status
         if status is not None and seen.is_gone:
             raise TaskGone(
@@ -141,6 +181,21 @@ class SendableTask(TaskBase[P, R]):
             raise TaskFailed(f"task {self.name!r}, message {message_id}, failed: {outcome.error}")
         convert = self._converter.convert_result
         return convert(outcome.value) if self.retry_policy.convert else outcome.value
+
+    async def _relayed(self, row_id: str, wait_s: float, client: Client) -> tuple[str, str]:
+        """Wait for a row's relay, and return its queue and message id. Raise as `result` does."""
+        found = await self._locator(row_id, client).relayed(wait_s)
+        task = f"task {self.name!r}, id {row_id},"
+        if found is None:
+            raise TimeoutError(
+                f"{task} has no result after {wait_s:g} s: its transaction has not committed, or "
+                "no worker has relayed it from the outbox"
+            )
+        if found.message_id is not None:
+            return found.queue, found.message_id
+        if found.status.state == "cancelled":
+            raise TaskFailed(f"{task} failed: {CANCELLED_REASON}")
+        raise TaskGone(f"{task} has no result: {gone_reason(found.status)}", found.status)
 
 
 async def send_task(

@@ -72,6 +72,21 @@ def register(registry: Registry, service: QueueService) -> None:
         ("queue",),
     )
     registry.gauge(
+        "dss_queue_outbox_lag_seconds",
+        "The age of the oldest row in the outboxes that the queue's workers relay, as this node's "
+        "workers report it. Use the maximum over all nodes.",
+        lambda: {
+            (name,): lag.lag_ms / 1_000 for name, lag in service.workers.outbox_lags().items()
+        },
+        ("queue",),
+    )
+    registry.gauge(
+        "dss_queue_outbox_refused_rows",
+        "Rows in those outboxes that cannot be sent. Use the maximum over all nodes.",
+        lambda: {(name,): lag.refused for name, lag in service.workers.outbox_lags().items()},
+        ("queue",),
+    )
+    registry.gauge(
         "dss_queue_used_bytes",
         "How much of this node's capacity for messages is in use.",
         lambda: {(name,): usage.used for name, usage in _usages(service).items()},

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Raw
 
 from dss.base.limits import KIB
-from dss.base.task_formats import DJANGO_HEADER, LARGE_VALUE_START, RERUN_HEADER
+from dss.base.task_formats import DJANGO_HEADER, LARGE_VALUE_START, OUTBOX_HEADER, RERUN_HEADER
 from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 
 TASK_DECODE_BYTES_MAX: Final = 64 * KIB
@@ -142,7 +142,9 @@ def _worker_task(body: bytes, headers: dict[str, str], message_id: str) -> TaskV
     with suppress(KeyError, *_MALFORMED):
         result_id = msgspec.json.decode(headers[DJANGO_HEADER], type=_DjangoHeader).id
         return _view("django", call.task, result_id, call.args, call.kwargs)
-    return _view("worker", call.task, message_id, call.args, call.kwargs)
+    return _view(
+        "worker", call.task, headers.get(OUTBOX_HEADER, message_id), call.args, call.kwargs
+    )
 
 
 def _celery_task(envelope: bytes) -> TaskView | None:

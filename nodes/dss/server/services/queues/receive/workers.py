@@ -19,7 +19,14 @@ import msgspec
 from msgspec.structs import replace
 
 from dss.base.errors import Conflict, DssError, Indeterminate
-from dss.base.heartbeats import IDLE_INTERVAL_S, DeliveryId, Heartbeat, Interruption, RunningAttempt
+from dss.base.heartbeats import (
+    IDLE_INTERVAL_S,
+    DeliveryId,
+    Heartbeat,
+    Interruption,
+    OutboxLag,
+    RunningAttempt,
+)
 from dss.base.limits import MIB
 from dss.base.tasks import TaskSet
 from dss.server.common.internal_limits import CONSUMERS_MAX
@@ -86,6 +93,8 @@ class _Entry(NamedTuple):
     consumer: Consumer
     arrived_s: float
     size: int
+    outbox: OutboxLag | None
+    """This is not in `heartbeat`, because an older peer would refuse that."""
 
     def state(self, now_s: float) -> str:
         heartbeat, client, silent_s = self.heartbeat, self.consumer.client, now_s - self.arrived_s
@@ -147,10 +156,22 @@ class Workers:
             size = len(msgspec.msgpack.encode(kept.running))
         if self._bytes + size > HEARTBEATS_BYTES_MAX:
             kept, size = replace(kept, running=[], prefetched=[]), 0
-        entries[key] = _Entry(kept, consumer, now_s, size)
+        entries[key] = _Entry(kept, consumer, now_s, size, heartbeat.outbox)
         self._bytes += size
         cancelled = self._cancelled_in(queue, heartbeat) if self._cancelled else ()
         return list({*self._pending_interrupts(queue, heartbeat), *cancelled})
+
+    def outbox_lags(self) -> dict[str, OutboxLag]:
+        """Return, for each queue, the worst lag that this node's workers report for an outbox."""
+        now_s = monotonic()
+        lags: dict[str, OutboxLag] = {}
+        for (queue, _), entry in self._entries.items():
+            if (lag := entry.outbox) is not None and entry.state(now_s) != "ended":
+                other = lags.get(queue, lag)
+                lags[queue] = OutboxLag(
+                    max(lag.lag_ms, other.lag_ms), max(lag.refused, other.refused)
+                )
+        return lags
 
     async def announce_cancelled(self, deliveries: list[tuple[str, DeliveryId]]) -> None:
         """Have workers give up deliveries, given as (queue, delivery), whether started or not.

@@ -1,0 +1,117 @@
+"""What the outboxes of all integrations share: writing rows, and reading single ones."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+from dss.base.errors import Invalid
+from dss.client.checks import Duration, check_seconds
+from dss.client.client import Client
+from dss.client.clock import clock_s
+from dss.client.worker.outbox.connection import CHANNEL, Database
+from dss.client.worker.outbox.rows import SENT, NewRow, Row, new_id, new_row
+from dss.client.worker.outbox.table import Statement, Table, insertions
+from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
+
+if TYPE_CHECKING:
+    from dss.client.worker.base import WorkerBase
+    from dss.client.worker.sending import SendableTask
+
+KEEP_S: Final = 86_400.0
+KEEP_S_MAX: Final = 3_660 * 86_400
+SENT_ROWS_MAX: Final = 10_000
+"""How many relayed rows a process remembers, so that polling a task's status needs no query."""
+NOTIFICATIONS_MAX: Final = 10
+NOTIFICATIONS_S: Final = 0.5
+"""A process notifies the relay at most that often within this time. PostgreSQL commits notifying
+transactions one at a time, and a busy relay polls often anyway.
+"""
+
+Call = tuple["SendableTask[..., Any]", dict[str, Any]]
+
+
+class OutboxBase:
+    """The base class of the integrations' `Outbox`. It registers itself with its worker."""
+
+    _keeps_messages = False
+    """True if a row keeps its task's arguments after it has been relayed."""
+
+    def __init__(self, worker: WorkerBase[Any], keep: Duration) -> None:
+        if not hasattr(worker, "_outboxes"):
+            raise Invalid(f"an Outbox takes a DSS Worker first, not {type(worker).__name__}")
+        worker._check_idle()
+        self._keep_s = check_seconds("keep", keep) / 1_000
+        if self._keep_s > KEEP_S_MAX:
+            raise Invalid(f"keep is at most {KEEP_S_MAX:,} seconds, not {self._keep_s:g}")
+        self._worker = worker
+        self._tables = WeakKeyDictionary[Client, Table]()
+        self._sent_rows = OrderedDict[str, Row]()
+        self._notifications = 0
+        self._notifications_until_s = 0.0
+        worker._outboxes.append(self)
+
+    def _database(self) -> Database:
+        """Describe the database for a connection of the outbox's own. This must not block."""
+        raise NotImplementedError
+
+    def _check_committed(self) -> None:
+        """Raise Invalid if this thread has rows in a test's transaction, which never commits."""
+
+    # --- sending ----------------------------------------------------------------------------
+
+    def _rows(self, calls: Iterable[Call]) -> list[NewRow]:
+        rows = []
+        for task, body in calls:
+            if task._default is not self._worker:
+                raise Invalid(
+                    f"task {task.name!r} belongs to another worker: create an Outbox for that "
+                    "worker too. Both can use the same table"
+                )
+            keep_s = self._keep_s + (task.retry_policy.result_ttl or 0)
+            plain = with_plain_ids(body, ID_DEPTH_MAX + 1)
+            rows.append(new_row(new_id(), task.queue, plain, task._options, keep_s))
+        return rows
+
+    def _statements(
+        self, database: Database, rows: Sequence[NewRow], *, may_notify: bool = True
+    ) -> Iterator[Statement]:
+        """Yield the statements that a send executes in the caller's transaction."""
+        yield from insertions(database, rows)
+        if rows and may_notify and database.dialect == "postgresql":
+            if clock_s() >= self._notifications_until_s:
+                self._notifications = 0
+                self._notifications_until_s = clock_s() + NOTIFICATIONS_S
+            self._notifications += 1
+            if self._notifications <= NOTIFICATIONS_MAX:
+                yield f"NOTIFY {CHANNEL}", ()
+
+    # --- lookups ----------------------------------------------------------------------------
+
+    def _table_for(self, client: Client) -> Table:
+        """Return the table for lookups. Its connection is closed with the client."""
+        if client not in self._tables:
+            table = self._tables[client] = Table(self._database())
+            client._stack.push_async_callback(table.connection.close)
+        return self._tables[client]
+
+    async def _row(self, row_id: str, client: Client) -> Row | None:
+        if (row := self._sent_rows.get(row_id)) is not None:
+            return row
+        row = await self._table_for(client).get(row_id)
+        if row is not None and row.state == SENT:
+            self._sent_rows[row_id] = row._replace(message=None)
+            if len(self._sent_rows) > SENT_ROWS_MAX:
+                self._sent_rows.popitem(last=False)
+        return row
+
+
+def check_task(task: object) -> None:
+    """Raise Invalid unless an argument of `Outbox.send` is a task."""
+    if not hasattr(task, "retry_policy"):
+        raise Invalid(
+            "an outbox sends a function that @worker.task has decorated, followed by its "
+            f"arguments; not {task!r:.60}"
+        )

@@ -1,0 +1,158 @@
+"""`Outbox`: sends tasks in the transactions of SQLAlchemy's sessions and connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar, overload
+
+from sqlalchemy import Connection, Engine, Table, TwoPhaseTransaction
+from sqlalchemy.orm import Session, scoped_session
+
+from dss.base.errors import Invalid
+from dss.client.checks import Duration
+from dss.client.worker.base import WorkerBase
+from dss.client.worker.outbox.base import KEEP_S, OutboxBase, check_task
+from dss.client.worker.outbox.connection import Database
+from dss.client.worker.outbox.rows import NewRow
+from dss.client.worker.sending import SendableTask
+from dss.sqlalchemy.databases import database_of, name_of
+
+if TYPE_CHECKING:  # Importing these needs greenlet.
+    from sqlalchemy.ext.asyncio import (
+        AsyncConnection,
+        AsyncEngine,
+        AsyncSession,
+        async_scoped_session,
+    )
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Blocking: TypeAlias = "Session | scoped_session[Any] | Connection"
+Asynchronous: TypeAlias = "AsyncSession | async_scoped_session[Any] | AsyncConnection"
+
+
+class Outbox(OutboxBase):
+    """Sends a worker's tasks in database transactions. Only committed tasks are delivered.
+
+    The worker relays the committed tasks while it runs, so create the outbox in the worker's
+    module.
+
+    Args:
+        worker: the asyncio or blocking `Worker` whose tasks are sent.
+        engine: an `Engine` or `AsyncEngine` for PostgreSQL, MySQL or SQLite. It can be set or
+            replaced later, as `outbox.engine`, while the worker is not running.
+        table: the result of `outbox_table`.
+        keep: seconds for which a relayed row stays in the table, after its task has become due and
+            in addition to the task's `result_ttl`. Lookups of the task's id use the row.
+
+    Example:
+        from sqlalchemy import MetaData, create_engine
+
+        from dss.client import Worker
+
+        worker = Worker(client)
+        resize = worker.task("resize")(print)
+        engine = create_engine("sqlite:///shop.db")
+        metadata = MetaData()
+        outbox = Outbox(worker, engine, outbox_table(metadata))
+        metadata.create_all(engine)
+        with engine.begin() as connection:
+            task_id = outbox.send(connection, resize, "a.png")
+        engine.dispose()
+    """
+
+    def __init__(
+        self,
+        worker: WorkerBase[Any],
+        engine: Engine | AsyncEngine | None,
+        table: Table,
+        *,
+        keep: Duration = KEEP_S,
+    ) -> None:
+        if not (isinstance(table, Table) and "keep_ms" in table.columns):
+            raise Invalid(f"table is the result of outbox_table(metadata), not {table!r:.60}")
+        self.engine = engine
+        self._table = table
+        if engine is not None:
+            self._engine()
+        super().__init__(worker, keep)
+
+    @overload
+    def send(
+        self, session: Blocking, task: SendableTask[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> str: ...
+
+    @overload
+    def send(
+        self,
+        session: Asynchronous,
+        task: SendableTask[P, Any],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Coroutine[Any, Any, str]: ...
+
+    def send(self, session: Any, task: SendableTask[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Write a call of `task` in the current transaction, and return the task's id.
+
+        With an `AsyncSession` or `AsyncConnection`, await the result. The send does not contact
+        DSS, and does not commit. For options, pass `task.with_options(…)`.
+
+        Raises:
+            Invalid: the arguments or options are invalid. Nothing has been written.
+        """
+        check_task(task)
+        rows = self._rows([(task, task.body(args, kwargs))])
+        return self._insert_in(session, rows, lambda: rows[0].id)
+
+    def _insert_in(self, session: Any, rows: list[NewRow], result: Callable[[], T]) -> Any:
+        def insert(blocking: Blocking) -> T:
+            self._insert(blocking, rows)
+            return result()
+
+        if isinstance(session, Session | scoped_session | Connection):
+            return insert(session)
+        if hasattr(session, "registry") and callable(session):  # an async_scoped_session
+            session = session()
+        if hasattr(session, "run_sync"):
+            return session.run_sync(insert)
+        raise Invalid(
+            "an outbox sends in the transaction of a Session or Connection, blocking or asyncio, "
+            f"which comes first; not {type(session).__name__}"
+        )
+
+    def _insert(self, session: Blocking, rows: list[NewRow]) -> None:
+        if isinstance(session, Connection):
+            connection = session
+        else:
+            connection = session.connection(bind_arguments={"clause": self._table.insert()})
+        engine = self._engine()
+        database = database_of(engine, self._table)
+        if connection.engine is not engine:
+            self._check_same_database(connection.engine, engine)
+            database = database._replace(paramstyle=connection.dialect.paramstyle)
+        # PostgreSQL cannot prepare a transaction that has sent a notification.
+        may_notify = not isinstance(connection.get_transaction(), TwoPhaseTransaction)
+        for sql, parameters in self._statements(database, rows, may_notify=may_notify):
+            connection.exec_driver_sql(sql, tuple(parameters))
+
+    def _check_same_database(self, used: Engine, relayed: Engine) -> None:
+        """Refuse rows that no relay would read. Hosts may differ, as with a connection pooler."""
+        kinds = {database_of(engine, self._table).dialect for engine in (used, relayed)}
+        if len(kinds) > 1 or name_of(used) != name_of(relayed):
+            raise Invalid(
+                f"the session uses the database {name_of(used)!r}, but the outbox relays from "
+                f"{name_of(relayed)!r}. Set outbox.engine to the session's engine"
+            )
+
+    def _engine(self) -> Engine:
+        engine = getattr(self.engine, "sync_engine", self.engine)
+        if not isinstance(engine, Engine):
+            raise Invalid(
+                f"an outbox needs an Engine or AsyncEngine, not {type(engine).__name__}: set "
+                "outbox.engine before the first send, and before the worker starts"
+            )
+        return engine
+
+    def _database(self) -> Database:
+        return database_of(self._engine(), self._table)
