@@ -40,7 +40,7 @@ CLIENT_SECTIONS: Final = {
     ),
     "Workers": (
         "Worker", "Task", "TaskCall", "TaskStatus", "report_progress", "Retry", "Snooze", "Reject",
-        "TaskFailed", "TaskGone",
+        "TaskFailed", "TaskGone", "PreparedCall",
     ),
     "Caching": ("Cache", "Entry", "cached"),
 }  # fmt: skip

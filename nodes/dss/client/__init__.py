@@ -48,6 +48,7 @@ from dss.client.queues.task_status import TaskStatus
 from dss.client.rate import Rate
 from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
+from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.progress import report_progress
 from dss.client.worker.worker import Task, Worker
 
@@ -55,7 +56,8 @@ __all__ = [
     "Cache", "Client", "Closed", "Conflict", "Consumer", "CorruptData", "DeadLetter",
     "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Guard", "Held", "Indeterminate",
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
-    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Rate", "Reject", "Result",
+    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "PreparedCall", "Queue", "Rate",
+    "Reject", "Result",
     "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TaskGone",
     "TaskStatus", "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "cached",
     "clock_s", "connect", "report_progress",

@@ -28,11 +28,11 @@ def patches() -> Iterator[Patch]:
     special: dict[str, Wrap] = {
         "send": _send(lambda span, message_id: span.set_attribute(MESSAGE_ID, message_id)),
         "_send": _send(lambda span, response: span.set_attribute(MESSAGE_ID, response["id"])),
-        "send_many": _send(_describe_results),
+        "send_many": _send(describe_results),
         "receive": _receive,
-        "extend": _call("extend", None, _describe_results),
-        "withdraw": _call("withdraw", None, _describe_results),
-        **{name: _call(name, "settle", _describe_results) for name in _SETTLEMENTS},
+        "extend": _call("extend", None, describe_results),
+        "withdraw": _call("withdraw", None, describe_results),
+        **{name: _call(name, "settle", describe_results) for name in _SETTLEMENTS},
     }
     plain = {name: _call(name) for name, _ in spans.public_calls(Queue)}
     for name, wrap in (plain | special).items():
@@ -56,7 +56,8 @@ def _call(
     return spans.traced(start, on_result)
 
 
-def _describe_results(span: Span, results: Sequence[Result]) -> None:
+def describe_results(span: Span, results: Sequence[Result]) -> None:
+    """Record the size of a batch, and its failures."""
     span.set_attribute(MESSAGE_COUNT, len(results))
     if errors := [result.error for result in results if result.error is not None]:
         span.set_attribute("dss.batch.failed_count", len(errors))
@@ -89,14 +90,15 @@ def _send(on_result: Callable[[Span, Any], None]) -> Wrap:
     return wrap
 
 
-def _trace_headers() -> Mapping[str, str]:
+def trace_headers() -> Mapping[str, str]:
+    """Return the headers for the messages of the send that is in progress."""
     headers = context.get_value(_HEADERS)
     return headers if isinstance(headers, dict) else {}
 
 
 def _message_arguments(encode: Function) -> Function:
     def call(*args: Any, **kwargs: Any) -> Any:
-        message, headers = encode(*args, **kwargs), _trace_headers()
+        message, headers = encode(*args, **kwargs), trace_headers()
         return with_headers(message, headers) if headers else message
 
     return call
@@ -104,7 +106,7 @@ def _message_arguments(encode: Function) -> Function:
 
 def _arguments_of(encode: Function) -> Function:
     def call(items: Sequence[Any]) -> Any:
-        messages, headers = encode(items), _trace_headers()
+        messages, headers = encode(items), trace_headers()
         return [with_headers(message, headers) for message in messages] if headers else messages
 
     return call
@@ -112,7 +114,7 @@ def _arguments_of(encode: Function) -> Function:
 
 def _compact_bodies(encode: Function) -> Function:
     """Skip the compact encoding of a traced batch, because that encoding has no headers."""
-    return lambda items: None if _trace_headers() else encode(items)
+    return lambda items: None if trace_headers() else encode(items)
 
 
 # --- receiving ----------------------------------------------------------------------------

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
 
 from opentelemetry.trace import INVALID_SPAN, Span
 
 from dss.client.queues.messages import Message
-from dss.client.worker import sending
+from dss.client.queues.queue import Queue
+from dss.client.worker import prepared_calls, sending
 from dss.client.worker.base import WorkerBase
+from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.runner import AnyTask, QueueRunner
 from dss.client.worker.shared_leases import LeaseKeeper
 from dss.otel import spans
-from dss.otel.messaging import MESSAGE_ID, OUTCOME, TASK_NAME, start_processing
-from dss.otel.queues import start_send
+from dss.otel.messaging import MESSAGE_ID, OUTCOME, TASK_NAME, start_processing, with_headers
+from dss.otel.queues import describe_results, start_send, trace_headers
 from dss.otel.spans import Function, Patch, Scope, is_enabled, untraced
 
 FLUSH_MS: Final = 2_000
@@ -31,6 +33,7 @@ _attempt_span: Final[ContextVar[Span]] = ContextVar("dss-task-span", default=INV
 def patches() -> Iterator[Patch]:
     """Yield the wrappers for both workers, which share one main loop."""
     yield sending, "send_task", _send_task
+    yield prepared_calls, "send_batch", _send_batch
     yield QueueRunner, "_process_message", _process_message
     yield QueueRunner, "_fail", _fail
     yield QueueRunner, "_fail_after_threads", _fail_after_threads
@@ -53,6 +56,24 @@ def _send_task(send: Function) -> Function:
             message_id = await send(queue, body, options, *more)
             span.set_attribute(MESSAGE_ID, message_id)
             return message_id
+
+    return call
+
+
+def _send_batch(send: Function) -> Function:
+    async def call(
+        queue: Queue, calls: Sequence[PreparedCall], messages: Sequence[dict[str, Any]]
+    ) -> Any:
+        if not is_enabled():
+            return await send(queue, calls, messages)
+        names = {prepared.task.name for prepared in calls}
+        span, scope = start_send(queue.name, {TASK_NAME: names.pop()} if len(names) == 1 else None)
+        with scope:
+            if headers := trace_headers():
+                messages = [with_headers(message, headers) for message in messages]
+            results = await send(queue, calls, messages)
+            describe_results(span, results)
+            return results
 
     return call
 

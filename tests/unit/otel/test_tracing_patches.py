@@ -22,6 +22,7 @@ TRACED_ELSEWHERE = {
     "Task.result": "Cache.wait_for",
     "Task.send": "send_task",
     "Worker.run": "QueueRunner._process_message",
+    "Worker.send_many": "send_batch",
 }
 """The public calls whose spans come from another wrapper."""
 WITHOUT_SPAN = {

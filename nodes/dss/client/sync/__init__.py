@@ -56,13 +56,15 @@ from dss.client.sync.queues import Queue
 from dss.client.sync.worker import Consumer, Task, Worker
 from dss.client.worker.errors import Reject, Retry, TaskFailed, TaskGone
 from dss.client.worker.hooks import TaskCall
+from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.progress import report_progress
 
 __all__ = [
     "Cache", "Client", "Closed", "Conflict", "Consumer", "CorruptData", "DeadLetter",
     "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Held", "Indeterminate",
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
-    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Rate", "Reject", "Result",
+    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "PreparedCall", "Queue", "Rate",
+    "Reject", "Result",
     "Retry", "RwLock", "Session", "Snooze", "Task", "TaskCall", "TaskFailed", "TaskGone",
     "TaskStatus", "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "connect",
     "report_progress",

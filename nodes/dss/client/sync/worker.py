@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import closing, nullcontext
 from functools import partial
 from types import TracebackType
@@ -18,6 +18,7 @@ from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import TaskStatus
 from dss.client.sync.loop_thread import LoopThread
 from dss.client.worker.base import WorkerBase, log_to_terminal
+from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
 from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
 from dss.client.worker.stop_signals import stopped_by_signals
@@ -207,6 +208,10 @@ class Worker(WorkerBase[BlockingClient]):
             return task
 
         return add
+
+    def send_many(self, calls: Iterable[PreparedCall]) -> list[str]:
+        """Enqueue calls from `Task.prepare` in batches, and return their ids in the same order."""
+        return self.connected().run(partial(send_calls, listed_calls(calls)))
 
     def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`. Log to stderr unless logging is set up."""

@@ -15,6 +15,7 @@ Defining a worker and its tasks:
 Sending tasks:
 
 * `sending.py`: sends a call, and looks it up.
+* `prepared_calls.py`: encodes a call for a later send, and sends many calls in batches.
 * `waiting.py`: waits for a call's result, or learns that none will come.
 * `thread_sends.py`: lets `def` tasks use the asyncio `Task.send` and `Task.result`.
 * `schedules.py`: enqueues each run of a periodic task once, however many workers there are.

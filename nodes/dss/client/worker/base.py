@@ -95,6 +95,10 @@ class WorkerBase(Generic[C]):
         self._stop_requested = False
         """True if `stop` was called during this run. A start hook may delay its effect."""
         self._stop: Callable[[], object] | None = None
+        self._init_subclass_state()
+
+    def _init_subclass_state(self) -> None:
+        """Set a subclass's attributes, so that it need not repeat the constructor's parameters."""
 
     def configure(self, **options: Unpack[WorkerKeywords]) -> None:
         """Change the constructor's options, except `client` and `queue`, before a run.

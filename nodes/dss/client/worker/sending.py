@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
 
-from dss.base.errors import Invalid, NotFound, TooLarge
-from dss.base.limits import BODY_BYTES_MAX
-from dss.client.checks import Duration, check_priority, check_wait, seconds_of
+from dss.base.errors import Invalid, NotFound
+from dss.client.checks import Duration, check_wait
 from dss.client.client import Client
-from dss.client.json_text import json_text
 from dss.client.queues import task_lookups
 from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import create_queue
@@ -21,8 +18,9 @@ from dss.client.queues.task_status import TaskStatus
 from dss.client.worker.django_connections import django_has_databases
 from dss.client.worker.errors import TaskFailed, TaskGone
 from dss.client.worker.options import WorkerOptions
+from dss.client.worker.prepared_calls import PreparedCall, prepare_call, send_options
 from dss.client.worker.tasks import P, R, RetryPolicy, TaskBase
-from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
+from dss.client.worker.thread_sends import with_plain_ids
 from dss.client.worker.waiting import gone_reason, wait_for_end, with_stored_outcome
 
 RESULT_WAIT_S: Final = 60.0
@@ -63,6 +61,15 @@ class SendableTask(TaskBase[P, R]):
         name: str = self._options.get("queue", self._default.queue)
         return name
 
+    def prepare(self, *args: P.args, **kwargs: P.kwargs) -> PreparedCall:
+        """Validate and encode a call of the task for `Worker.send_many`. This needs no client.
+
+        Raises:
+            Invalid: the arguments do not match the function's signature, or an option is invalid.
+            TooLarge: the arguments do not fit in a message.
+        """
+        return prepare_call(self, self.body(with_plain_ids(args), with_plain_ids(kwargs)))
+
     async def _send(
         self, body: dict[str, Any], client: Client, more: Mapping[str, Any] | None = None
     ) -> str:
@@ -79,14 +86,7 @@ class SendableTask(TaskBase[P, R]):
             )
         from django.db import transaction
 
-        check_priority(self._options.get("priority") or 0)
-        text = json_text(with_plain_ids(body, ID_DEPTH_MAX + 1))
-        if len(text) > BODY_BYTES_MAX:
-            raise TooLarge(
-                f"task {self.name!r}: its arguments have {len(text):,} bytes, and a message has at "
-                f"most {BODY_BYTES_MAX:,}. Store them elsewhere, and pass a reference",
-                limit=BODY_BYTES_MAX,
-            )
+        text = prepare_call(self, body).body
         transaction.on_commit(lambda: send(msgspec.json.decode(text)))
 
     async def _status(self, message_id: str, client: Client) -> TaskStatus:
@@ -151,12 +151,8 @@ async def send_task(
     settings: Mapping[str, Any] | None = None,
 ) -> str:
     """Send a task message and return its id. Create a missing queue with `settings`."""
-    options = dict(options)
-    tasks = client.queue(options.pop("queue", queue))
-    if options.get("dedup_id") is None:  # With one, the client retries after an unknown outcome.
-        options["dedup_id"] = secrets.token_urlsafe(12)
-    if options.get("delay"):
-        options["delay"] = max(seconds_of("delay", options["delay"]), 0)  # the past means now
+    tasks = client.queue(options.get("queue", queue))
+    options = send_options(options)
     try:
         return await tasks.send(body, **options)
     except NotFound:

@@ -8,10 +8,10 @@ import logging
 import os
 import sys
 import weakref
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from functools import lru_cache, partial, update_wrapper
 from itertools import pairwise
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any, Final, NamedTuple, NoReturn, cast
 
 from dss.base.errors import Invalid
@@ -64,9 +64,7 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         loop = self._loop_for_thread()
         if loop is None and self._returns_id and asyncio._get_running_loop() is None:
-            frame = sys._getframe(1)
-            if frame.f_lasti in _send_statements(frame.f_code):
-                raise Invalid(NOT_SENT)
+            _refuse_discarded_send(sys._getframe(1))
             task = cast("Any", self.func).__self__
             label = TaskLabel(task.name, None, task.queue)
             return _reported_if_dropped(partial(self.func, *args, **kwargs), label)
@@ -99,6 +97,27 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
         return where.loop if attempt is not None or where.loop.is_running() else None
 
 
+class BlockingSendMany(BlockingInThreads):
+    """Wraps `Worker.send_many`, whose argument may be a generator."""
+
+    def __call__(self, /, calls: Any) -> Any:
+        loop = self._loop_for_thread()
+        if loop is not None:
+            # A generator may block, as on a database query, so it must not run on the event loop.
+            calls = list(calls) if isinstance(calls, Iterable) else calls
+            return asyncio.run_coroutine_threadsafe(self.func(calls), loop).result()
+        if asyncio._get_running_loop() is not None:
+            return self.func(calls)
+        _refuse_discarded_send(sys._getframe(1))
+        label = TaskLabel("send_many", None, cast("Any", self.func).__self__.queue)
+        return _reported_if_dropped(partial(self.func, calls), label)
+
+
+def _refuse_discarded_send(frame: FrameType) -> None:
+    if frame.f_lasti in _send_statements(frame.f_code):
+        raise Invalid(NOT_SENT)
+
+
 @lru_cache(256)
 def _send_statements(code: CodeType) -> set[int]:
     """Return the offsets of the calls `….send(…)` that discard their result, so it cannot run."""
@@ -106,7 +125,7 @@ def _send_statements(code: CodeType) -> set[int]:
     for step, following in pairwise(dis.get_instructions(code)):
         if (at := step.positions) is None or at.col_offset is None:
             continue
-        if step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval == "send":
+        if step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in ("send", "send_many"):
             starts.add((at.lineno, at.col_offset))
         elif following.opname == "POP_TOP" and (at.lineno, at.col_offset) in starts:
             offsets.add(step.offset)

@@ -7,7 +7,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import (
     ExitStack,
     asynccontextmanager,
@@ -28,11 +28,17 @@ from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import TaskStatus
 from dss.client.worker.attempts import abandoned_threads_block_exit, stop_abandoned_subprocesses
 from dss.client.worker.base import RunOnClient, WorkerBase, log_to_terminal
+from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
 from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
 from dss.client.worker.stop_signals import stopped_by_signals
 from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy
-from dss.client.worker.thread_sends import BlockingInThreads, WorkerLoop, with_plain_ids
+from dss.client.worker.thread_sends import (
+    BlockingInThreads,
+    BlockingSendMany,
+    WorkerLoop,
+    with_plain_ids,
+)
 
 T = TypeVar("T")
 
@@ -92,13 +98,7 @@ class Task(SendableTask[P, R]):
 
     def _blocking_sender(self, method: str, client: Client) -> Callable[[dict[str, Any]], str]:
         """Return a function that sends a message body, and blocks the calling thread meanwhile."""
-        where = WorkerLoop(client._locks.affinity.loop, client._locks.affinity._pid)
-        if asyncio._get_running_loop() is not None or not where.loop.is_running():
-            raise Invalid(
-                f"{method} blocks while the client's event loop sends the task: call it in a "
-                "`def` task or through sync_to_async, or use dss.client.sync"
-            )
-        send = BlockingInThreads.of(self._send, lambda: where)
+        send = _blocking(method, self._send, client)
         return lambda body: str(send(body, client))
 
     @overload
@@ -209,6 +209,9 @@ class Worker(WorkerBase[Client]):
     _may_await = True
     _loop: WorkerLoop | None = None
 
+    def _init_subclass_state(self) -> None:
+        vars(self)["send_many"] = BlockingSendMany.of(self.send_many, self._sending_loop)
+
     @overload
     def task(
         self, name: str, *, convert: Literal[True], **options: Unpack[TaskKeywords]
@@ -258,6 +261,25 @@ class Worker(WorkerBase[Client]):
             return task
 
         return add
+
+    async def send_many(self, calls: Iterable[PreparedCall]) -> list[str]:
+        """Enqueue calls from `Task.prepare` in batches, and return their ids in the same order.
+
+        The calls may be of any tasks and queues. Each queue gets its calls in order. If `calls`
+        raises, nothing is sent. In a `def` task or handler, this method blocks. Type checkers
+        accept only `send_many_blocking` there.
+
+        Raises:
+            DssError: some calls were not sent. `extra["ids"]` has each call's id, or None.
+                `extra["failed"]` lists the indexes without an id, and `extra["unknown"]` those of
+                them that may have been sent nevertheless.
+        """
+        return await send_calls(listed_calls(calls), self.connected())
+
+    def send_many_blocking(self, calls: Iterable[PreparedCall]) -> list[str]:
+        """Enqueue calls like `send_many`, from a `def` task or another thread without a loop."""
+        client = self.connected()
+        return _blocking("send_many_blocking", send_calls, client)(listed_calls(calls), client)
 
     async def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`, then shut down gracefully.
@@ -330,6 +352,19 @@ class Worker(WorkerBase[Client]):
                 yield
         finally:
             self._loop = None
+
+
+def _blocking(
+    method: str, send: Callable[..., Coroutine[Any, Any, T]], client: Client
+) -> Callable[..., T]:
+    """Return a function that runs `send` on the client's event loop, and blocks meanwhile."""
+    where = WorkerLoop(client._locks.affinity.loop, client._locks.affinity._pid)
+    if asyncio._get_running_loop() is not None or not where.loop.is_running():
+        raise Invalid(
+            f"{method} blocks while the client's event loop sends the task: call it in a "
+            "`def` task or through sync_to_async, or use dss.client.sync"
+        )
+    return BlockingInThreads.of(send, lambda: where)
 
 
 @contextmanager

@@ -1,0 +1,173 @@
+"""Calls of tasks that are encoded now and sent later, and sending many of them in batches."""
+
+from __future__ import annotations
+
+import secrets
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from dss.base.errors import DssError, Indeterminate, Invalid, NotFound, TooLarge
+from dss.base.limits import BODY_BYTES_MAX
+from dss.client.checks import check_priority, seconds_of
+from dss.client.client import Client
+from dss.client.errors import Closed
+from dss.client.json_text import json_text
+from dss.client.keywords import TaskSendKeywords
+from dss.client.queues.batches import Result, in_order, slices
+from dss.client.queues.new_messages import NewMessage, in_batches, message_arguments
+from dss.client.queues.queue import Queue, requests_of
+from dss.client.queues.settings import create_queue
+from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
+
+if TYPE_CHECKING:
+    from dss.client.worker.sending import SendableTask
+
+_OPTIONS: Final = frozenset(TaskSendKeywords.__annotations__)
+_ENCODED_OPTIONS: Final = frozenset(NewMessage.__struct_fields__) - {"body"}
+"""The options that `message_arguments` takes. The others already have the HTTP API's form."""
+
+
+class PreparedCall(msgspec.Struct, frozen=True):
+    """A validated and encoded call of a task, from `Task.prepare`. Each send of it is a new task.
+
+    Example:
+        worker = Worker(client)
+
+        @worker.task("mail")
+        async def mail(user: int) -> None:
+            print("mailing", user)
+
+        print(await worker.send_many(mail.prepare(user) for user in range(1_000)))
+    """
+
+    task: SendableTask[..., Any]
+    """The task, with the options of its `with_options`."""
+    body: bytes
+    """The message's body as JSON text. Later changes to the arguments do not affect it."""
+
+    def __repr__(self) -> str:
+        return f"<prepared call of task {self.task.name!r}>"  # arguments may be confidential
+
+
+def prepare_call(task: SendableTask[..., Any], body: dict[str, Any]) -> PreparedCall:
+    """Encode a message body. Raise now for a bad option, or for a body that is too large."""
+    if unknown := task._options.keys() - _OPTIONS:
+        raise Invalid(
+            f"task {task.name!r}: a send has no option {min(unknown)!r}; it has: "
+            f"{', '.join(sorted(_OPTIONS))}"
+        )
+    check_priority(task._options.get("priority") or 0)
+    text = json_text(with_plain_ids(body, ID_DEPTH_MAX + 1))
+    if len(text) > BODY_BYTES_MAX:
+        raise TooLarge(
+            f"task {task.name!r}: its arguments have {len(text):,} bytes, and a message has at "
+            f"most {BODY_BYTES_MAX:,}. Store them elsewhere, and pass a reference",
+            limit=BODY_BYTES_MAX,
+        )
+    call = PreparedCall(task, text)
+    if task._options:
+        request_arguments(call)  # validates the durations
+    return call
+
+
+def send_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of `Queue.send` for one send of a task that has these options."""
+    result = dict(options)
+    result.pop("queue", None)
+    if result.get("dedup_id") is None:  # With one, the client retries after an unknown outcome.
+        result["dedup_id"] = secrets.token_urlsafe(12)
+    if result.get("delay"):
+        result["delay"] = max(seconds_of("delay", result["delay"]), 0)  # the past means now
+    return result
+
+
+def request_arguments(call: PreparedCall) -> dict[str, Any]:
+    """Return a call as an item of a send request. It gets a new `dedup_id` unless it has one."""
+    options = send_options(call.task._options)
+    encoded = {name: options.pop(name) for name in options.keys() & _ENCODED_OPTIONS}
+    return message_arguments(None, **encoded) | options | {"body_json": call.body}
+
+
+def listed_calls(calls: Iterable[PreparedCall]) -> list[PreparedCall]:
+    """Return the calls as a list, or raise Invalid if they are something else."""
+    advice = "send_many takes a list of calls, such as [task.prepare(1), task.prepare(2)]"
+    if not isinstance(calls, Iterable):
+        raise Invalid(f"{advice}, not {type(calls).__name__}")
+    result = list(calls)
+    for index, call in enumerate(result):
+        if not isinstance(call, PreparedCall):
+            raise Invalid(f"{advice}, but calls[{index}] is of type {type(call).__name__}")
+    return result
+
+
+async def send_calls(calls: Sequence[PreparedCall], client: Client) -> list[str]:
+    """Send the calls queue by queue, and return their ids. Stop after a batch with a failure."""
+    indexes_by_queue: dict[str, list[int]] = defaultdict(list)
+    for index, call in enumerate(calls):
+        indexes_by_queue[call.task.queue].append(index)
+
+    ids: dict[int, str] = {}
+    for queue, indexes in indexes_by_queue.items():
+        for part in slices(indexes):
+            batch = [calls[index] for index in part]
+            messages = list(map(request_arguments, batch))
+            results = await send_batch(client.queue(queue), batch, messages)
+            errors: dict[int, DssError] = {}
+            for index, result in zip(part, results, strict=True):
+                if result.error is None:
+                    ids[index] = str(result.id)
+                else:
+                    errors[index] = result.error
+            if errors:
+                raise _partial_failure(len(calls), ids, errors)
+    return [ids[index] for index in range(len(calls))]
+
+
+async def send_batch(
+    queue: Queue, calls: Sequence[PreparedCall], messages: Sequence[dict[str, Any]]
+) -> list[Result]:
+    """Send the `request_arguments` of calls to one queue, which is created if it is missing.
+
+    Return a result for each call, also if the request has failed.
+    """
+    results = await _send_messages(queue, calls, messages)
+    if not any(isinstance(result.error, NotFound) for result in results):
+        return results
+    try:
+        await create_queue(queue, calls[0].task._default._options.settings_of(queue.name))
+    except DssError as error:
+        return [
+            Result(result.item, error) if isinstance(result.error, NotFound) else result
+            for result in results
+        ]
+    # Messages that were stored before NotFound were deleted with their queue, so resend all.
+    return await _send_messages(queue, calls, messages)
+
+
+async def _send_messages(
+    queue: Queue, calls: Sequence[PreparedCall], messages: Sequence[dict[str, Any]]
+) -> list[Result]:
+    try:
+        return await in_order(
+            requests_of(queue).call, "send", "messages", calls, in_batches(messages)
+        )
+    except DssError as error:  # an older node has refused an option
+        return [Result(call, error) for call in calls]
+
+
+def _partial_failure(count: int, ids: dict[int, str], errors: dict[int, DssError]) -> DssError:
+    """Return the first error, with what has happened to each of the `count` calls."""
+    first = min(errors)
+    error = errors[first]
+    unknown = [index for index in errors if isinstance(errors[index], Indeterminate | Closed)]
+    error.extra["ids"] = [ids.get(index) for index in range(count)]
+    error.extra["failed"] = [index for index in range(count) if index not in ids]
+    error.extra["unknown"] = unknown
+    error.add_note(
+        f"send_many failed at calls[{first}]. Of {count:,} calls, {len(ids):,} were sent, and "
+        f'{len(unknown):,} more may have been: see the error\'s extra["ids"] and extra["unknown"]'
+    )
+    return error
