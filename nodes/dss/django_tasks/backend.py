@@ -18,6 +18,7 @@ from dss.base.errors import DssError, Invalid
 from dss.base.redaction import conceal, scrubbed
 from dss.base.task_formats import DJANGO_HEADER, worker_result_key
 from dss.client.checks import Duration
+from dss.client.json_text import json_text
 from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import check_queue_settings
 from dss.client.queues.task_lookups import stored_status
@@ -27,7 +28,7 @@ from dss.client.worker import sending
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.outbox.base import KEEP_S
-from dss.client.worker.outbox.rows import PENDING, new_id, new_row
+from dss.client.worker.outbox.rows import PENDING, Call, new_id, new_row
 from dss.client.worker.results import Outcome
 from dss.client.worker.tasks import RetryPolicy
 from dss.client.worker.waiting import Sighting, current_end
@@ -168,7 +169,8 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
         record = Record(submission, task.module_path, plain_args, plain_kwargs, queue, "")
         if self._outbox is not None:
             keep_s = KEEP_S + (self.result_ttl_s or 0)
-            self._outbox._insert([new_row(result_id, queue, body, options, keep_s)])
+            call = Call(task.module_path, queue, json_text(body), options)
+            self._outbox._insert([new_row(result_id, call, keep_s)])
         else:
             settings = self._queue_settings.get(queue)
             record.message_id = self.client.run(

@@ -8,15 +8,25 @@ from typing import Any, Final
 
 from opentelemetry.trace import INVALID_SPAN, Span
 
+from dss.base.task_formats import OUTBOX_HEADER
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
 from dss.client.worker import prepared_calls, sending
 from dss.client.worker.base import WorkerBase
+from dss.client.worker.outbox import rows
+from dss.client.worker.outbox.relay import Relay
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.runner import AnyTask, QueueRunner
 from dss.client.worker.shared_leases import LeaseKeeper
 from dss.otel import spans
-from dss.otel.messaging import MESSAGE_ID, OUTCOME, TASK_NAME, start_processing, with_headers
+from dss.otel.messaging import (
+    MESSAGE_ID,
+    OUTCOME,
+    TASK_NAME,
+    headers_of,
+    start_processing,
+    with_headers,
+)
 from dss.otel.queues import describe_results, start_send, trace_headers
 from dss.otel.spans import Function, Patch, Scope, is_enabled, untraced
 
@@ -34,6 +44,8 @@ def patches() -> Iterator[Patch]:
     """Yield the wrappers for both workers, which share one main loop."""
     yield sending, "send_task", _send_task
     yield prepared_calls, "send_batch", _send_batch
+    yield rows, "encode_message", _encode_row
+    yield Relay, "run", untraced
     yield QueueRunner, "_process_message", _process_message
     yield QueueRunner, "_fail", _fail
     yield QueueRunner, "_fail_after_threads", _fail_after_threads
@@ -74,6 +86,24 @@ def _send_batch(send: Function) -> Function:
             results = await send(queue, calls, messages)
             describe_results(span, results)
             return results
+
+    return call
+
+
+def _encode_row(encode: Function) -> Function:
+    """Store the sender's trace context in an outbox's row, because the relay has none."""
+
+    def call(row_id: str, task_call: rows.Call) -> Any:
+        own = task_call.options.get("headers") or {}
+        if not is_enabled() or not isinstance(own, dict):
+            return encode(row_id, task_call)
+        span, scope = start_send(task_call.queue, {TASK_NAME: task_call.name, MESSAGE_ID: row_id})
+        with scope:
+            message = {"body_json": task_call.body, "headers": own | {OUTBOX_HEADER: row_id}}
+            headers = with_headers(message, headers_of(span))["headers"]
+            return encode(
+                row_id, task_call._replace(options={**task_call.options, "headers": headers})
+            )
 
     return call
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar, overload
 
 from sqlalchemy import Connection, Engine, Table, TwoPhaseTransaction
@@ -14,6 +14,7 @@ from dss.client.worker.base import WorkerBase
 from dss.client.worker.outbox.base import KEEP_S, OutboxBase, check_task
 from dss.client.worker.outbox.connection import Database
 from dss.client.worker.outbox.rows import NewRow
+from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
 from dss.sqlalchemy.databases import database_of, name_of
 
@@ -102,8 +103,21 @@ class Outbox(OutboxBase):
             Invalid: the arguments or options are invalid. Nothing has been written.
         """
         check_task(task)
-        rows = self._rows([(task, task.body(args, kwargs))])
+        rows = self._rows([task.prepare(*args, **kwargs)])
         return self._insert_in(session, rows, lambda: rows[0].id)
+
+    @overload
+    def send_many(self, session: Blocking, calls: Iterable[PreparedCall]) -> list[str]: ...
+
+    @overload
+    def send_many(
+        self, session: Asynchronous, calls: Iterable[PreparedCall]
+    ) -> Coroutine[Any, Any, list[str]]: ...
+
+    def send_many(self, session: Any, calls: Iterable[PreparedCall]) -> Any:
+        """Do as `send` for the results of `Task.prepare`, and return their ids in order."""
+        rows = self._rows(calls)
+        return self._insert_in(session, rows, lambda: [row.id for row in rows])
 
     def _insert_in(self, session: Any, rows: list[NewRow], result: Callable[[], T]) -> Any:
         def insert(blocking: Blocking) -> T:

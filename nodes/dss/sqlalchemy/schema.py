@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from sqlalchemy import BigInteger, Column, Index, Integer, LargeBinary, MetaData, String, Table
+from sqlalchemy.dialects import mysql
 
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
 from dss.client.worker.outbox.table import ERROR_CHARS_MAX
-
-_MESSAGE_BYTES: int = 2**24 - 1
-"""With this length, MySQL creates a MEDIUMBLOB. Its plain BLOB holds only 64 KiB."""
 
 
 def outbox_table(metadata: MetaData, name: str = "dss_outbox", schema: str | None = None) -> Table:
@@ -37,7 +35,8 @@ def outbox_table(metadata: MetaData, name: str = "dss_outbox", schema: str | Non
         Column("keep_ms", BigInteger(), nullable=False),
         Column("message_id", String(32)),
         Column("error", String(ERROR_CHARS_MAX)),
-        Column("message", LargeBinary(_MESSAGE_BYTES)),
+        # MySQL's plain BLOB holds only 64 KiB.
+        Column("message", LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb")),
         Index(f"{name}_id", "id", unique=True),
         Index(f"{name}_due", "state", "due_ms", "seq"),
         schema=schema,

@@ -69,7 +69,7 @@ def prepare_call(task: SendableTask[..., Any], body: dict[str, Any]) -> Prepared
         )
     call = PreparedCall(task, text)
     if task._options:
-        request_arguments(call)  # validates the durations
+        request_arguments(text, task._options)  # validates the durations
     return call
 
 
@@ -84,11 +84,11 @@ def send_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return result
 
 
-def request_arguments(call: PreparedCall) -> dict[str, Any]:
+def request_arguments(body: bytes, task_options: Mapping[str, Any]) -> dict[str, Any]:
     """Return a call as an item of a send request. It gets a new `dedup_id` unless it has one."""
-    options = send_options(call.task._options)
+    options = send_options(task_options)
     encoded = {name: options.pop(name) for name in options.keys() & _ENCODED_OPTIONS}
-    return message_arguments(None, **encoded) | options | {"body_json": call.body}
+    return message_arguments(None, **encoded) | options | {"body_json": body}
 
 
 def listed_calls(calls: Iterable[PreparedCall]) -> list[PreparedCall]:
@@ -113,7 +113,7 @@ async def send_calls(calls: Sequence[PreparedCall], client: Client) -> list[str]
     for queue, indexes in indexes_by_queue.items():
         for part in slices(indexes):
             batch = [calls[index] for index in part]
-            messages = list(map(request_arguments, batch))
+            messages = [request_arguments(call.body, call.task._options) for call in batch]
             results = await send_batch(client.queue(queue), batch, messages)
             errors: dict[int, DssError] = {}
             for index, result in zip(part, results, strict=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Final, ParamSpec
 
@@ -16,6 +16,7 @@ from dss.client.worker.base import WorkerBase
 from dss.client.worker.outbox.base import KEEP_S, OutboxBase, check_task
 from dss.client.worker.outbox.connection import Database, Response, location_of
 from dss.client.worker.outbox.rows import PENDING, NewRow, Row
+from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
 
 APP: Final = "dss.django.outbox"
@@ -91,9 +92,13 @@ class Outbox(OutboxBase):
             Invalid: the arguments or options are invalid. Nothing has been written.
         """
         check_task(task)
-        [row] = rows = self._rows([(task, task.body(args, kwargs))])
+        return self.send_many([task.prepare(*args, **kwargs)])[0]
+
+    def send_many(self, calls: Iterable[PreparedCall]) -> list[str]:
+        """Do as `send` for the results of `Task.prepare`, and return their ids in order."""
+        rows = self._rows(calls)
         self._insert(rows)
-        return row.id
+        return [row.id for row in rows]
 
     def _insert(self, rows: Sequence[NewRow]) -> None:
         statements = list(self._statements(self._database(), rows))

@@ -12,13 +12,12 @@ from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.worker.outbox.connection import CHANNEL, Database
-from dss.client.worker.outbox.rows import SENT, NewRow, Row, new_id, new_row
+from dss.client.worker.outbox.rows import SENT, Call, NewRow, Row, new_id, new_row
 from dss.client.worker.outbox.table import Statement, Table, insertions
-from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
+from dss.client.worker.prepared_calls import PreparedCall, listed_calls
 
 if TYPE_CHECKING:
     from dss.client.worker.base import WorkerBase
-    from dss.client.worker.sending import SendableTask
 
 KEEP_S: Final = 86_400.0
 KEEP_S_MAX: Final = 3_660 * 86_400
@@ -29,8 +28,6 @@ NOTIFICATIONS_S: Final = 0.5
 """A process notifies the relay at most that often within this time. PostgreSQL commits notifying
 transactions one at a time, and a busy relay polls often anyway.
 """
-
-Call = tuple["SendableTask[..., Any]", dict[str, Any]]
 
 
 class OutboxBase:
@@ -62,17 +59,18 @@ class OutboxBase:
 
     # --- sending ----------------------------------------------------------------------------
 
-    def _rows(self, calls: Iterable[Call]) -> list[NewRow]:
+    def _rows(self, calls: Iterable[PreparedCall]) -> list[NewRow]:
         rows = []
-        for task, body in calls:
+        for prepared in listed_calls(calls):
+            task = prepared.task
             if task._default is not self._worker:
                 raise Invalid(
                     f"task {task.name!r} belongs to another worker: create an Outbox for that "
                     "worker too. Both can use the same table"
                 )
             keep_s = self._keep_s + (task.retry_policy.result_ttl or 0)
-            plain = with_plain_ids(body, ID_DEPTH_MAX + 1)
-            rows.append(new_row(new_id(), task.queue, plain, task._options, keep_s))
+            call = Call(task.name, task.queue, prepared.body, task._options)
+            rows.append(new_row(new_id(), call, keep_s))
         return rows
 
     def _statements(

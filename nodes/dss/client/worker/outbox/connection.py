@@ -177,6 +177,7 @@ class Connection:
                 with suppress(Exception):  # The next statement reports a lost connection.
                     async with asyncio.timeout(STATEMENT_S):
                         await driver.add_listener(CHANNEL, lambda *_: on_notification())
+                    driver.add_termination_listener(lambda _: on_notification())
                     self.is_listening = True
             elif driver is not None:
                 self._socket = driver.fileno()

@@ -23,9 +23,7 @@ from dss.base.limits import (
 )
 from dss.base.names import has_dot_segment, size_if_too_long
 from dss.base.task_formats import OUTBOX_HEADER
-from dss.client.checks import seconds_of
-from dss.client.keywords import WireSendKeywords
-from dss.client.queues.new_messages import message_arguments
+from dss.client.worker.prepared_calls import request_arguments
 
 PENDING: Final = "pending"
 SENT: Final = "sent"
@@ -53,7 +51,7 @@ class StoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
     headers: Annotated[dict[_HeaderText, _HeaderText], Meta(max_length=HEADERS_MAX)]
     key: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] | None = None
     delay_ms: Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)] = 0
-    at_ms: Annotated[int, Meta(ge=0, lt=2**63)] | None = None
+    at_ms: Annotated[int, Meta(ge=0, le=2**62)] | None = None
     ttl_ms: Annotated[int, Meta(ge=1, le=DELAY_MS_MAX)] | None = None
     priority: Annotated[int, Meta(ge=0, le=MESSAGE_PRIORITY_MAX)] = 0
     unique_id: _DedupId | None = None
@@ -82,6 +80,16 @@ class StoredMessage(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
 
 
 decode_message: Final = msgspec.json.Decoder(StoredMessage).decode
+
+
+class Call(NamedTuple):
+    """A call of a task that is to be sent."""
+
+    name: str
+    queue: str
+    body: bytes
+    options: Mapping[str, Any]
+    """The options of `Queue.send`."""
 
 
 class NewRow(NamedTuple):
@@ -137,21 +145,19 @@ def id_age_s(row_id: str) -> float:
     return abs(now_ms() - int(row_id[:_ID_TIME_DIGITS], 16)) / 1_000
 
 
-def new_row(
-    row_id: str, queue: str, body: Mapping[str, Any], options: Mapping[str, Any], keep_s: float
-) -> NewRow:
-    """Encode a call with the options of `Queue.send`. Refuse what every queue would refuse.
+def new_row(row_id: str, call: Call, keep_s: float) -> NewRow:
+    """Encode a call. Refuse what every queue would refuse.
 
     Args:
         keep_s: how long the row stays after its task has become due.
     """
-    task = f"task {body['task']!r}"
+    task, queue = f"task {call.name!r}", call.queue
     if not isinstance(queue, str) or size_if_too_long(queue) or has_dot_segment(queue):
         raise Invalid(
             f"{task}: a queue's name has 1 to {NAME_BYTES_MAX} bytes, and no empty, '.' or '..' "
             f"segment; not {queue!r:.60}"
         )
-    data = _encode(row_id, body, options)
+    data = encode_message(row_id, call)
     if len(data) > MESSAGE_BYTES_MAX:
         raise TooLarge(
             f"{task}: its message has {len(data):,} bytes, and at most {MESSAGE_BYTES_MAX:,} are "
@@ -173,15 +179,14 @@ def new_row(
     return NewRow(row_id, queue, data, created_ms, wait_ms + round(1_000 * keep_s))
 
 
-def _encode(row_id: str, body: Mapping[str, Any], options: Mapping[str, Any]) -> bytes:
-    given = {name: value for name, value in options.items() if name != "queue"}
-    in_ms = {name: given.pop(name) for name in WireSendKeywords.__annotations__ if name in given}
-    if given.get("delay"):
-        given["delay"] = max(seconds_of("delay", given["delay"]), 0)  # the past means now
-    fields = message_arguments(body, **given) | in_ms
+def encode_message(row_id: str, call: Call) -> bytes:
+    """Return the JSON of a `StoredMessage`, which is not validated yet."""
+    fields = request_arguments(call.body, {"dedup_id": row_id} | _without_none(call.options))
     fields["body"] = msgspec.Raw(fields.pop("body_json"))
-    fields.setdefault("dedup_id", row_id)
-    headers = fields.get("headers", {})
     # The id comes last, because a task may pass on the headers of its own message.
-    fields["headers"] = {**headers, OUTBOX_HEADER: row_id}
+    fields["headers"] = {**fields.get("headers", {}), OUTBOX_HEADER: row_id}
     return msgspec.json.encode(fields)
+
+
+def _without_none(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if value is not None}

@@ -55,10 +55,23 @@ def insertions(database: Database, rows: Sequence[NewRow]) -> Iterator[Statement
     start = f"INSERT INTO {database.table} ({', '.join(NewRow._fields)}, state, due_ms) VALUES "
     size_max = max([len(row.message) for row in rows], default=1)
     count = min(_INSERT_ROWS, max(1, BATCH_BYTES // 4 // size_max))
+    # aiomysql cannot escape bytes with recent versions of PyMySQL.
+    is_hex = database.dialect == "mysql"
+    marks = f"(?, ?, {'UNHEX(?)' if is_hex else '?'}, ?, ?, '{PENDING}', 0)"
     for first in range(0, len(rows), count):
         part = rows[first : first + count]
-        values = ", ".join([f"(?, ?, ?, ?, ?, '{PENDING}', 0)"] * len(part))
-        yield _in_style(database, start + values), tuple(chain.from_iterable(part))
+        values = [
+            (
+                row.id,
+                row.queue,
+                row.message.hex() if is_hex else row.message,
+                row.created_ms,
+                row.keep_ms,
+            )
+            for row in part
+        ]
+        sql = start + ", ".join([marks] * len(part))
+        yield _in_style(database, sql), tuple(chain.from_iterable(values))
 
 
 def _in_style(database: Database, sql: str) -> str:

@@ -1,0 +1,46 @@
+"""One server of each database for a module, and an empty database on it for each test."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from functools import cache
+from uuid import uuid4
+
+import pytest
+import sqlalchemy as sa
+from psycopg.conninfo import conninfo_to_dict
+
+from helpers.processes.sql_servers import mariadb_server, postgres_server
+
+
+@pytest.fixture(scope="module")
+def server_url():
+    with ExitStack() as stack:
+
+        @cache
+        def start(backend):
+            if backend == "postgresql":
+                host = conninfo_to_dict(stack.enter_context(postgres_server()))["host"]
+                return sa.URL.create(backend, "postgres", database="postgres", query={"host": host})
+            path = stack.enter_context(mariadb_server())["unix_socket"]
+            return sa.URL.create(backend, "root", database="test", query={"unix_socket": path})
+
+        yield start
+
+
+@pytest.fixture
+def new_database(server_url, tmp_path):
+    """Return a function that creates a database for a driver, and returns its URL."""
+
+    def create(driver):
+        backend, name = driver.partition("+")[0], f"db{uuid4().hex}"
+        if backend == "sqlite":
+            return f"{driver}:///{tmp_path / name}"
+        server = server_url(backend)
+        url = server.set(drivername=f"{backend}+{'pymysql' if backend == 'mysql' else 'psycopg'}")
+        engine = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+        with engine.connect() as connection:
+            connection.exec_driver_sql(f"CREATE DATABASE {name}")
+        return server.set(drivername=driver, database=name).render_as_string()
+
+    return create

@@ -1,0 +1,112 @@
+"""The outbox in a Django project: its migration, Django's tasks framework, and its tests."""
+
+import subprocess
+import sys
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+
+from helpers.processes.dss_up import environment
+
+pytestmark = pytest.mark.slow
+each_database = pytest.mark.parametrize("backend", ["postgresql", "mysql", "sqlite"])
+
+JOBS = """
+from dss.django_tasks.framework import tasks
+
+@tasks.task(queue_name="QUEUE")
+def double(number):
+    return 2 * number
+"""
+SETUP = """
+import sys, time
+from contextlib import suppress
+from outbox_lab import Abort, set_up_django
+
+options = {"imports": ["jobs"], "outbox": "default"}
+backend = {"BACKEND": "dss.django_tasks.DssBackend", "QUEUES": ["QUEUE"], "OPTIONS": options}
+set_up_django(sys.argv[1], TASKS={"default": backend})
+
+import pytest
+from django.core.management import call_command
+from django.db import transaction
+from dss.client import Invalid, sync
+from dss.django.outbox import Outbox
+from dss.django_tasks import worker
+from dss.django_tasks.framework import exceptions, tasks
+from dss.testing import run_until_empty
+from jobs import double
+
+call_command("migrate", verbosity=0)
+"""
+
+
+@pytest.fixture
+def execute(cluster, new_database, backend, tmp_path):
+    url, queue = new_database(backend), f"django-{uuid4().hex}"
+    (tmp_path / "jobs.py").write_text(JOBS.replace("QUEUE", queue))
+
+    def in_project(code, endpoints=None):
+        env = environment() | {
+            "DSS_ENDPOINTS": endpoints or cluster.endpoints(),
+            "PYTHONPATH": str(Path(__file__).parent),
+        }
+        program = (SETUP + code).replace('"QUEUE"', repr(queue))
+        done = subprocess.run(
+            [sys.executable, "-c", program, url],
+            cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120, check=False,
+        )  # fmt: skip
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
+
+    return in_project
+
+
+@each_database
+def test_enqueue__needs_no_cluster_and_runs_after_the_commit(execute):
+    enqueue = """
+call_command("makemigrations", "dss_outbox", check=True, dry_run=True, verbosity=0)
+call_command("check", databases=["default"], fail_level="ERROR", stdout=sys.stderr)
+with transaction.atomic():
+    with suppress(Abort), transaction.atomic():
+        discarded = double.enqueue(1)
+        raise Abort
+    result = double.enqueue(21)
+    result.refresh()
+assert (result.status, double.get_result(result.id).args) == ("READY", [21])
+print(result.id, discarded.id)
+"""
+    kept, discarded = execute(enqueue, "http://127.0.0.1:1").split()
+    execute(f"""
+run_until_empty(worker())
+result = double.get_result("{kept}")
+assert (result.status, result.return_value, result.attempts) == ("SUCCESSFUL", 42, 1)
+backend = tasks.default_task_backend
+queue = backend.client.queue("QUEUE")
+assert queue.status(backend.message_id(result.id)).state == "succeeded"
+assert queue.stats()["sent"] == 1
+with pytest.raises(exceptions.TaskResultDoesNotExist):
+    double.get_result("{discarded}")
+""")
+
+
+@pytest.mark.parametrize("backend", ["postgresql"])
+def test_worker_with_processes__relays_and_a_test_transaction_is_reported(execute):
+    execute("""
+made = sync.Worker(sync.connect(), queue="QUEUE", processes=2, max_tasks=2)
+outbox = Outbox(made)
+
+@made.task("count_down", result_ttl=60)
+def count_down(number):
+    return outbox.send(count_down, number - 1) if number else "done"
+
+with transaction.atomic():
+    [task_id] = outbox.send_many([count_down.prepare(5)])
+    with pytest.raises(Invalid, match="TransactionTestCase"):
+        run_until_empty(made)
+run_until_empty(made, timeout=90)
+for _ in range(6):
+    task_id = count_down.result(task_id, wait=0)
+assert task_id == "done"
+""")

@@ -1,0 +1,460 @@
+"""The outbox of `dss.sqlalchemy`, on real databases and a real cluster."""
+
+import asyncio
+import logging
+import time
+from contextlib import asynccontextmanager, suppress
+from uuid import uuid4
+
+import pytest
+import sqlalchemy as sa
+from alembic import command
+from alembic.config import Config
+from outbox_lab import (
+    DRIVERS,
+    Abort,
+    SqlAlchemySender,
+    blocking_url,
+    create_tables,
+    engine_for,
+    metadata,
+    query,
+    running,
+)
+
+from dss.client import TaskFailed, TaskGone, Unavailable, Worker, connect
+from dss.client.worker.outbox import lookups, relay, table
+from dss.client.worker.outbox.connection import Connection, DatabaseError
+from helpers.processes.dss_up import request
+from helpers.waiting import run, until
+
+pytestmark = pytest.mark.slow
+each_driver = pytest.mark.parametrize("driver", DRIVERS)
+each_database = pytest.mark.parametrize(
+    "driver", ["postgresql+asyncpg", "mysql+pymysql", "sqlite+pysqlite"]
+)
+ALEMBIC_ENV = """
+from alembic import context
+
+with context.config.attributes["engine"].begin() as connection:
+    context.configure(connection, target_metadata=context.config.attributes["metadata"])
+    context.run_migrations()
+"""
+
+
+class Site:
+    """A worker with one task, and its outbox."""
+
+    def __init__(self, client, url, queue=None, keep=86_400, **options):
+        self.client, self.url = client, url
+        self.worker = Worker(client, queue=queue or f"outbox-{uuid4().hex}", **options)
+        self.queue = client.queue(self.worker.queue)
+        self.ran = []
+        self.sender = SqlAlchemySender(self.worker, url, keep=keep)
+        self.commit = self.sender.commit
+
+        @self.worker.task("echo", result_ttl=600)
+        async def echo(value):
+            self.ran.append(value)
+            return value
+
+        self.echo = echo
+
+    def states(self):
+        return [row.state for row in query(self.url, "SELECT state FROM dss_outbox ORDER BY seq")]
+
+    async def other_queue(self, **settings):
+        """Return a queue that no worker receives from, and the task that sends to it."""
+        queue = self.client.queue(f"other-{uuid4().hex}")
+        await queue.create(**settings)
+        return queue, self.echo.with_options(queue=queue.name)
+
+
+@pytest.fixture
+def driver():
+    return "postgresql+asyncpg"
+
+
+@pytest.fixture
+def url(new_database, driver):
+    made = new_database(driver)
+    create_tables(made)
+    return made
+
+
+@pytest.fixture
+def open_site(cluster, url):
+    @asynccontextmanager
+    async def opened(endpoints=None, **options):
+        async with connect(endpoints or cluster.endpoints()) as client:
+            site = Site(client, url, **options)
+            try:
+                yield site
+            finally:
+                await site.sender.close()
+
+    return opened
+
+
+@pytest.fixture
+def play(open_site):
+    def with_site(scenario, **options):
+        async def main():
+            async with open_site(**options) as site:
+                await scenario(site)
+
+        run(main(), 180)
+
+    return with_site
+
+
+@pytest.fixture
+def statements(monkeypatch):
+    """Record the statements of the relays and the lookups."""
+    seen, execute = [], Connection.execute
+
+    def recording(self, sql, *args):
+        seen.append((self, sql))
+        return execute(self, sql, *args)
+
+    monkeypatch.setattr(Connection, "execute", recording)
+    return seen
+
+
+async def receive_all(queue, count):
+    messages = []
+    while len(messages) < count:
+        batch = await queue.receive(100, wait=5)
+        messages += batch
+        await queue.ack(*batch)
+    return messages
+
+
+def values_of(messages):
+    return [message.body["args"][0] for message in messages]
+
+
+@each_driver
+@pytest.mark.smoke(first_only=True)
+def test_send__delivers_only_what_commits(play):
+    async def scenario(site):
+        sender, discarded = site.sender, []
+        with suppress(Abort):
+            async with sender.transaction() as session:
+                discarded.append(await sender.send(session, site.echo, "rolled back"))
+                raise Abort
+        async with sender.transaction() as session:
+            with suppress(Abort):
+                async with sender.savepoint(session):
+                    discarded.append(await sender.send(session, site.echo, "savepoint"))
+                    raise Abort
+            kept = await sender.send(session, site.echo, "é\0 %s ? :x 😀")
+            large = await sender.send(session, site.echo, "x" * 900_000)
+        status = await site.echo.status(kept)
+        assert (status.state, status.reason, status.name) == ("waiting", "outbox", "echo")
+        async with running(site.worker):
+            assert await site.echo.result(kept) == "é\0 %s ? :x 😀"
+            assert len(await site.echo.result(large)) == 900_000
+            final = [status async for status in site.echo.watch(kept)][-1]
+        assert (final.state, final.task_id) == ("succeeded", kept)
+        assert len(site.ran) == 2
+        assert {(await site.echo.status(each)).state for each in discarded} == {"unknown"}
+        assert query(site.url, "SELECT message FROM dss_outbox") == [(None,), (None,)]
+
+    play(scenario)
+
+
+@each_database
+def test_send_many__keeps_the_order_of_a_key_across_batches(play):
+    async def scenario(site):
+        queue, task = await site.other_queue(partitions=3)
+        sizes = [300_000 if number % 97 == 0 else 0 for number in range(1_500)]
+        calls = [
+            task.with_options(key=str(number % 7)).prepare([number, "x" * size])
+            for number, size in enumerate(sizes)
+        ]
+        async with site.sender.transaction() as session:
+            ids = await site.sender.send_many(session, calls)
+            assert await site.sender.send_many(session, []) == []
+        async with running(site.worker):
+            messages = await receive_all(queue, len(calls))
+        for key in range(7):
+            own = [message for message in messages if message.key == str(key)]
+            assert [value[0] for value in values_of(own)] == list(range(key, len(calls), 7))
+            assert [message.headers["dss-outbox-id"] for message in own] == ids[key::7]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["postgresql+psycopg_async", "mysql+aiomysql"])
+def test_open_transaction__delays_no_later_one_and_is_not_missed(play):
+    async def scenario(site):
+        async with running(site.worker):
+            async with site.sender.transaction() as session:
+                first = await site.sender.send(session, site.echo, "first")
+                waiter = asyncio.create_task(site.echo.result(first))
+                watcher = asyncio.create_task(anext(aiter(site.echo.watch(first))))
+                assert await site.echo.result(await site.commit(site.echo, "second")) == "second"
+                await until(lambda: site.states() == ["sent"])
+                assert not waiter.done()
+            assert await waiter == "first"
+            assert (await watcher).state != "unknown"
+
+    play(scenario)
+
+
+def test_send__applies_all_options(play):
+    async def scenario(site):
+        queue, task = await site.other_queue()
+
+        def send(value, **options):
+            return site.commit(task.with_options(**options), value)
+
+        delayed = await send("delayed", delay=3_600)
+        timed = await send("timed", at=time.time() + 7_200)
+        expired = await send("expired", ttl=0.001)
+        await send("plain", headers={"tenant": "7"}, key="k", ttl=600)
+        await send("urgent", priority=9)
+        merged = [await send(f"unique {n}", unique_id="u") for n in range(2)]
+        merged += [await send(f"dedup {n}", dedup_id="d") for n in range(2)]
+        async with running(site.worker):
+            await until(lambda: "pending" not in site.states())
+        messages = await receive_all(queue, 4)
+        assert values_of(messages) == ["urgent", "plain", "unique 0", "dedup 0"]
+        assert (messages[1].key, messages[1].headers["tenant"]) == ("k", "7")
+        # The row names the queue, so the task needs no `with_options` for a lookup.
+        ids = [(await site.echo.status(each)).id for each in merged]
+        assert ids == [messages[2].id] * 2 + [messages[3].id] * 2
+        for task_id, seconds in ((delayed, 3_600), (timed, 7_200)):
+            due_s = (await site.echo.status(task_id)).due_at.timestamp()
+            assert seconds - 180 < due_s - time.time() <= seconds + 1
+        assert (await site.echo.status(expired)).state == "expired"
+        with pytest.raises(TaskGone, match="expired before it ran"):
+            await site.echo.result(expired)
+
+    play(scenario)
+
+
+def test_send_and_status__work_while_dss_is_down(open_site):
+    async def main():
+        async with open_site("http://127.0.0.1:1") as offline:
+            task_id = await offline.commit(offline.echo, 1)
+            assert (await offline.echo.status(task_id)).reason == "outbox"
+            with pytest.raises(TimeoutError, match="no worker has relayed it"):
+                await offline.echo.result(task_id, wait=0)
+        async with open_site(queue=offline.worker.queue) as site, running(site.worker):
+            assert await site.echo.result(task_id) == 1
+
+    run(main())
+
+
+@each_database
+def test_bad_rows__block_no_others_and_are_visible(play, cluster, caplog, monkeypatch):
+    monkeypatch.setattr(relay, "SURVEY_S", 0.05)
+
+    def refused_rows(queue):
+        name = f'dss_queue_outbox_refused_rows{{queue="{queue}"}} '
+        pages = [request("GET", f"{url}/metrics").body.decode() for url in cluster.urls("queue")]
+        return any(f"{name}3" in page for page in pages)
+
+    async def scenario(site):
+        queue, task = await site.other_queue(ordered=True, max_bytes=5_000)
+        await site.commit(task, 0)
+        damaged = await site.commit(task, "damaged")
+        urgent = await site.commit(task.with_options(priority=5), "an ordered queue refuses this")
+        large = await site.commit(task, "x" * 6_000)
+        await site.commit(task, 1)
+        query(site.url, "UPDATE dss_outbox SET message = :m WHERE id = :id", m=b"\xff", id=damaged)
+        async with running(site.worker):
+            assert values_of(await receive_all(queue, 2)) == [0, 1]
+            await until(lambda: asyncio.to_thread(refused_rows, site.worker.queue))
+            for task_id, text in ((damaged, "be read"), (urgent, "ordered"), (large, "max_bytes")):
+                status = await site.echo.status(task_id)
+                assert status.state == "waiting"
+                assert text in status.detail
+                assert caplog.text.count(f"{task_id} stays in the outbox") == 1
+            assert "of which 3 were refused" in caplog.text
+            await queue.create(max_bytes=50_000)
+            assert values_of(await receive_all(queue, 1)) == ["x" * 6_000]
+            for task_id in (damaged, urgent):
+                assert (await site.echo.cancel(task_id)).state == "cancelled"
+                with pytest.raises(TaskFailed, match="cancelled"):
+                    await site.echo.result(task_id)
+
+    play(scenario)
+
+
+def test_full_queue__keeps_its_order_and_delays_no_other(play, caplog, monkeypatch):
+    monkeypatch.setattr(relay, "SURVEY_S", 0.05)
+    monkeypatch.setattr(relay, "BEHIND_S", 0.1)
+    monkeypatch.setattr(relay, "LOG_S", 0.1)
+    caplog.set_level(logging.INFO, "dss.worker")
+
+    async def scenario(site):
+        queue, task = await site.other_queue(max_length=150)
+        async with site.sender.transaction() as session:
+            await site.sender.send_many(session, map(task.prepare, range(600)))
+        last = await site.commit(site.echo, "behind them")
+        async with running(site.worker):
+            assert await site.echo.result(last) == "behind them"
+            await until(
+                lambda: (
+                    f"450 rows pending, of which 0 were refused. Queue '{queue.name}'"
+                    in caplog.text
+                )
+            )
+            assert values_of(await receive_all(queue, 600)) == list(range(600))
+            await until(lambda: "has caught up" in caplog.text)
+
+    play(scenario)
+
+
+def test_cancel__wins_against_a_relay_that_has_read_the_row(play, monkeypatch):
+    due = table.Table.due
+
+    async def scenario(site):
+        task_id = await site.commit(site.echo, "cancelled")
+        statuses = []
+
+        async def cancel_after_read(self, excluded):
+            rows = await due(self, excluded)
+            if rows and not statuses:
+                statuses.append(await site.echo.cancel(task_id))
+            return rows
+
+        monkeypatch.setattr(table.Table, "due", cancel_after_read)
+        async with running(site.worker):
+            await site.echo.result(await site.commit(site.echo, "later"))
+        assert [status.state for status in statuses] == ["cancelled"]
+        assert site.ran == ["later"]
+        with pytest.raises(TaskFailed, match="cancelled"):
+            await site.echo.result(task_id)
+
+    play(scenario)
+
+
+def test_table_that_cannot_be_updated__causes_no_second_send(play, monkeypatch):
+    failures, mark_sent = [], table.Table.mark_sent
+
+    async def fail_three_times(self, *args, **options):
+        if len(failures) < 3:
+            failures.append(1)
+            raise DatabaseError("read-only")
+        return await mark_sent(self, *args, **options)
+
+    async def scenario(site):
+        await site.commit(site.echo, 1)
+        async with running(site.worker):
+            await until(lambda: site.states() == ["sent"])
+        assert (await site.queue.stats())["duplicates"] == 0
+
+    monkeypatch.setattr(table.Table, "mark_sent", fail_three_times)
+    play(scenario)
+
+
+@each_database
+def test_old_rows__are_deleted_and_the_history_still_has_their_ids(play, monkeypatch):
+    monkeypatch.setattr(relay, "CLEANUP_S", 0.0)
+
+    async def scenario(site):
+        await site.queue.create(history=600)
+        plain = site.worker.task("plain")(lambda value: None)
+        delayed = await site.commit(plain.with_options(delay=600), 0)
+        with_result = await site.commit(site.echo, 0)
+        async with site.sender.transaction() as session:
+            ids = await site.sender.send_many(session, map(plain.prepare, range(500)))
+        async with running(site.worker):
+            await until(lambda: site.states() == ["sent"] * 2)
+            assert [status async for status in plain.watch(ids[0])][-1].state == "succeeded"
+        kept = query(site.url, "SELECT id FROM dss_outbox ORDER BY seq")
+        assert kept == [(delayed,), (with_result,)]
+        assert (await site.queue.status(delayed)).reason == "delay"
+
+    play(scenario, keep=0)
+
+
+@pytest.mark.parametrize("driver", DRIVERS[:4])
+def test_notification__wakes_the_relay_also_after_a_lost_connection(play, monkeypatch, statements):
+    monkeypatch.setattr(relay.Relay, "_interval_s", lambda *_: 3_600)
+
+    def is_idle():
+        connection = statements and statements[0][0]
+        return connection and connection.is_listening and not connection._turn.locked()
+
+    async def scenario(site):
+        async with running(site.worker):
+            for number in range(3):
+                await until(is_idle)
+                await site.commit(site.echo, number)
+                await until(lambda: site.states() == ["sent"] * (number + 1))  # noqa: B023
+            query(
+                site.url,
+                "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity "
+                "WHERE datname = current_database() AND query LIKE 'SELECT seq%'",
+            )
+            await site.commit(site.echo, 3)
+            await until(lambda: len(site.ran) == 4)
+
+    play(scenario)
+
+
+def test_standby__makes_no_queries_until_the_leader_stops(open_site, statements, caplog):
+    caplog.set_level(logging.INFO, "dss.worker")
+
+    async def main():
+        async with open_site() as first, open_site(queue=first.worker.queue) as second:
+            leading = asyncio.create_task(first.worker.run(signals=False))
+            await until(lambda: statements)
+            async with running(second.worker):
+                for number in range(1, 4):
+                    await first.commit(first.echo, number)
+                    await until(lambda: first.states() == ["sent"] * number)  # noqa: B023
+                assert len({connection for connection, _ in statements}) == 1
+                first.worker.stop()
+                await leading
+                await until(lambda: caplog.text.count("this process relays it now") == 2)
+                assert await second.echo.result(await second.commit(second.echo, 4)) == 4
+
+    run(main())
+
+
+def test_missing_table__is_logged_and_relayed_once_it_exists(play, caplog):
+    async def scenario(site):
+        query(site.url, "DROP TABLE dss_outbox")
+        with pytest.raises(Unavailable, match="dss_outbox"):
+            await site.echo.status(f"{0:032x}")
+        async with running(site.worker):
+            await until(lambda: "that its migrations have run" in caplog.text)
+            create_tables(site.url)
+            assert await site.echo.result(await site.commit(site.echo, 1)) == 1
+
+    play(scenario)
+
+
+def test_rolled_back_task__has_no_result_once_it_cannot_be_committed(play, monkeypatch):
+    async def scenario(site):
+        with suppress(Abort):
+            async with site.sender.transaction() as session:
+                task_id = await site.sender.send(session, site.echo, 1)
+                raise Abort
+        with pytest.raises(TimeoutError, match="has not committed") as raised:
+            await site.echo.result(task_id, wait=0)
+        assert not isinstance(raised.value, TaskGone)
+        monkeypatch.setattr(lookups, "RESULT_COMMIT_S", 0)
+        with pytest.raises(TaskGone):
+            await site.echo.result(task_id)
+
+    play(scenario)
+
+
+@each_database
+def test_alembic__creates_the_table_and_then_finds_no_changes(new_database, driver, tmp_path):
+    engine = engine_for(blocking_url(new_database(driver)), poolclass=sa.NullPool)
+    config = Config(tmp_path / "alembic.ini")
+    command.init(config, str(tmp_path / "migrations"))
+    (tmp_path / "migrations/env.py").write_text(ALEMBIC_ENV)
+    config = Config(tmp_path / "alembic.ini", attributes={"engine": engine, "metadata": metadata})
+    command.revision(config, "outbox", autogenerate=True)
+    command.upgrade(config, "head")
+    assert sa.inspect(engine).has_table("dss_outbox")
+    command.check(config)

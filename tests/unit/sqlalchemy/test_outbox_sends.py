@@ -1,0 +1,113 @@
+"""What a send writes to the outbox, and what it refuses. No cluster takes part."""
+
+import json
+import subprocess
+import sys
+import time
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from dss.client import Invalid, TooLarge, Worker
+from dss.client.worker.outbox.rows import decode_message
+from dss.sqlalchemy import Outbox, outbox_table
+
+
+@pytest.fixture
+def engine(tmp_path):
+    return sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool)
+
+
+@pytest.fixture
+def outbox(engine):
+    table = outbox_table(sa.MetaData(), "order")  # a reserved word
+    table.create(engine)
+    return Outbox(Worker(), engine, table)
+
+
+@pytest.fixture
+def ship(outbox):
+    return outbox._worker.task("ship", result_ttl=60)(lambda order: None)
+
+
+def rows_of(outbox):
+    with outbox.engine.connect() as connection:
+        return connection.execute(outbox._table.select()).all()
+
+
+def test_row__has_the_stored_format(outbox, engine, ship):
+    task = ship.with_options(key="k", delay=5, headers={"dss-outbox-id": "a parent's id"})
+    with engine.begin() as connection:
+        task_id = outbox.send(connection, task, order=7)
+    [row] = rows_of(outbox)
+    assert (row.id, row.queue, row.state, row.due_ms) == (task_id, "tasks", "pending", 0)
+    assert row.keep_ms == 5_000 + 60_000 + 86_400_000
+    assert json.loads(row.message) == {
+        "body": {"task": "ship", "args": [], "kwargs": {"order": 7}},
+        "dedup_id": task_id, "delay_ms": 5_000, "key": "k", "headers": {"dss-outbox-id": task_id},
+    }  # fmt: skip
+
+
+def test_delay_and_ttl__count_from_the_send():
+    message = decode_message(b'{"body":1,"dedup_id":"d","headers":{},"delay_ms":50,"ttl_ms":90}')
+    assert (message.arguments(20)["delay_ms"], message.arguments(20)["ttl_ms"]) == (30, 70)
+    assert "delay_ms" not in message.arguments(60)
+    assert (message.has_expired(89), message.has_expired(90)) == (False, True)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"priority": 10}, {"key": "k" * 257}, {"key": 7}, {"dedup_id": ""},
+        {"headers": {"a": 1}}, {"headers": {str(n): "" for n in range(32)}}, {"delay": 10**9},
+        {"at": time.time() + 10**9}, {"at": 1, "delay": 1}, {"delay": 9, "ttl": 5}, {"ttl": 0},
+        {"queue": "a//b"}, {"queue": "q" * 257}, {"dely": 1}, {"unique_id": "u" * 129},
+    ],
+    ids=lambda options: " ".join(options),
+)  # fmt: skip
+def test_invalid_option__is_refused_before_anything_is_written(outbox, engine, ship, options):
+    with engine.begin() as connection, pytest.raises(Invalid):
+        outbox.send_many(connection, (ship.with_options(**one).prepare(1) for one in ({}, options)))
+    assert rows_of(outbox) == []
+
+
+def test_mistakes__get_an_error_with_the_next_step(outbox, engine, ship, tmp_path):
+    other = sa.create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=sa.NullPool)
+    with Session(engine) as session, Session(other) as wrong:
+        for arguments, text in (
+            ((engine, ship, 1), "Session or Connection"),
+            ((session, print, 1), "@worker.task"),
+            ((session, ship), "missing a required argument"),
+            ((session, Worker().task("foreign")(print)), "another worker"),
+            ((wrong, ship, 1), "Set outbox.engine"),
+        ):
+            with pytest.raises(Invalid, match=text):
+                outbox.send(*arguments)
+        with pytest.raises(TooLarge):
+            outbox.send(session, ship, "x" * (2**20 - 100))
+        session.commit()
+    assert rows_of(outbox) == []
+
+
+def test_scoped_session_with_binds__uses_the_bind_of_the_table(outbox, engine, ship):
+    session = scoped_session(sessionmaker(binds={outbox._table: engine}))
+    outbox.send(session, ship, 1)
+    session.commit()
+    session.remove()
+    assert len(rows_of(outbox)) == 1
+
+
+@pytest.mark.parametrize("url", ["sqlite://", "sqlite:///:memory:"])
+def test_in_memory_database__is_refused(outbox, ship, url):
+    outbox.engine = sa.create_engine(url, poolclass=sa.NullPool)
+    with outbox.engine.begin() as connection, pytest.raises(Invalid, match="Use a file"):
+        outbox.send(connection, ship, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_importing_the_client__loads_no_optional_library():
+    libraries = {"sqlalchemy", "django", "pydantic", "starlette", "watchfiles", "asyncpg"}
+    code = f"import sys, dss.client.sync; sys.exit(' '.join(sys.modules.keys() & {libraries}) or 0)"
+    subprocess.run([sys.executable, "-c", code], check=True)
