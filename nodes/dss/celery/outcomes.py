@@ -7,6 +7,7 @@ from typing import Any
 
 from billiard.einfo import ExceptionInfo
 from celery.exceptions import TimeLimitExceeded
+from celery.utils.serialization import get_pickleable_exception
 from celery.worker import state
 
 from dss.celery import activity, cancellations, keys, reruns, running
@@ -32,9 +33,24 @@ def run_task(
     try:
         return target(*args, **options)
     except BaseException as error:
-        if (snooze := snooze_in(error)) is None:
+        if snooze := snooze_in(error):
+            return Snooze(snooze.delay, pause=snooze.pause)  # A subclass may not survive pickling.
+        if (failure := _failure_beside_snooze(error)) is None:
             raise
-        return Snooze(snooze.delay, pause=snooze.pause)  # A subclass may not survive pickling.
+        return ExceptionInfo(
+            (type(failure), get_pickleable_exception(failure), error.__traceback__)
+        )
+
+
+def _failure_beside_snooze(error: BaseException) -> Exception | None:
+    """Return the rest of a group that has both snoozes and errors.
+
+    Such a group is no `Exception`, so Celery does not handle it, and it would end a child process.
+    """
+    if not isinstance(error, BaseExceptionGroup):
+        return None
+    snoozes, rest = error.split(Snooze)
+    return rest if snoozes is not None and isinstance(rest, Exception) else None
 
 
 def report(request: Any, outcome: Any) -> None:
@@ -45,6 +61,8 @@ def report(request: Any, outcome: Any) -> None:
         cancellations.revoke_running(request)
     elif isinstance(outcome, Snooze):
         _snooze(request, outcome)
+    elif isinstance(outcome, ExceptionInfo):
+        request.on_failure(outcome)
     else:
         if not request.acknowledged and (subscription.limits or _is_stopping()):
             # Celery leaves this to its main loop, which does not run during a shutdown.

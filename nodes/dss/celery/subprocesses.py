@@ -24,6 +24,7 @@ from billiard.einfo import ExceptionWithTraceback
 from celery.exceptions import Retry, SoftTimeLimitExceeded, Terminated, WorkerLostError
 from celery.worker import state
 
+from dss.client.queues.error_groups import leaves_of
 from dss.client_common.processes.linux import can_mark, new_mark
 from dss.client_common.processes.trees import GRACE_S, POLL_S, ProcessTree, send_signal
 
@@ -100,7 +101,8 @@ def stop_after_soft_limit(mark: int, outcome: Any) -> None:
     """In a child, stop the subprocesses of a task that its soft time limit has failed."""
     error = _error_of(outcome[1]) if isinstance(outcome, tuple) and outcome[0] else None
     cause = error.exc if isinstance(error, Retry) else getattr(error, "__context__", None)
-    if isinstance(error, SoftTimeLimitExceeded) or isinstance(cause, SoftTimeLimitExceeded):
+    raised = [one for one in (error, cause) if isinstance(one, BaseException)]
+    if any(isinstance(leaf, SoftTimeLimitExceeded) for one in raised for leaf in leaves_of(one)):
         ProcessTree.marked(mark).stop()
 
 

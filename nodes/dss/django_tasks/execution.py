@@ -17,9 +17,11 @@ from django.core.exceptions import ImproperlyConfigured
 from dss.base.errors import DssError, Invalid
 from dss.base.task_formats import CANCELLED_REASON, DJANGO_HEADER
 from dss.client.json_text import json_text
+from dss.client.queues.error_groups import leaves_of
 from dss.client.queues.snooze import snooze_in
-from dss.client.sync import Reject, Task, Worker
+from dss.client.sync import Task, Worker
 from dss.client.worker.attempts import Attempt, current_attempt
+from dss.client.worker.errors import is_rejection
 from dss.client.worker.results import Outcome
 from dss.client.worker.tracebacks import format_traceback
 from dss.django_tasks.backend import WORKER_OPTIONS, DssBackend, send_options
@@ -112,9 +114,9 @@ class _Execution:
                 self._save(record)
                 raise
             record.errors = [*record.errors, _describe(error)][-ERRORS_KEPT:]
-            if len(record.worker_ids) > self._retries or isinstance(error, Reject):
+            if len(record.worker_ids) > self._retries or is_rejection(error):
                 record.status = "FAILED"
-                self._end(record, Outcome(time.time(), error=type(error).__name__))
+                self._end(record, Outcome(time.time(), error=type(leaves_of(error)[0]).__name__))
             else:
                 record.status = "READY"
                 self._save(record)
@@ -154,7 +156,7 @@ class _Execution:
 
 
 def _describe(error: BaseException) -> tuple[str, str]:
-    """Return the path of an exception's class, and its traceback."""
+    """Return the path of an exception's class, and its traceback. A member stands for a group."""
     text = format_traceback(error, TRACEBACK_CHARS_MAX, with_text=True)
-    kind = type(error)
+    kind = type(leaves_of(error)[0])
     return f"{kind.__module__}.{kind.__qualname__}", text

@@ -82,7 +82,7 @@ class _Iterations:
 
 def _end_interrupted(consumer: Consumer, error: BaseException | None) -> None:
     if (span := _interrupted.pop(consumer, None)) is not None:
-        if isinstance(error, Exception):
+        if error is not None and spans.is_failure(error):
             spans.record_exception(span, error)
         span.end()
 

@@ -24,6 +24,7 @@ from opentelemetry.util.types import AttributeValue
 
 from dss import __version__
 from dss.base.errors import DssError
+from dss.client.queues.error_groups import LEAVES_NAMED_MAX, leaves_of
 
 Function = Callable[..., Any]
 Wrap = Callable[[Function], Function]
@@ -91,18 +92,25 @@ def set_error(span: Span, error: BaseException | str) -> None:
     The error's text is left out, because the SDK's errors quote cache keys and fencing tokens.
     """
     if isinstance(error, BaseException):
+        error = leaves_of(error)[0]
         error = error.code if isinstance(error, DssError) else type(error).__qualname__
     span.set_attribute("error.type", error)
     span.set_status(StatusCode.ERROR)
 
 
 def record_exception(span: Span, error: BaseException) -> None:
-    """Mark the span as failed by the application's code, and add the exception as an event."""
+    """Mark the span as failed by the application's code, and add an event for each exception."""
     set_error(span, error)
-    try:
-        span.record_exception(error)
-    except Exception:  # a broken `__str__` must not keep a message from being settled
-        span.add_event("exception", {"exception.type": type(error).__qualname__})
+    for leaf in leaves_of(error)[:LEAVES_NAMED_MAX]:
+        try:
+            span.record_exception(leaf)
+        except Exception:  # a broken `__str__` must not keep a message from being settled
+            span.add_event("exception", {"exception.type": type(leaf).__qualname__})
+
+
+def is_failure(error: BaseException) -> bool:
+    """Return False for a cancellation, an exit or a snooze, and for a group of only those."""
+    return any(isinstance(leaf, Exception) for leaf in leaves_of(error))
 
 
 class Scope:
@@ -115,7 +123,7 @@ class Scope:
         self,
         current: Context,
         span: Span | None = None,
-        on_error: Callable[[Span, Exception], None] = set_error,
+        on_error: Callable[[Span, BaseException], None] = set_error,
     ) -> None:
         self.context = current
         self._span = span
@@ -129,7 +137,7 @@ class Scope:
         if not isinstance(error, GeneratorExit) or context.get_current() is self.context:
             context.detach(self._token)
         if self._span is not None:
-            if isinstance(error, Exception):
+            if error is not None and is_failure(error):
                 self._on_error(self._span, error)
             self._span.end()
 

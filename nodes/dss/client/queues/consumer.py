@@ -14,9 +14,10 @@ from types import TracebackType
 from typing import Any, Final, Literal
 
 from dss.base.errors import Invalid
-from dss.base.limits import BATCH_ITEMS_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, REASON_CHARS_MAX
 from dss.client.checks import Duration, check_seconds
 from dss.client.clock import clock_s
+from dss.client.queues.error_groups import LEAVES_NAMED_MAX, describe_leaf, leaves_of
 from dss.client.queues.heartbeat import Running, Sample
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
@@ -37,18 +38,29 @@ UNLISTED_S: Final = 0.2
 """The delay of the first heartbeat, so that a brief loop sends none."""
 ONE_LOOP: Final = "one loop per consumer: call queue.consume() in each"
 _OWN_LOOP: Final = "it runs in the application's own consume() loop, which DSS cannot interrupt"
+_JOINING_CHARS_MAX: Final = 48
+"""The part of a reason that is reserved for the words between and after a group's errors."""
 
 RunInBackground = Callable[[Coroutine[Any, Any, None]], None]
 """Starts a background task that the client waits for before it disconnects."""
 
 
 def reason_of(error: BaseException) -> str:
-    """Format an exception as the reason of a failed attempt."""
-    try:
-        text = str(error)
-    except Exception:  # a broken `__str__` must not keep the message from being settled
-        text = ""
-    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+    """Format an exception as the reason of a failed attempt.
+
+    A group with different errors becomes `Type: text (also Other: text; …)`.
+    """
+    texts = list(dict.fromkeys(map(describe_leaf, leaves_of(error))))
+    if len(texts) == 1:
+        return texts[0]
+    named = texts[:LEAVES_NAMED_MAX]
+    share = (REASON_CHARS_MAX - _JOINING_CHARS_MAX) // len(named)
+    first, *others = [text if len(text) <= share else f"{text[: share - 1]}…" for text in named]
+    if len(texts) > len(named):
+        others.append(f"{len(texts) - len(named)} more")
+    # The nodes take the word before the first colon as the error's type.
+    colon = "" if ": " in first else ":"
+    return f"{first}{colon} (also {'; '.join(others)})"
 
 
 class Consumer:

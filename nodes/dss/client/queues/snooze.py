@@ -12,6 +12,7 @@ from typing import Final, Literal, TypeAlias
 from dss.base.errors import Invalid
 from dss.base.limits import DELAY_MS_MAX, PAUSE_MS_MAX
 from dss.client.checks import Duration, seconds_of
+from dss.client.queues.error_groups import ORDINARY, leaves_of
 
 DEFAULT_S: Final = 60.0
 """The delay for a missing or malformed `Retry-After` header."""
@@ -46,6 +47,8 @@ class Snooze(BaseException):
         def export() -> None:
             raise Snooze("120", pause="queue")
     """
+
+    _precedence = ORDINARY + 2
 
     def __init__(self, delay: Delay, *, pause: Literal["key", "queue"] | None = None) -> None:
         if pause not in (None, "key", "queue"):
@@ -112,6 +115,15 @@ def _header_s(text: str) -> float:
 
 def snooze_in(error: BaseException | None) -> Snooze | None:
     """Return the snooze that ended a task. For a `TaskGroup` with only snoozes, the longest one."""
-    if isinstance(error, BaseExceptionGroup) and error.split(Snooze)[1] is None:
-        return max(filter(None, map(snooze_in, error.exceptions)), key=lambda one: one.delay)
-    return error if isinstance(error, Snooze) else None
+    leaves = [] if error is None else leaves_of(error)
+    snoozes = [leaf for leaf in leaves if isinstance(leaf, Snooze)]
+    if len(snoozes) < len(leaves):
+        return None
+    return max(snoozes, key=lambda snooze: (snooze.delay, bool(snooze.pause)), default=None)
+
+
+def pauses_in(error: BaseException) -> list[Snooze]:
+    """Return the longest snooze in a group that pauses the key, and that which pauses the queue."""
+    pausing = [leaf for leaf in leaves_of(error) if isinstance(leaf, Snooze) and leaf.pause]
+    pausing.sort(key=lambda snooze: snooze.delay)
+    return list({snooze.pause: snooze for snooze in pausing}.values())

@@ -1,10 +1,17 @@
-"""The exceptions with which a task controls its retries, and those that report its end."""
+"""The exceptions with which a task controls its retries, and those that report its end.
+
+An exception group counts as its members, however deeply they are nested. One `Reject` makes the
+task a dead letter. A group of only `Snooze`s uses no attempt. Any other group is a failed attempt,
+whose retry waits for the longest delay that a member would have caused alone.
+"""
 
 from __future__ import annotations
 
 from dss.base.errors import Invalid
 from dss.base.limits import DELAY_MS_MAX
 from dss.client.checks import Duration, check_seconds
+from dss.client.queues.error_groups import ORDINARY, leaves_of
+from dss.client.queues.snooze import Snooze
 from dss.client.queues.task_status import TaskStatus
 
 
@@ -18,6 +25,8 @@ class Retry(Exception):
         def export() -> None:
             raise Retry("the API's rate limit is reached", delay=30)
     """
+
+    _precedence = ORDINARY + 1
 
     def __init__(self, reason: str = "", *, delay: Duration) -> None:
         delay_ms = check_seconds("delay", delay)
@@ -40,6 +49,25 @@ class Reject(Exception):
         def charge(order: int) -> None:
             raise Reject(f"order {order} does not exist")
     """
+
+    _precedence = ORDINARY - 1
+
+
+def is_rejection(error: BaseException) -> bool:
+    """Return True for a `Reject`, and for a group that has one."""
+    return any(isinstance(member, Reject) for member in (error, *leaves_of(error)))
+
+
+def is_retry_request(error: BaseException) -> bool:
+    """Return True if all members of `error` state their own delay, so that none is unexpected."""
+    return all(isinstance(leaf, Retry | Snooze) for leaf in leaves_of(error))
+
+
+def retry_delay_s(error: BaseException, backoff_s: float) -> float:
+    """Return the seconds until the retry of an attempt that has failed with `error`."""
+    return max(
+        leaf.delay if isinstance(leaf, Retry | Snooze) else backoff_s for leaf in leaves_of(error)
+    )
 
 
 class TaskFailed(Exception):

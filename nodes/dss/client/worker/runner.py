@@ -27,12 +27,13 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
+from dss.client.queues.error_groups import leaves_of
 from dss.client.queues.heartbeat import Sample
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.requests import Ending
 from dss.client.queues.settings import apply_settings, create_queue, without_managed
-from dss.client.queues.snooze import snooze_in
+from dss.client.queues.snooze import pauses_in, snooze_in
 from dss.client.queues.subscription import Request, Subscription
 from dss.client.queues.task_logs import TaskLabel, label_of, log_task, task_id_of
 from dss.client.worker.activity import describe
@@ -43,7 +44,7 @@ from dss.client.worker.attempts import (
     track_executor_calls,
 )
 from dss.client.worker.capacity import Capacity
-from dss.client.worker.errors import Reject, Retry
+from dss.client.worker.errors import Reject, is_rejection, is_retry_request, retry_delay_s
 from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, grace_over_reason
 from dss.client.worker.hooks import Hooks, TaskCall
 from dss.client.worker.options import WorkerOptions
@@ -433,13 +434,18 @@ class QueueRunner:
             elif attempt.timeout is not None and attempt.timeout.expired():
                 await attempt.stop_subprocesses()
             self._end_attempt(message)
-            if snooze := snooze_in(error):
+            snooze = snooze_in(error)
+            for other in pauses_in(error):
+                if other is not snooze:
+                    pausing = self._subscription.try_pause(message, other)
+                    await self._confirmed(self._subscription.spawn(pausing))
+            if snooze:
                 self._count(attempt, "snoozed", str(snooze))
                 await self._confirmed(self._subscription.snooze(message, snooze))
                 return
             await self._fail(attempt, task, error)
-            if task.is_async and _may_be_ctrl_c(error):
-                raise
+            if task.is_async and (interrupt := _ctrl_c_in(error)):
+                raise interrupt from None
         else:
             self._end_attempt(message)
             await self._succeed(attempt, task, value)
@@ -537,16 +543,14 @@ class QueueRunner:
         message = attempt.message
         tries, attempts = message.tries, 1 + task.retry_policy.retries
         reason = self._reason(task, error)
-        if tries >= attempts or isinstance(error, Reject):
+        if tries >= attempts or is_rejection(error):
             self._count(attempt, "failed", reason)
             await self._dead_letter(message, reason, error)
             return
         self._count(attempt, "retried", reason)
-        requested = isinstance(error, Retry)
-        if isinstance(error, Retry):
-            backoff_s = error.delay
-        else:
-            backoff_s = 0.0 if self._grace_over else task.retry_policy.backoff_s(tries)
+        requested = is_retry_request(error)
+        usual_s = 0.0 if self._grace_over else task.retry_policy.backoff_s(tries)
+        backoff_s = retry_delay_s(error, usual_s)
         log_task(
             _log, logging.INFO if requested else logging.WARNING, self._label(message),
             "%s failed, attempt %d of %d, retry in %.1f s: %s", tries, attempts, backoff_s, reason,
@@ -560,7 +564,7 @@ class QueueRunner:
             return self._cut_off_reason
         attempt = current_attempt.get()
         has_expired = attempt and attempt.timeout and attempt.timeout.expired()
-        if has_expired and isinstance(error, TimeoutError) and task.retry_policy.timeout:
+        if has_expired and _is_timeout(error) and task.retry_policy.timeout:
             return timeout_reason(task.retry_policy.timeout)
         return reason_of(error)
 
@@ -575,7 +579,7 @@ class QueueRunner:
         if error is None and self._subscription.is_exhausted(message):
             report = {"exhausted": True}  # the last attempt has failed in another process
         else:
-            is_exhausted = error is not None and not isinstance(error, Reject)
+            is_exhausted = error is not None and not is_rejection(error)
             report = self._reporter.report(error, exhausted=is_exhausted)
         await self._settle("reject", message, reason=reason, report=report)
 
@@ -648,10 +652,16 @@ class QueueRunner:
         return f"{state}, the longest for {clock_s() - oldest.began_s:.0f} s: {oldest.name}"
 
 
-def _may_be_ctrl_c(error: BaseException) -> bool:
-    """Return True if `error` is a KeyboardInterrupt that Python's SIGINT handler may have raised.
+def _is_timeout(error: BaseException) -> bool:
+    """Return True if an expired timeout explains `error`. It converts no group's cancellation."""
+    return any(isinstance(leaf, TimeoutError | asyncio.CancelledError) for leaf in leaves_of(error))
+
+
+def _ctrl_c_in(error: BaseException) -> KeyboardInterrupt | None:
+    """Return a KeyboardInterrupt in `error` that Python's SIGINT handler may have raised.
 
     Such an error must end the program, unlike one that a task raised itself.
     """
-    handler = signal.getsignal(signal.SIGINT)
-    return isinstance(error, KeyboardInterrupt) and handler is signal.default_int_handler
+    if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        return None
+    return next((leaf for leaf in leaves_of(error) if isinstance(leaf, KeyboardInterrupt)), None)
