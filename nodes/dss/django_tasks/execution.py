@@ -109,7 +109,7 @@ class _Execution:
             if attempt.is_cancelled:
                 self._end(record, Outcome(time.time(), error=CANCELLED_REASON))
                 raise
-            if snooze_in(error):
+            if attempt.is_requeued or snooze_in(error):
                 record.status, record.worker_ids = "READY", record.worker_ids[:-1]
                 self._save(record)
                 raise

@@ -22,7 +22,12 @@ FLUSH_MS: Final = 2_000
 """How long a worker's child process tries to export its last spans. It is below the time after
 which the parent kills the child (KILL_S in worker/processes.py).
 """
-_OUTCOMES: Final = {"ack": "completed", "nack": "retry", "reject": "dead_letter"}
+_OUTCOMES: Final = {
+    "ack": "completed",
+    "nack": "retry",
+    "reject": "dead_letter",
+    "release": "requeued",
+}
 
 _attempt_span: Final[ContextVar[Span]] = ContextVar("dss-task-span", default=INVALID_SPAN)
 """The span of the message that the current asyncio task processes."""

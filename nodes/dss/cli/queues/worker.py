@@ -14,7 +14,10 @@ from dss.base.errors import Invalid
 from dss.cli.common.connect import sdk_headers
 from dss.client import Worker, sync
 
-_OPTIONS = ("queues", "concurrency", "processes", "max_tasks", "max_memory_mib", "grace")
+_OPTIONS = (
+    "queues", "concurrency", "processes", "max_tasks", "max_memory_mib", "grace",
+    "requeue_on_shutdown",
+)  # fmt: skip
 
 
 def worker(args: argparse.Namespace) -> int:

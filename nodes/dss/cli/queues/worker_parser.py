@@ -44,6 +44,10 @@ def add_worker(commands: Commands) -> None:
         help="how long running tasks get to finish after SIGTERM (default: the worker's setting)",
     )  # fmt: skip
     worker.add_argument(
+        "--requeue-on-shutdown", action="store_true", default=None,
+        help="requeue a task that outlasts the grace period without using up an attempt",
+    )  # fmt: skip
+    worker.add_argument(
         "--endpoints", metavar="URL,…",
         help="comma-separated URLs of nodes or of an ingress, unless the module names its own "
         "(default: $DSS_ENDPOINTS, or else the local ports of dss up)",

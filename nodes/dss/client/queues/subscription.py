@@ -370,8 +370,10 @@ class Subscription:
             return self.ack(message)
         return self.spawn(self.leases.settle(self.leases.ack, message))
 
-    def fail(self, outcome: Literal["nack", "reject"], message: Message, **more: Any) -> Request:
-        """Nack or reject a message, with the options of that method of `Queue`."""
+    def fail(
+        self, outcome: Literal["nack", "reject", "release"], message: Message, **more: Any
+    ) -> Request:
+        """Nack, reject or release a message, with the options of that method of `Queue`."""
         return self.spawn(self.leases.settle(getattr(self.queue, outcome), message, **more))
 
     def snooze(self, message: Message, snooze: Snooze) -> Request:

@@ -116,6 +116,8 @@ class Channel:
         self._affinity = affinity
         self._http_until_s = 0.0
         self._background_tasks = TaskSet()
+        self.last_requests: list[Callable[[], Coroutine[Any, Any, None]]] = []
+        """The work that `close` starts in the background, and waits for."""
 
     def call(
         self,
@@ -345,6 +347,8 @@ class Channel:
 
     async def close(self) -> None:
         """Wait briefly for the background tasks, then fail pending requests and disconnect."""
+        while self.last_requests:
+            self.run_in_background(self.last_requests.pop()())
         await self._background_tasks.wait(RETRY_S)
         self.throttle.close()
         self._bulk_throttle.close()

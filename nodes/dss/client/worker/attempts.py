@@ -56,6 +56,8 @@ class Attempt:
         self.pid = os.getpid()
         self.is_cancelled = False
         """True if a user has cancelled the task, so that it must not be retried."""
+        self.is_requeued = False
+        """True if a shutdown has cut the task off, and this attempt is not to count."""
         self.time_limit: AbstractContextManager[None] = nullcontext()
         """The context for an `async def` task's function. In a child process, it makes the parent
         kill the child if the task blocks the event loop or ignores its cancellation.
@@ -133,7 +135,7 @@ class Attempt:
 
         A cancellation may have stopped the task's subprocesses without the function noticing.
         """
-        if self.is_cancelled and self._stop is not None:
+        if self.is_requeued or (self.is_cancelled and self._stop is not None):
             raise asyncio.CancelledError
 
     @property

@@ -80,12 +80,13 @@ class WorkerBase(Generic[C]):
         max_tasks: int | None = None,
         max_memory_mib: int | None = None,
         queue_settings: Mapping[str, Mapping[str, Any]] | None = None,
+        requeue_on_shutdown: bool = False,
     ) -> None:
         self.client = client
         self.queue = queue
         self._options = WorkerOptions(
             queues, concurrency, grace, lease, unknown_retries, processes, max_tasks,
-            max_memory_mib, queue_settings,
+            max_memory_mib, queue_settings, requeue_on_shutdown,
         ).checked()  # fmt: skip
         self._initial_queues = self._options.queues or ()
         self._tasks: dict[str, SendableTask[..., Any]] = {}
@@ -307,7 +308,7 @@ class WorkerBase(Generic[C]):
 
         async def end(_: Client) -> None:
             await schedulers.end()
-            await keeper.end(processes.unfinished, processes.cut_off_reason)
+            await keeper.end(processes.unfinished, processes.cut_off_reason, processes.requeued)
 
         queues = self.queues
         work = partial(self._work_as_child, child)

@@ -30,6 +30,7 @@ class WorkerOptions(NamedTuple):
     max_tasks: int | None
     max_memory_mib: int | None
     queue_settings: Mapping[str, Mapping[str, Any]] | None = None
+    requeue_on_shutdown: bool = False
 
     def settings_of(self, queue: str) -> Mapping[str, Any] | None:
         """Return a queue's entry of `queue_settings`, if it has one."""
@@ -59,6 +60,10 @@ class WorkerOptions(NamedTuple):
         check_seconds("grace", self.grace)
         check_unknown_retries(self.unknown_retries)
         lease_seconds(self.lease)
+        if not isinstance(self.requeue_on_shutdown, bool):
+            raise Invalid(
+                f"requeue_on_shutdown is True or False, not {self.requeue_on_shutdown!r:.60}"
+            )
         queues = None if self.queues is None else check_queues(self.queues)
         settings = check_queue_settings(self.queue_settings)
         return self._replace(queues=queues, queue_settings=settings)

@@ -214,8 +214,13 @@ class _Child:
             self._killed_at_s = time.monotonic()
             self.kill()
 
+    @property
+    def exit_code(self) -> int:
+        """The exit code of a child that has ended, or the negative number of its signal."""
+        return self.process.exitcode or self._reaper.child_exit_code
+
     def describe_exit(self) -> str:
-        code = self.process.exitcode or self._reaper.child_exit_code
+        code = self.exit_code
         status = f"by signal {-code}" if code < 0 else f"with exit code {code}"
         return f"worker process {self.pid} has ended {status}"
 
@@ -243,6 +248,9 @@ class Processes:
         """
         self.cut_off_reason = PARENT_ENDED
         """After `run`, the failure reason to record for the `unfinished` messages."""
+        self.requeued: set[Receipt] = set()
+        """After `run`, those of the `unfinished` messages whose attempts are not to count."""
+        self._requeues_on_shutdown = options.requeue_on_shutdown
         self._queues = queues
         self._new_tables = partial(ChildTables, options.slots, len(queues))
         self._work = work
@@ -346,6 +354,8 @@ class Processes:
         return time.monotonic() < end_s and any(one.process.is_alive() for one in self._children)
 
     def _end_all(self) -> None:
+        # A crash during the grace period may be a task's fault, so it uses an attempt.
+        crashed = [child for child in self._children if not child.alive and child.exit_code]
         for child in self._children:
             child.pipe.close()
         end_s = time.monotonic() + KILL_S
@@ -357,4 +367,7 @@ class Processes:
                 child.kill()
         for child in self._children:
             child.process.join()
-            self.unfinished += child.tables.receipts.read()
+            held = child.tables.receipts.read()
+            self.unfinished += held
+            if self._requeues_on_shutdown and child not in crashed:
+                self.requeued.update(held)

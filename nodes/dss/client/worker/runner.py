@@ -15,6 +15,7 @@ import signal
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
@@ -138,6 +139,7 @@ class QueueRunner:
         """True if killing a task's process affects no other task."""
         self._concurrency = options.slots
         self._grace = options.grace_s
+        self._requeues_on_shutdown = options.requeue_on_shutdown
         self._unknown_retries = options.unknown_retries
         self._settings = options.settings_of(self._queue.name)
         self._leases = leases
@@ -298,6 +300,8 @@ class QueueRunner:
             if force_stop.is_set():
                 self._cut_off_reason = force_stop.reason
         self._grace_over = True
+        for attempt in self._running.values():
+            attempt.is_requeued = self._requeues_on_shutdown and not _has_timed_out(attempt)
         self._cancel(settling=False)
         await self._wait_for_jobs()
         # The client closes after this, which releases the locks that the tasks hold.
@@ -329,6 +333,11 @@ class QueueRunner:
 
     async def _end(self) -> None:
         self._cancel(settling=True)  # `Leases.end` retries their settlements once
+        for attempt in self._running.values():
+            # A child's parent requeues the message as soon as the child has ended.
+            if attempt.is_requeued and not isinstance(self._leases, SharedLeases):
+                release = partial(self._release_running, attempt.message)
+                self._queue.channel.last_requests.append(release)
         await self._subscription.end(running=self._running.keys())
         self._threads.close()
         _log.info("worker of queue %r has stopped: %s", self._queue.name, self._progress())
@@ -339,6 +348,22 @@ class QueueRunner:
                 "this process has exited or closed its client",
                 self._leases.seconds,
             )  # fmt: skip
+
+    async def _release_running(self, message: Message) -> None:
+        """Release the message of a task that still runs when the client closes.
+
+        Its lease would expire, and that uses an attempt. The delay takes the place of the lease: it
+        gives this process as much time to exit before the task starts elsewhere.
+        """
+        has_delays = message.lost_leases is not None  # They need feature level 5.
+        if message.receipt not in self._running or not has_delays:
+            return
+        self._leases.drop(message)
+        delay_ms = round(1_000 * self._leases.seconds)
+        with suppress(DssError):
+            await self._queue.settle(
+                "release", [message], True, delay_ms=delay_ms, reason=self._cut_off_reason
+            )
 
     def _cancel(self, *, settling: bool) -> None:
         """Cancel the asyncio tasks that process messages and are in the phase given by `settling`.
@@ -431,7 +456,7 @@ class QueueRunner:
                 if attempt.has_threads:
                     self._fail_after_threads(attempt, task)
                     return
-            elif attempt.timeout is not None and attempt.timeout.expired():
+            elif _has_timed_out(attempt):
                 await attempt.stop_subprocesses()
             self._end_attempt(message)
             snooze = snooze_in(error)
@@ -443,7 +468,7 @@ class QueueRunner:
                 self._count(attempt, "snoozed", str(snooze))
                 await self._confirmed(self._subscription.snooze(message, snooze))
                 return
-            await self._fail(attempt, task, error)
+            await self._fail_or_requeue(attempt, task, error)
             if task.is_async and (interrupt := _ctrl_c_in(error)):
                 raise interrupt from None
         else:
@@ -523,7 +548,7 @@ class QueueRunner:
                     raise
 
     def _fail_after_threads(self, attempt: Attempt, task: AnyTask) -> None:
-        """Nack or dead-letter a cancelled task's message, once no thread runs the task's code.
+        """Settle a cancelled task's message, once no thread runs the task's code.
 
         That may be after the worker's main loop has returned.
         """
@@ -534,9 +559,19 @@ class QueueRunner:
         async def fail() -> None:
             await attempt.stop_subprocesses(SHUTDOWN_GRACE_S)  # The threads may have started more.
             self._end_attempt(attempt.message)
-            await self._fail(attempt, task, asyncio.CancelledError())
+            await self._fail_or_requeue(attempt, task, asyncio.CancelledError())
 
         self._start(attempt.message, fail())
+
+    async def _fail_or_requeue(self, attempt: Attempt, task: AnyTask, error: BaseException) -> None:
+        if not attempt.is_requeued or is_rejection(error):
+            await self._fail(attempt, task, error)
+            return
+        message, reason = attempt.message, self._cut_off_reason
+        self._count(attempt, "retried", reason)
+        text = "%s is requeued without using up an attempt: %s"
+        log_task(_log, logging.WARNING, self._label(message), text, reason)
+        await self._settle("release", message, reason=reason)
 
     async def _fail(self, attempt: Attempt, task: AnyTask, error: BaseException) -> None:
         self._failed += 1
@@ -563,8 +598,7 @@ class QueueRunner:
         if self._grace_over:
             return self._cut_off_reason
         attempt = current_attempt.get()
-        has_expired = attempt and attempt.timeout and attempt.timeout.expired()
-        if has_expired and _is_timeout(error) and task.retry_policy.timeout:
+        if attempt and _has_timed_out(attempt) and _is_timeout(error) and task.retry_policy.timeout:
             return timeout_reason(task.retry_policy.timeout)
         return reason_of(error)
 
@@ -593,9 +627,9 @@ class QueueRunner:
                 log_task(_log, logging.ERROR, self._label(message), text, refusal)
 
     async def _settle(
-        self, outcome: Literal["ack", "nack", "reject"], message: Message, **more: Any
+        self, outcome: Literal["ack", "nack", "reject", "release"], message: Message, **more: Any
     ) -> None:
-        """Ack, nack or reject the message. Keep waiting if cancelled, until the shutdown deadline.
+        """Settle the message. Keep waiting if cancelled, until the shutdown deadline.
 
         User code may cancel its own asyncio task, and the cancellation may arrive after the task
         function has returned. The message must keep its slot until a node has responded.
@@ -650,6 +684,10 @@ class QueueRunner:
         if oldest is None:
             return state
         return f"{state}, the longest for {clock_s() - oldest.began_s:.0f} s: {oldest.name}"
+
+
+def _has_timed_out(attempt: Attempt) -> bool:
+    return attempt.timeout is not None and attempt.timeout.expired()
 
 
 def _is_timeout(error: BaseException) -> bool:

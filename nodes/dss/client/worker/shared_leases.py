@@ -16,7 +16,7 @@ import logging
 import mmap
 import os
 import time
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -306,19 +306,29 @@ class LeaseKeeper:
         log_task(_log, logging.ERROR, label, text, queue.name, reason)
         await queue.reject(receipt, reason=reason, report=report | {"exhausted": True}, check=False)
 
-    async def end(self, unfinished: list[Receipt], reason: str) -> None:
+    async def end(
+        self, unfinished: list[Receipt], reason: str, requeued: Container[Receipt] = ()
+    ) -> None:
         """Stop extending leases, and requeue the messages that child processes did not finish.
 
-        `unfinished` lists the receipts of those messages.
+        `unfinished` lists the receipts of those messages. One that has started uses an attempt,
+        unless it is in `requeued`.
         """
         self._keeping.cancel()
         await asyncio.wait([self._keeping])
         if unfinished:
             _log.warning("requeueing %d tasks: %s", len(unfinished), reason)
-        nacks = [
+        started = [one for one in unfinished if one.started]
+        requests = [
             queue.nack(*texts, reason=reason, report=self._reporter.report(), check=False)
-            for queue, texts in self._by_queue(one for one in unfinished if one.started)
+            for queue, texts in self._by_queue(one for one in started if one not in requeued)
+        ]
+        requests += [
+            queue.release(*texts, reason=reason, check=False)
+            for queue, texts in self._by_queue(one for one in started if one in requeued)
         ]
         with suppress(TimeoutError):  # their leases expire instead
             async with asyncio.timeout(REQUEUE_S):
-                await asyncio.gather(*nacks, *self._release_unstarted(unfinished), *self._settling)
+                await asyncio.gather(
+                    *requests, *self._release_unstarted(unfinished), *self._settling
+                )

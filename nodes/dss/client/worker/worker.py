@@ -197,6 +197,8 @@ class Worker(WorkerBase[Client]):
             this many MiB.
         queue_settings: maps queue names to arguments of `Queue.create`, such as limits. A send
             creates a missing queue with them, and a starting worker applies them to its queues.
+        requeue_on_shutdown: requeue a task that a shutdown cuts off without using up an attempt.
+            The task then starts again, even with `retries=0`.
 
     Example:
         worker = Worker(client, concurrency=16)
@@ -263,8 +265,8 @@ class Worker(WorkerBase[Client]):
         """Process tasks until SIGTERM, Ctrl-C or `stop`, then shut down gracefully.
 
         Running tasks get `grace` seconds to finish, or until a second signal. Then they are
-        cancelled, which counts as a failed attempt. A cancelled task's message is redelivered only
-        after the task has stopped running.
+        cancelled, which counts as a failed attempt unless `requeue_on_shutdown` is set. A cancelled
+        task's message is redelivered only after the task has stopped running.
 
         Args:
             signals: pass False if other code in this process, such as a web server, handles
