@@ -19,6 +19,7 @@ from urllib.parse import quote, urlsplit
 
 from dss.base.errors import Invalid, Unavailable
 from dss.client.worker.base import running_workers
+from dss.testing import failures  # noqa: F401 - it records from before a test's first task
 
 TIMEOUT_S: Final = 120.0
 """The timeout for the start and for each request. It is long because CI machines can stall."""

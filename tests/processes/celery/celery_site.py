@@ -73,6 +73,9 @@ def create_app(settings):
                 return len(Path(os.environ["RUNS"]).read_text().splitlines())
             if step == "fail":
                 raise ValueError("broken")
+            if step.startswith("group"):
+                snoozes = [dss.client.Snooze(3_600)] if "snooze" in step else []
+                raise BaseExceptionGroup("children", [*snoozes, ValueError("broken")])
             if step == "reject":
                 raise Reject(requeue=False)
             if step.startswith("retry"):

@@ -77,6 +77,17 @@ def lab(cluster, tmp_path):
     made.close()
 
 
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
+def test_task_raises_a_group__it_fails_with_the_member_even_beside_a_snooze(lab, pool):
+    lab.settings["task_acks_late"] = True
+    lab.queue().create(history=3_600)
+    lab.worker(pool=pool)
+    for name, step in (("plain", "group"), ("mixed", "group with a snooze")):
+        result = lab.send(name, step)
+        lab.expect(result, state="failed", error_type="ValueError", error="broken")
+        wait_until("the failure is stored", result.failed, TIMEOUT_S)
+
+
 @pytest.mark.parametrize(("pool", "acks_late"), POOLS)
 def test_task__shows_its_progress_and_outcome_and_can_be_cancelled(lab, pool, acks_late):
     lab.settings["task_acks_late"] = acks_late

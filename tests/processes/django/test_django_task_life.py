@@ -195,12 +195,22 @@ running.stop()
 thread.join()
 assert (starts, finished) == (["def", "async def", "subprocess"], [])
 """
+GROUPS = """
+from dss.client import Reject
+
+backend.options["retries"] = 2
+result = export.enqueue()
+work(ExceptionGroup("a", [KeyError()]), ExceptionGroup("b", [OSError(), Reject("no")]))
+assert seen(result) == ("FAILED", "KeyError", "Reject")
+assert finished == [(result.id, "FAILED", "FAILED")]
+assert "OSError" in result.errors[-1].traceback
+"""
 
 
 @pytest.mark.parametrize(
     "program",
-    [pytest.param(ENDINGS, marks=pytest.mark.smoke), RERUNS, CANCELLATIONS],
-    ids=["endings", "reruns", "cancellations"],
+    [pytest.param(ENDINGS, marks=pytest.mark.smoke), RERUNS, CANCELLATIONS, GROUPS],
+    ids=["endings", "reruns", "cancellations", "groups"],
 )
 def test_result__follows_its_task(cluster, tmp_path, program):
     (tmp_path / "settings.py").write_text(SETTINGS)

@@ -13,6 +13,7 @@ from uuid import uuid4
 
 import pytest
 
+from dss.testing import run_until_empty
 from helpers.clients.blocking_calls import io_thread_stopped, warm_up
 from helpers.processes.dss_up import environment
 from helpers.waiting import run, until, wait_until
@@ -385,6 +386,24 @@ def assert_consumed(traces, name):
 
 
 # --- tasks --------------------------------------------------------------------------------
+
+
+def test_task_raises_a_group__its_span_names_the_members(cluster, traces, name):
+    async def scenario(client):
+        worker = Worker(client, queue=name)
+
+        @worker.task("gather", retries=0)
+        async def gather():
+            raise ExceptionGroup("outer", [ValueError(), ExceptionGroup("inner", [KeyError()])])
+
+        await gather.send()
+        await run_until_empty(worker, check=False)
+        await client.queue(name).delete()
+
+    run_with_client(cluster, scenario)
+    span = traces.one(f"process {name} gather")
+    assert span.attributes["error.type"] == "KeyError"
+    assert [one.attributes["exception.type"] for one in span.events] == ["KeyError", "ValueError"]
 
 
 def test_worker__attempts_retries_and_redrives_stay_in_the_producers_trace(cluster, traces, name):

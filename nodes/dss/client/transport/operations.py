@@ -157,6 +157,7 @@ QUEUE: Final[Mapping[str, Operation]] = {
     "purge": Operation("POST", _QUEUE + "/purge", wait_ms=SWEEP_WAIT_MS),
     "peek": Operation("GET", _QUEUE + "/messages", idempotent=True, codec=http_codecs.QUERY),
     "pause": Operation("POST", _QUEUE + "/pause", idempotent=True),
+    "promote": Operation("POST", _QUEUE + "/promote", idempotent=True),
     "resume": Operation("POST", _QUEUE + "/resume", idempotent=True),
     "key.stats": Operation(
         "GET", _QUEUE + "/key", idempotent=True, codec=http_codecs.QUERY, wait_ms=SWEEP_WAIT_MS

@@ -17,6 +17,7 @@ from dss.base.errors import Invalid
 from dss.base.escapes import EscapingFormatter
 from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
+from dss.client.clock import clock_s
 from dss.client.errors import Closed
 from dss.client.json_text import json_text
 from dss.client.keywords import WorkerKeywords
@@ -91,8 +92,10 @@ class WorkerBase(Generic[C]):
         self._initial_queues = self._options.queues or ()
         self._tasks: dict[str, SendableTask[..., Any]] = {}
         self._schedules: dict[str, Schedule] = {}
+        self._runs_schedules = True
         self._hooks = Hooks(may_await=self._may_await)
         self._is_running = False
+        self._started_s = 0.0
         self._stop_requested = False
         """True if `stop` was called during this run. A start hook may delay its effect."""
         self._stop: Callable[[], object] | None = None
@@ -228,6 +231,7 @@ class WorkerBase(Generic[C]):
     def _exclusive_run(self) -> Iterator[None]:
         self._check_idle()
         self._is_running, self._stop_requested = True, False
+        self._started_s = clock_s()
         running_workers.append(self)
         try:
             yield
@@ -246,6 +250,9 @@ class WorkerBase(Generic[C]):
             Reporter(client._locks.pool._name),
             self._framework,
         )
+
+    def _start_schedulers(self, client: Client) -> Schedulers:
+        return Schedulers(client, self._schedules.values() if self._runs_schedules else ())
 
     async def _apply_queue_settings(self, client: Client) -> None:
         """Apply `queue_settings` to the worker's queues. Wait out an outage, until `stop`."""
@@ -286,7 +293,7 @@ class WorkerBase(Generic[C]):
             (force_stop if stopping.is_set() else stopping).set()
 
         self._stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stop)
-        schedulers = Schedulers(client, self._schedules.values())
+        schedulers = self._start_schedulers(client)
         try:
             if not self._stop_requested:
                 context = self._context(client, lambda _: None)
@@ -301,7 +308,7 @@ class WorkerBase(Generic[C]):
         async def begin(client: Client) -> tuple[LeaseKeeper, Schedulers]:
             await self._apply_queue_settings(client)
             keeper = LeaseKeeper(client, queues, self._options.lease_s, processes.receipts)
-            return keeper, Schedulers(client, self._schedules.values())
+            return keeper, self._start_schedulers(client)
 
         def on_killed(overdue: list[TimeLimit], held: list[Receipt]) -> None:
             run(lambda _: keeper.settle_killed(overdue, held))

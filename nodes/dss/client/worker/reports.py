@@ -4,10 +4,26 @@ from __future__ import annotations
 
 import os
 import socket
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 
 from dss.base.limits import NAME_BYTES_MAX, TRACEBACK_CHARS_MAX
 from dss.client.worker.tracebacks import format_traceback, shorten_traceback
+
+
+class Failure(NamedTuple):
+    """A failed attempt, or a message that could not run."""
+
+    queue: str
+    message_id: str
+    reason: str
+    error: BaseException | None
+    is_final: bool
+    """True if the message becomes a dead letter."""
+
+
+failure_listeners: Final[list[Callable[[Failure], None]]] = []
+"""Each worker of this process calls these on its event loop. Only `dss.testing` adds any."""
 
 
 class Reporter:

@@ -49,7 +49,7 @@ from dss.client.worker.errors import Reject, is_rejection, is_retry_request, ret
 from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, grace_over_reason
 from dss.client.worker.hooks import Hooks, TaskCall
 from dss.client.worker.options import WorkerOptions
-from dss.client.worker.reports import Reporter
+from dss.client.worker.reports import Failure, Reporter, failure_listeners
 from dss.client.worker.results import check_may_store, store_error, store_value
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import SharedLeases
@@ -591,6 +591,7 @@ class QueueRunner:
             "%s failed, attempt %d of %d, retry in %.1f s: %s", tries, attempts, backoff_s, reason,
             error=None if requested else error,
         )  # fmt: skip
+        self._notify(message, reason, error, is_final=False)
         report = self._reporter.report(error)
         await self._settle("nack", message, delay=backoff_s, reason=reason, report=report)
 
@@ -609,6 +610,7 @@ class QueueRunner:
             _log, logging.ERROR, self._label(message),
             "%s is a dead letter of queue %r now: %s", self._queue.name, reason, error=error,
         )  # fmt: skip
+        self._notify(message, reason, error, is_final=True)
         await self._store_failure(message, reason)
         if error is None and self._subscription.is_exhausted(message):
             report = {"exhausted": True}  # the last attempt has failed in another process
@@ -616,6 +618,12 @@ class QueueRunner:
             is_exhausted = error is not None and not is_rejection(error)
             report = self._reporter.report(error, exhausted=is_exhausted)
         await self._settle("reject", message, reason=reason, report=report)
+
+    def _notify(
+        self, message: Message, reason: str, error: BaseException | None, *, is_final: bool
+    ) -> None:
+        for listener in failure_listeners:
+            listener(Failure(self._queue.name, message.id, reason, error, is_final))
 
     async def _store_failure(self, message: Message, reason: str) -> None:
         task = self._task_of(message)
