@@ -25,6 +25,7 @@ from outbox_lab import (
 from dss.client import TaskFailed, TaskGone, Unavailable, Worker, connect
 from dss.client.worker.outbox import lookups, relay, table
 from dss.client.worker.outbox.connection import Connection, DatabaseError
+from dss.testing import run_until_empty
 from helpers.processes.dss_up import request
 from helpers.waiting import run, until
 
@@ -416,6 +417,25 @@ def test_standby__makes_no_queries_until_the_leader_stops(open_site, statements,
                 assert await second.echo.result(await second.commit(second.echo, 4)) == 4
 
     run(main())
+
+
+def test_run_until_empty__includes_the_outbox_and_reports_refused_rows(play):
+    async def scenario(site):
+        @site.worker.task("count_down")
+        async def count_down(number):
+            site.ran.append(number)
+            if number:
+                await site.commit(count_down, number - 1)
+
+        await site.commit(count_down, 5)
+        await run_until_empty(site.worker)
+        assert site.ran == [5, 4, 3, 2, 1, 0]
+        _, task = await site.other_queue(ordered=True)
+        await site.commit(task.with_options(priority=1), 0)
+        with pytest.raises(AssertionError, match="is ordered"):
+            await run_until_empty(site.worker)
+
+    play(scenario)
 
 
 def test_missing_table__is_logged_and_relayed_once_it_exists(play, caplog):

@@ -15,6 +15,7 @@ import signal
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
@@ -27,12 +28,13 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
+from dss.client.queues.error_groups import leaves_of
 from dss.client.queues.heartbeat import Sample
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.requests import Ending
 from dss.client.queues.settings import apply_settings, create_queue, without_managed
-from dss.client.queues.snooze import snooze_in
+from dss.client.queues.snooze import pauses_in, snooze_in
 from dss.client.queues.subscription import Request, Subscription
 from dss.client.queues.task_logs import TaskLabel, label_of, log_task, task_id_of
 from dss.client.worker.activity import describe
@@ -43,11 +45,11 @@ from dss.client.worker.attempts import (
     track_executor_calls,
 )
 from dss.client.worker.capacity import Capacity
-from dss.client.worker.errors import Reject, Retry
+from dss.client.worker.errors import Reject, is_rejection, is_retry_request, retry_delay_s
 from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, grace_over_reason
 from dss.client.worker.hooks import Hooks, TaskCall
 from dss.client.worker.options import WorkerOptions
-from dss.client.worker.reports import Reporter
+from dss.client.worker.reports import Failure, Reporter, failure_listeners
 from dss.client.worker.results import check_may_store, store_error, store_value
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import SharedLeases
@@ -139,6 +141,7 @@ class QueueRunner:
         """True if killing a task's process affects no other task."""
         self._concurrency = options.slots
         self._grace = options.grace_s
+        self._requeues_on_shutdown = options.requeue_on_shutdown
         self._unknown_retries = options.unknown_retries
         self._settings = options.settings_of(self._queue.name)
         self._leases = leases
@@ -299,6 +302,8 @@ class QueueRunner:
             if force_stop.is_set():
                 self._cut_off_reason = force_stop.reason
         self._grace_over = True
+        for attempt in self._running.values():
+            attempt.is_requeued = self._requeues_on_shutdown and not _has_timed_out(attempt)
         self._cancel(settling=False)
         await self._wait_for_jobs()
         # The client closes after this, which releases the locks that the tasks hold.
@@ -330,6 +335,11 @@ class QueueRunner:
 
     async def _end(self) -> None:
         self._cancel(settling=True)  # `Leases.end` retries their settlements once
+        for attempt in self._running.values():
+            # A child's parent requeues the message as soon as the child has ended.
+            if attempt.is_requeued and not isinstance(self._leases, SharedLeases):
+                release = partial(self._release_running, attempt.message)
+                self._queue.channel.last_requests.append(release)
         await self._subscription.end(running=self._running.keys())
         self._threads.close()
         _log.info("worker of queue %r has stopped: %s", self._queue.name, self._progress())
@@ -340,6 +350,22 @@ class QueueRunner:
                 "this process has exited or closed its client",
                 self._leases.seconds,
             )  # fmt: skip
+
+    async def _release_running(self, message: Message) -> None:
+        """Release the message of a task that still runs when the client closes.
+
+        Its lease would expire, and that uses an attempt. The delay takes the place of the lease: it
+        gives this process as much time to exit before the task starts elsewhere.
+        """
+        has_delays = message.lost_leases is not None  # They need feature level 5.
+        if message.receipt not in self._running or not has_delays:
+            return
+        self._leases.drop(message)
+        delay_ms = round(1_000 * self._leases.seconds)
+        with suppress(DssError):
+            await self._queue.settle(
+                "release", [message], True, delay_ms=delay_ms, reason=self._cut_off_reason
+            )
 
     def _cancel(self, *, settling: bool) -> None:
         """Cancel the asyncio tasks that process messages and are in the phase given by `settling`.
@@ -432,16 +458,21 @@ class QueueRunner:
                 if attempt.has_threads:
                     self._fail_after_threads(attempt, task)
                     return
-            elif attempt.timeout is not None and attempt.timeout.expired():
+            elif _has_timed_out(attempt):
                 await attempt.stop_subprocesses()
             self._end_attempt(message)
-            if snooze := snooze_in(error):
+            snooze = snooze_in(error)
+            for other in pauses_in(error):
+                if other is not snooze:
+                    pausing = self._subscription.try_pause(message, other)
+                    await self._confirmed(self._subscription.spawn(pausing))
+            if snooze:
                 self._count(attempt, "snoozed", str(snooze))
                 await self._confirmed(self._subscription.snooze(message, snooze))
                 return
-            await self._fail(attempt, task, error)
-            if task.is_async and _may_be_ctrl_c(error):
-                raise
+            await self._fail_or_requeue(attempt, task, error)
+            if task.is_async and (interrupt := _ctrl_c_in(error)):
+                raise interrupt from None
         else:
             self._end_attempt(message)
             await self._succeed(attempt, task, value)
@@ -519,7 +550,7 @@ class QueueRunner:
                     raise
 
     def _fail_after_threads(self, attempt: Attempt, task: AnyTask) -> None:
-        """Nack or dead-letter a cancelled task's message, once no thread runs the task's code.
+        """Settle a cancelled task's message, once no thread runs the task's code.
 
         That may be after the worker's main loop has returned.
         """
@@ -530,30 +561,39 @@ class QueueRunner:
         async def fail() -> None:
             await attempt.stop_subprocesses(SHUTDOWN_GRACE_S)  # The threads may have started more.
             self._end_attempt(attempt.message)
-            await self._fail(attempt, task, asyncio.CancelledError())
+            await self._fail_or_requeue(attempt, task, asyncio.CancelledError())
 
         self._start(attempt.message, fail())
+
+    async def _fail_or_requeue(self, attempt: Attempt, task: AnyTask, error: BaseException) -> None:
+        if not attempt.is_requeued or is_rejection(error):
+            await self._fail(attempt, task, error)
+            return
+        message, reason = attempt.message, self._cut_off_reason
+        self._count(attempt, "retried", reason)
+        text = "%s is requeued without using up an attempt: %s"
+        log_task(_log, logging.WARNING, self._label(message), text, reason)
+        await self._settle("release", message, reason=reason)
 
     async def _fail(self, attempt: Attempt, task: AnyTask, error: BaseException) -> None:
         self._failed += 1
         message = attempt.message
         tries, attempts = message.tries, 1 + task.retry_policy.retries
         reason = self._reason(task, error)
-        if tries >= attempts or isinstance(error, Reject):
+        if tries >= attempts or is_rejection(error):
             self._count(attempt, "failed", reason)
             await self._dead_letter(message, reason, error)
             return
         self._count(attempt, "retried", reason)
-        requested = isinstance(error, Retry)
-        if isinstance(error, Retry):
-            backoff_s = error.delay
-        else:
-            backoff_s = 0.0 if self._grace_over else task.retry_policy.backoff_s(tries)
+        requested = is_retry_request(error)
+        usual_s = 0.0 if self._grace_over else task.retry_policy.backoff_s(tries)
+        backoff_s = retry_delay_s(error, usual_s)
         log_task(
             _log, logging.INFO if requested else logging.WARNING, self._label(message),
             "%s failed, attempt %d of %d, retry in %.1f s: %s", tries, attempts, backoff_s, reason,
             error=None if requested else error,
         )  # fmt: skip
+        self._notify(message, reason, error, is_final=False)
         report = self._reporter.report(error)
         await self._settle("nack", message, delay=backoff_s, reason=reason, report=report)
 
@@ -561,8 +601,7 @@ class QueueRunner:
         if self._grace_over:
             return self._cut_off_reason
         attempt = current_attempt.get()
-        has_expired = attempt and attempt.timeout and attempt.timeout.expired()
-        if has_expired and isinstance(error, TimeoutError) and task.retry_policy.timeout:
+        if attempt and _has_timed_out(attempt) and _is_timeout(error) and task.retry_policy.timeout:
             return timeout_reason(task.retry_policy.timeout)
         return reason_of(error)
 
@@ -573,13 +612,20 @@ class QueueRunner:
             _log, logging.ERROR, self._label(message),
             "%s is a dead letter of queue %r now: %s", self._queue.name, reason, error=error,
         )  # fmt: skip
+        self._notify(message, reason, error, is_final=True)
         await self._store_failure(message, reason)
         if error is None and self._subscription.is_exhausted(message):
             report = {"exhausted": True}  # the last attempt has failed in another process
         else:
-            is_exhausted = error is not None and not isinstance(error, Reject)
+            is_exhausted = error is not None and not is_rejection(error)
             report = self._reporter.report(error, exhausted=is_exhausted)
         await self._settle("reject", message, reason=reason, report=report)
+
+    def _notify(
+        self, message: Message, reason: str, error: BaseException | None, *, is_final: bool
+    ) -> None:
+        for listener in failure_listeners:
+            listener(Failure(self._queue.name, message.id, reason, error, is_final))
 
     async def _store_failure(self, message: Message, reason: str) -> None:
         task = self._task_of(message)
@@ -591,9 +637,9 @@ class QueueRunner:
                 log_task(_log, logging.ERROR, self._label(message), text, refusal)
 
     async def _settle(
-        self, outcome: Literal["ack", "nack", "reject"], message: Message, **more: Any
+        self, outcome: Literal["ack", "nack", "reject", "release"], message: Message, **more: Any
     ) -> None:
-        """Ack, nack or reject the message. Keep waiting if cancelled, until the shutdown deadline.
+        """Settle the message. Keep waiting if cancelled, until the shutdown deadline.
 
         User code may cancel its own asyncio task, and the cancellation may arrive after the task
         function has returned. The message must keep its slot until a node has responded.
@@ -653,10 +699,20 @@ class QueueRunner:
         return f"{state}, the longest for {clock_s() - oldest.began_s:.0f} s: {oldest.name}"
 
 
-def _may_be_ctrl_c(error: BaseException) -> bool:
-    """Return True if `error` is a KeyboardInterrupt that Python's SIGINT handler may have raised.
+def _has_timed_out(attempt: Attempt) -> bool:
+    return attempt.timeout is not None and attempt.timeout.expired()
+
+
+def _is_timeout(error: BaseException) -> bool:
+    """Return True if an expired timeout explains `error`. It converts no group's cancellation."""
+    return any(isinstance(leaf, TimeoutError | asyncio.CancelledError) for leaf in leaves_of(error))
+
+
+def _ctrl_c_in(error: BaseException) -> KeyboardInterrupt | None:
+    """Return a KeyboardInterrupt in `error` that Python's SIGINT handler may have raised.
 
     Such an error must end the program, unlike one that a task raised itself.
     """
-    handler = signal.getsignal(signal.SIGINT)
-    return isinstance(error, KeyboardInterrupt) and handler is signal.default_int_handler
+    if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        return None
+    return next((leaf for leaf in leaves_of(error) if isinstance(leaf, KeyboardInterrupt)), None)

@@ -337,10 +337,11 @@ class Relay:
             self._logged_s = clock_s()
             _log.warning(
                 "%s: the relay is %.0f s behind, with %d rows pending, of which %d were refused%s",
-                self._name, lag_s, self._backlog.rows, lag.refused, self._cause(),
+                self._name, lag_s, self._backlog.rows, lag.refused, self.cause(),
             )  # fmt: skip
 
-    def _cause(self) -> str:
+    def cause(self) -> str:
+        """Return why rows are pending, as the end of a sentence, or "" if that is unknown."""
         if self._unreadable_since_s is not None:
             return f": {self._database_error}"
         for queue, (_, reason) in self._failures.items():
