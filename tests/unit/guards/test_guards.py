@@ -48,7 +48,7 @@ def test_sql__refuses_an_invalid_table_name() -> None:
     with pytest.raises(ValueError, match="not a table's name"):
         SqlGuard("fences; DROP TABLE orders")
     with pytest.raises(ValueError, match="paramstyle"):
-        SqlGuard(paramstyle="named")
+        SqlGuard(paramstyle="percent")
 
 
 def test_memory__smaller_tokens_of_the_same_lock_are_refused() -> None:

@@ -1,32 +1,31 @@
-"""SqlGuard on real databases: transactions, and many workers at once."""
+"""SqlGuard on real databases, with each kind of connection: transactions, and many at once."""
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
-import threading
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
+import asyncpg
 import psycopg
-import pymysql
 import pytest
+from psycopg.rows import dict_row
+from sqlalchemy.ext.asyncio import (
+    AsyncSession,
+    async_scoped_session,
+    async_sessionmaker,
+    create_async_engine,
+)
 
 from dss.guards import SqlGuard, StaleToken
+from helpers.clients.sql_connections import FORMS, Connector, Server
 from helpers.marks import smoke_first
 from helpers.processes.sql_servers import mariadb_server, postgres_server
 
 WORKERS = 8
-
-
-class Database(NamedTuple):
-    paramstyle: str
-    connect: Callable[[bool], Any]
-    """Opens a connection. The argument turns autocommit on or off."""
-
-    def guard(self, table: str) -> SqlGuard:
-        return SqlGuard(table, paramstyle=self.paramstyle)
 
 
 @pytest.fixture(scope="module")
@@ -36,83 +35,72 @@ def postgres() -> Iterator[str]:
 
 
 @pytest.fixture(scope="module", params=["sqlite", *smoke_first(2, ["postgres", "mariadb"])])
-def database(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Database]:
+def server(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     if request.param == "sqlite":
-        path: Path = tmp_path_factory.mktemp("sqlite") / "fences.db"
-
-        def connect(autocommit: bool) -> sqlite3.Connection:
-            return sqlite3.connect(path, isolation_level=None if autocommit else "")
-
-        yield Database(sqlite3.paramstyle, connect)
+        yield Server("sqlite", {"database": str(tmp_path_factory.mktemp("sqlite") / "fences.db")})
     elif request.param == "postgres":
-        dsn = request.getfixturevalue("postgres")
-        yield Database(
-            psycopg.paramstyle, lambda autocommit: psycopg.connect(dsn, autocommit=autocommit)
-        )
+        where = psycopg.conninfo.conninfo_to_dict(request.getfixturevalue("postgres"))
+        yield Server("postgres", where)
     else:
         with mariadb_server() as where:
-            yield Database(
-                pymysql.paramstyle,
-                lambda autocommit: pymysql.connect(**where, autocommit=autocommit),
-            )
+            yield Server("mariadb", where)
 
 
-def together(work: Callable[[int], None]) -> None:
-    """Run `work` concurrently in one thread per worker, and re-raise any thread's exception."""
-    gate = threading.Barrier(WORKERS)
-    errors: list[BaseException] = []
-
-    def run(number: int) -> None:
-        gate.wait()
-        try:
-            work(number)
-        except BaseException as error:
-            errors.append(error)
-
-    threads = [threading.Thread(target=run, args=(number,)) for number in range(WORKERS)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if errors:
-        raise errors[0]
+@pytest.fixture(params=FORMS)
+def database(request: Any, server: Server) -> Connector:
+    return Connector(server, request.param)
 
 
+async def together(work: Callable[[int], Awaitable[None]]) -> None:
+    await asyncio.gather(*map(work, range(WORKERS)))
+
+
+async def new_guard(database: Connector, table: str, shared: bool = False) -> SqlGuard:
+    guard = database.guard(table, shared)
+    async with database.connect(autocommit=True) as connection:
+        await connection.call(guard.create)
+    return guard
+
+
+@pytest.mark.filterwarnings("ignore:Table .* already exists")  # aiomysql reports MySQL's notes
 @pytest.mark.parametrize("autocommit", [False, True])
 def test_table_made_by_many_workers_at_once__none_fails(
-    database: Database, autocommit: bool
+    database: Connector, autocommit: bool
 ) -> None:
-    for number in range(3):
-        guard = database.guard(f"made_{autocommit}_{number}")
+    guard = database.guard(f"made_{autocommit}")
+    gate = asyncio.Barrier(WORKERS)
 
-        def make(worker: int, guard: SqlGuard = guard) -> None:
-            with closing(database.connect(autocommit)) as connection:
-                guard.create(connection.cursor())
-                connection.commit()
+    async def make(worker: int) -> None:
+        async with database.connect(autocommit) as connection:
+            await gate.wait()
+            await connection.call(guard.create)
+            await connection.commit()
+        async with database.connect() as connection:
+            await connection.call(guard.check, "a", 1)
+            await connection.commit()
 
-        together(make)
+    asyncio.run(together(make))
 
 
 def test_first_use_by_many_holders_at_once__only_stale_ones_are_refused(
-    database: Database,
+    database: Connector,
 ) -> None:
-    guard = database.guard("first")
-    with closing(database.connect(True)) as connection:
-        guard.create(connection.cursor())
+    guard = asyncio.run(new_guard(database, "first"))
+    gate = asyncio.Barrier(WORKERS)
     passed: list[int] = []
     refused: list[StaleToken] = []
 
-    def check(worker: int) -> None:
-        with closing(database.connect(False)) as connection:
+    async def check(worker: int) -> None:
+        async with database.connect() as connection:
+            await gate.wait()
             try:
-                guard.check(connection.cursor(), "a", worker + 1)
+                await connection.call(guard.check, "a", worker + 1)
                 passed.append(worker + 1)
-                connection.commit()
+                await connection.commit()
             except StaleToken as stale:
                 refused.append(stale)
-                connection.rollback()
 
-    together(check)
+    asyncio.run(together(check))
     assert len(passed) + len(refused) == WORKERS
     assert passed == sorted(passed), "an older holder came after a newer one"
     assert passed[-1] == WORKERS
@@ -120,42 +108,160 @@ def test_first_use_by_many_holders_at_once__only_stale_ones_are_refused(
 
 
 def test_without_a_transaction__the_check_is_refused_and_says_what_to_do(
-    database: Database,
+    database: Connector,
 ) -> None:
-    guard = database.guard("autocommit")
-    with closing(database.connect(True)) as connection:
-        cursor = connection.cursor()
-        guard.create(cursor)
-        for _ in ("first use", "known lock"):
-            with pytest.raises(ValueError, match=r"no transaction is open.*atomic.*BEGIN"):
-                guard.check(cursor, "a", 5)
-        cursor.execute("BEGIN")
-        guard.check(cursor, "a", 5)
-        cursor.execute("COMMIT")
+    async def scenario() -> None:
+        guard = await new_guard(database, "autocommit")
+        async with database.connect(autocommit=True) as connection:
+            for _ in ("first use", "known lock"):
+                with pytest.raises(ValueError, match=r"no transaction is open.*atomic.*BEGIN"):
+                    await connection.call(guard.check, "a", 5)
+            await connection.execute("BEGIN")
+            await connection.call(guard.check, "a", 5)
+            await connection.execute("COMMIT")
+
+    asyncio.run(scenario())
 
 
-def test_old_holder__writes_nothing_after_a_newer_token_was_seen(database: Database) -> None:
-    guard = database.guard("orders")
-    with closing(database.connect(False)) as old, closing(database.connect(False)) as new:
-        guard.create(old.cursor())
-        old.commit()
-        guard.check(old.cursor(), "a", 7)
-        old.commit()
-        guard.check(new.cursor(), "a", 9)
-        new.commit()
-        with pytest.raises(StaleToken) as stale:
-            guard.check(old.cursor(), "a", 7)
-        assert stale.value.newest == 9
-        old.rollback()
-        guard.check(old.cursor(), "A", 1)  # a different lock, whatever the collation
-        old.rollback()
+def test_tokens_in_turn__only_committed_newer_ones_make_a_token_stale(database: Connector) -> None:
+    async def newest_after(name: str, token: int, mode: str, commit: bool = True) -> int | None:
+        async with database.connect() as connection:
+            try:
+                await connection.call(guard.check, name, token, mode)
+            except StaleToken as stale:
+                return stale.newest
+            if commit:
+                await connection.commit()
+        return None
+
+    async def scenario() -> None:
+        assert await newest_after("a", large + 9, "exclusive", commit=False) is None
+        assert await newest_after("a", large, "exclusive") is None
+        assert await newest_after("a", large + 2, "shared") is None
+        assert await newest_after("a", large + 1, "shared") is None
+        assert await newest_after("a", large + 1, "exclusive") == large + 2
+        assert await newest_after("a", 7, "shared") == large
+        # These are different locks, whatever the collation and the parameter style.
+        assert await newest_after("A", 1, "exclusive") is None
+        assert await newest_after("a :token %s ?", 1, "exclusive") is None
+
+    large = 2**62
+    guard = asyncio.run(new_guard(database, "turns", shared=True))
+    asyncio.run(scenario())
+
+
+def test_old_holder_has_read_before_the_newer_check__it_is_refused(database: Connector) -> None:
+    async def scenario() -> None:
+        guard = await new_guard(database, "snapshot")
+        async with database.connect() as first:
+            await first.call(guard.check, "a", 7)
+            await first.commit()
+        async with database.connect() as old, database.connect() as new:
+            await old.execute(f"SELECT 1 FROM {guard._table} WHERE token = 0")
+            await new.call(guard.check, "a", 9)
+            await new.commit()
+            with pytest.raises(StaleToken) as stale:
+                await old.call(guard.check, "a", 7)
+            assert stale.value.newest == 9
+
+    asyncio.run(scenario())
+
+
+def accepts_5_and_then_refuses_4(guard: SqlGuard, cursor: Any) -> None:
+    guard.create(cursor)
+    guard.check(cursor, "a", 5)
+    with pytest.raises(StaleToken):
+        guard.check(cursor, "a", 4)
+
+
+@pytest.mark.parametrize("paramstyle", ["named", "numeric"])
+def test_other_parameter_styles__work(paramstyle: str) -> None:
+    if paramstyle == "numeric" and sys.version_info >= (3, 12):
+        pytest.skip("sqlite3 takes `:1` for a name since Python 3.12")
+    with closing(sqlite3.connect(":memory:")) as connection:
+        accepts_5_and_then_refuses_4(SqlGuard(paramstyle=paramstyle), connection.cursor())
 
 
 @pytest.mark.slow
 @pytest.mark.smoke
 def test_psycopg_transaction_block__counts_as_a_transaction_under_autocommit(postgres: str) -> None:
-    with psycopg.connect(postgres, autocommit=True) as connection:
-        guard = SqlGuard(paramstyle=psycopg.paramstyle)
-        guard.create(connection.cursor())
-        with connection.transaction():
-            guard.check(connection.cursor(), "a", 5)
+    with psycopg.connect(postgres, autocommit=True) as connection, connection.transaction():
+        cursor = psycopg.RawCursor(connection, row_factory=dict_row)
+        accepts_5_and_then_refuses_4(SqlGuard(paramstyle="numeric_dollar"), cursor)
+
+
+@pytest.mark.slow
+def test_asyncpg_pool__is_refused_and_its_connections_work(postgres: str) -> None:
+    async def scenario() -> None:
+        guard = SqlGuard("pooled")
+        host = psycopg.conninfo.conninfo_to_dict(postgres)["host"]
+        async with asyncpg.create_pool(host=host, user="postgres", min_size=1) as pool:
+            with pytest.raises(TypeError, match="not Pool"):
+                await guard.check(pool, "a", 5)
+            async with pool.acquire() as connection:
+                await guard.create(connection)
+                with pytest.raises(ValueError, match="no transaction"):
+                    await guard.check(connection, "a", 5)
+                async with connection.transaction():
+                    await guard.check(connection, "a", 5)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("mistake", ["discarded", "kept", "in a helper", "in a thread"])
+def test_await_is_forgotten__the_write_does_not_commit(tmp_path, mistake: str) -> None:
+    server = Server("sqlite", {"database": str(tmp_path / "orders.db")})
+    database = Connector(server, "AsyncSession")
+
+    def helper(session: AsyncSession) -> Any:
+        return guard.check(session, "a", 5)
+
+    async def write() -> None:
+        async with database.connect() as connection:
+            await connection.execute("SELECT 1")
+            kept = []
+            if mistake == "discarded":
+                guard.check(connection.target, "a", 5)
+            elif mistake == "kept":
+                kept.append(guard.check(connection.target, "a", 5))
+            elif mistake == "in a helper":
+                helper(connection.target)
+            else:
+                await asyncio.to_thread(helper, connection.target)
+            await connection.execute(f"INSERT INTO {guard._table} VALUES ('order', 0, 0)")
+            await connection.commit()
+
+    guard = asyncio.run(new_guard(database, "forgotten"))
+    expected = TypeError if mistake in ("discarded", "in a thread") else asyncio.CancelledError
+    with pytest.raises(expected, match=r"test_sql_guard.py:\d+ .* write `await guard.check"):
+        asyncio.run(write())
+    with closing(sqlite3.connect(tmp_path / "orders.db")) as connection:
+        assert connection.execute(f"SELECT * FROM {guard._table}").fetchall() == []
+
+
+def test_check_is_awaited_indirectly__it_runs(tmp_path) -> None:
+    async def scenario() -> None:
+        guard, engine = SqlGuard(), create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/a.db")
+        session = async_scoped_session(async_sessionmaker(engine), lambda: None)
+        with pytest.raises(TypeError, match="not AsyncEngine"):
+            await guard.create(engine)
+        await asyncio.gather(guard.create(session))
+        await asyncio.wait_for(guard.check(session, "a", 5), 3_600)
+        with pytest.raises(StaleToken):
+            await asyncio.create_task(guard.check(session, "a", 4))
+        await session.remove()
+        await engine.dispose()
+
+    asyncio.run(scenario())
+
+
+def test_wrapper_hides_that_a_cursor_is_async__the_check_is_refused() -> None:
+    class Wrapper:
+        rowcount = 1
+
+        def execute(self, *_: Any) -> Any:
+            return asyncio.sleep(0)
+
+    with pytest.raises(TypeError, match="nothing was checked"):
+        SqlGuard().check(Wrapper(), "a", 5)
