@@ -24,7 +24,7 @@ INTERNAL: Final = {
     "Session": {"do", "end", "follow", "hurry", "lose", "skip", "slots"},
     "StaleToken": {"body"},
     "Task": {"arguments", "body", "check", "finish"},
-    "Worker": {"add", "connected"},
+    "Worker": {"add"},
 }
 """The members, by class, that the reference omits: they have no leading underscore, but are only
 for the SDK's own use.

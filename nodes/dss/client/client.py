@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
+from weakref import ref
 
 from dss.base.bearer import authorization, require_single_line
 from dss.base.client_identity import default_name, identity_headers
@@ -25,7 +26,6 @@ from dss.base.redaction import redact_url, scrubbed
 from dss.base.trust import client_context
 from dss.client.affinity import Affinity, caller
 from dss.client.cache.cache import Cache
-from dss.client.cache.module_level import registered
 from dss.client.cache.near_cache import NearCache, size_of
 from dss.client.cache.requests import REQUESTS_PER_MESSAGE, CacheLimits
 from dss.client.checks import (
@@ -47,6 +47,7 @@ from dss.client.locks.manager import Locks
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest
 from dss.client.notifications import notify, outdating
+from dss.client.open_clients import OpenClient, registered
 from dss.client.queues.queue import Queue
 from dss.client.queues.task_lookups import Results
 from dss.client.transport.cache_balancer import CacheBalancer
@@ -377,7 +378,10 @@ class Connection(AsyncOnly):
                 stack.push_async_callback(part.close)
             if near is not None:
                 stack.push_async_callback(near.close)
-            stack.enter_context(registered(client.cache))
+            endpoints = frozenset(self._endpoints)
+            is_blocking = direct is not None
+            entry = OpenClient(ref(client), ref(client.cache), endpoints, is_blocking, os.getpid())
+            stack.enter_context(registered(entry))
             kept.push_async_callback(stack.pop_all().aclose)
             affinity.open = True
         return client

@@ -432,6 +432,22 @@ def test_worker__attempts_retries_and_redrives_stay_in_the_producers_trace(clust
 
 @pytest.mark.slow
 @pytest.mark.smoke
+def test_worker_send_many__each_task_continues_the_trace_of_its_batch(client, traces, name):
+    worker = sync.Worker(client, queue=name)
+    task = worker.task("resize")(lambda: None)
+    with traces.span("request") as request:
+        ids = worker.send_many([task.prepare(), task.prepare()])
+    (send,) = traces.children(request)
+    assert (send.name, send.kind) == (f"send {name}", SpanKind.PRODUCER)
+    assert send.attributes["dss.task.name"] == "resize"
+    assert send.status.status_code is not StatusCode.ERROR, "the missing queue was created"
+    assert traces.children(send) == []
+    messages = client.queue(name).receive(2)
+    assert [message.id for message in messages] == ids
+    assert {span_id_in(message) for message in messages} == {send.context.span_id}
+    client.queue(name).delete()
+
+
 def test_background_work__lease_extensions_and_keepalives_have_no_spans(
     cluster, traces, name, monkeypatch
 ):

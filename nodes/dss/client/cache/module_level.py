@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
-from typing import Any, Final, ParamSpec, TypeVar
-from weakref import WeakKeyDictionary, ref
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, ParamSpec, TypeVar
 
 from dss.base.errors import Invalid
+from dss.client import open_clients
 from dss.client.cache.cache import Cache
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.checks import Duration
@@ -16,30 +15,16 @@ from dss.client.checks import Duration
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_connected: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, list[ref[Cache]]]] = (
-    WeakKeyDictionary()
-)
-"""The caches of each event loop's open clients, oldest first."""
-
-
-@contextmanager
-def registered(cache: Cache) -> Iterator[None]:
-    """Offer a client's cache to the `cached` functions that run on the current event loop."""
-    caches, entry = _connected.setdefault(asyncio.get_running_loop(), []), ref(cache)
-    caches.append(entry)
-    try:
-        yield
-    finally:
-        caches.remove(entry)
-
 
 def _default_cache() -> Cache:
-    for entry in _connected.get(asyncio.get_running_loop(), ()):
-        if (cache := entry()) is not None:
+    for entry in open_clients.of_loop(asyncio.get_running_loop()):
+        cache: Cache | None = entry.cache()
+        if cache is not None:
             return cache
     raise Invalid(
         "a @cached function needs a client, and none is connected on this event loop: call it "
-        "inside `async with connect(…)`, or connect when the application starts"
+        "inside `async with connect(…)`, or connect when the application starts. In a test, "
+        "run the application's lifespan, as `with TestClient(app)` does"
     )
 
 

@@ -10,6 +10,8 @@ Defining a worker and its tasks:
 * `tasks.py`: a task's function, message format and retry policy.
 * `task_arguments.py`: converts JSON arguments and results to their annotated types.
 * `hooks.py`: the user's hooks around tasks and processes.
+* `lifespan.py`: connects a worker while an ASGI application runs, and may run it there.
+* `default_client.py`: finds a client for a worker that has none.
 * `errors.py`: the exceptions that control a task's retries or report its failure.
 
 Sending tasks:

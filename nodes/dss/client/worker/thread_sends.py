@@ -23,7 +23,8 @@ ID_DEPTH_MAX: Final = 4
 """How many levels of containers are searched for message ids. A value may contain itself."""
 NOT_SENT: Final = (
     "a task was not sent, because no event loop ran its `send`. Await the call, connect "
-    "worker.client first, or use dss.client.sync.Worker"
+    "worker.client first (in a web application and its tests, run worker.lifespan()), or use "
+    "dss.client.sync.Worker"
 )
 
 _log = logging.getLogger("dss.worker")

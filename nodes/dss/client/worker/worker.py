@@ -26,8 +26,14 @@ from dss.client.client import Client, Connection, connect
 from dss.client.keywords import ConnectKeywords, Scalar, TaskKeywords, TaskSendKeywords
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import TaskStatus
-from dss.client.worker.attempts import abandoned_threads_block_exit, stop_abandoned_subprocesses
+from dss.client.worker.attempts import (
+    abandoned_threads_block_exit,
+    current_attempt,
+    stop_abandoned_subprocesses,
+)
 from dss.client.worker.base import RunOnClient, WorkerBase, log_to_terminal
+from dss.client.worker.default_client import default_client
+from dss.client.worker.lifespan import Lifespan, LifespanClients
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls, send_calls
 from dss.client.worker.processes import Parent
 from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
@@ -67,7 +73,7 @@ class Task(SendableTask[P, R]):
         super().__init__(name, function, retry_policy, worker, options, may_await=True)
         self._worker = worker
         vars(self)["send"] = BlockingInThreads.of(self.send, worker._sending_loop, returns_id=True)
-        vars(self)["result"] = BlockingInThreads.of(self.result, lambda: worker._loop)
+        vars(self)["result"] = BlockingInThreads.of(self.result, worker._waiting_loop)
         for method in (self.status, self.cancel):
             vars(self)[method.__name__] = BlockingInThreads.of(method, worker._sending_loop)
 
@@ -181,6 +187,7 @@ class Worker(WorkerBase[Client]):
 
     Args:
         client: the connected client. It can be set later: `async with connect() as worker.client`.
+            Without one, tasks use the oldest open client of their event loop.
         queue: the queue of the tasks that do not name another. It is created if it does not exist.
         queues: the queues to receive from, in turn. The default is `queue` and those of all tasks.
         concurrency: the most tasks that run at once in each process. The default is 16, or 1 with
@@ -211,6 +218,7 @@ class Worker(WorkerBase[Client]):
 
     def _init_subclass_state(self) -> None:
         vars(self)["send_many"] = BlockingSendMany.of(self.send_many, self._sending_loop)
+        self._lifespan_clients = LifespanClients()
 
     @overload
     def task(
@@ -303,6 +311,45 @@ class Worker(WorkerBase[Client]):
                 with stopped_by_signals(self.stop) if signals else nullcontext():
                     await self._work(client)
 
+    def lifespan(
+        self,
+        endpoints: str | Sequence[str] | None = None,
+        *,
+        run: bool = False,
+        **options: Unpack[ConnectKeywords],
+    ) -> Lifespan:
+        """Return a lifespan that connects the worker while an ASGI application runs.
+
+        Use it as `FastAPI(lifespan=worker.lifespan())`. Inside the application's own lifespan or a
+        test fixture, write `async with worker.lifespan() as client`. The application starts even
+        if the cluster is down. The other arguments are those of `connect`.
+
+        Args:
+            run: also run the tasks and schedules in this process. If the worker fails, the error
+                is logged, and the worker restarts. When the server shuts down, running tasks get
+                `grace` seconds to finish.
+        """
+        if endpoints is not None and not isinstance(endpoints, str | Sequence):
+            raise Invalid(
+                f"lifespan takes endpoints, not {type(endpoints).__name__}. Pass its result to the "
+                "application, with the parentheses: lifespan=worker.lifespan()"
+            )
+        endpoints, options = conceal(endpoints), conceal(options)
+        return Lifespan(self, partial(connect, endpoints, **options), run=run)
+
+    def connected(self) -> Client:
+        """Return the client that the worker's tasks use, or raise Invalid if there is none.
+
+        In FastAPI, a handler gets it with `Depends(worker.connected)`.
+        """
+        client = self.client
+        if client is not None and client not in self._lifespan_clients.clients:
+            return client
+        loop = asyncio._get_running_loop()
+        if loop is None and (attempt := current_attempt.get()) is not None:
+            loop = attempt.loop
+        return self._lifespan_clients.of_loop(loop) or client or default_client(loop)
+
     def main(
         self, endpoints: str | Sequence[str] | None = None, **options: Unpack[ConnectKeywords]
     ) -> None:
@@ -337,10 +384,20 @@ class Worker(WorkerBase[Client]):
 
     def _sending_loop(self) -> WorkerLoop | None:
         """Return the running event loop through which other threads send, if there is one."""
-        if self._loop is None and isinstance(self.client, Client):
-            affinity = self.client._locks.affinity
-            if affinity.open and affinity.loop.is_running():
-                return WorkerLoop(affinity.loop, affinity._pid)
+        if self._loop is not None:
+            return self._loop
+        with suppress(Invalid):
+            if isinstance(client := self.connected(), Client):
+                affinity = client._locks.affinity
+                if affinity.open and affinity.loop.is_running():
+                    return WorkerLoop(affinity.loop, affinity._pid)
+        return None
+
+    def _waiting_loop(self) -> WorkerLoop | None:
+        """Return the running event loop through which other threads wait for results."""
+        if self.client is None or self._lifespan_clients.clients:
+            return self._sending_loop()
+        # A program that has set `client` may hand the coroutine to its loop from another thread.
         return self._loop
 
     @asynccontextmanager

@@ -1,14 +1,21 @@
 """A program that type checkers accept. It is never run."""
 
 import asyncio
+import sqlite3
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, assert_type
 
 import msgspec
+import psycopg
 import pydantic
+from fastapi import FastAPI
+from sqlalchemy import Connection
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
+from sqlalchemy.orm import Session
 
 from dss.client import Client, Entry, Task, Worker, sync
+from dss.guards import SqlGuard
 
 
 @dataclass
@@ -128,3 +135,30 @@ async def asyncio_worker(worker: Worker) -> None:
     tasks: list[Task[..., Any]] = [converted, plain]
     await asyncio.create_task(tasks[0].send(1))
     worker.main(name="worker", near_cache="64MiB")
+
+
+async def web_application(worker: Worker, task: Task[[int], None]) -> None:
+    FastAPI(lifespan=worker.lifespan(run=True, name="shop"))
+    async with worker.lifespan() as client:
+        assert_type(client, Client)
+        assert_type(await worker.send_many(task.prepare(user) for user in range(3)), list[str])
+
+
+async def async_guards(
+    session: AsyncSession,
+    scoped: async_scoped_session[AsyncSession],
+    connection: AsyncConnection,
+    cursor: psycopg.AsyncCursor[Any],
+) -> None:
+    await SqlGuard().create(connection)
+    await SqlGuard().check(session, "a", 1)
+    await SqlGuard().check(scoped, "a", 1)
+    await SqlGuard().check(cursor, "a", 1, mode="shared")
+
+
+def blocking_guards(session: Session, connection: Connection, cursor: psycopg.Cursor[Any]) -> None:
+    SqlGuard().create(connection)
+    SqlGuard().check(session, "a", 1)
+    SqlGuard().check(cursor, "a", 1)
+    SqlGuard().check(connection.connection.cursor(), "a", 1)
+    SqlGuard().check(sqlite3.connect(":memory:").cursor(), "a", 1)

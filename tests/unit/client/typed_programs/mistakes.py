@@ -2,7 +2,10 @@
 
 from dataclasses import dataclass
 
+from sqlalchemy.ext.asyncio import AsyncSession
+
 from dss.client import Client, Worker, sync
+from dss.guards import SqlGuard
 
 
 @dataclass
@@ -64,3 +67,6 @@ async def with_asyncio(client: Client, worker: Worker) -> None:
     task.send(1)  # wrong: without await, nothing is sent
     task.send_blocking("1")  # wrong
     print((await task.result("id")).prise)  # wrong
+    task.prepare("1")  # wrong
+    worker.lifespan(tokn="x")  # wrong
+    SqlGuard().check(AsyncSession(), "a", 1)  # wrong: without await, nothing is checked

@@ -1,0 +1,55 @@
+"""Records each event loop's open clients, for tasks and `cached` functions that are given none."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary, ref
+
+
+class OpenClient(NamedTuple):
+    """A connected client. The references are weak, so that a forgotten client is still reported."""
+
+    client: ref[Any]
+    cache: ref[Any]
+    """The client's cache, which a program may keep without the client."""
+    endpoints: frozenset[str]
+    is_blocking: bool
+    """True if the client is the inner part of a blocking client."""
+    pid: int
+
+
+_by_loop: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, list[OpenClient]]] = (
+    WeakKeyDictionary()
+)
+
+
+@contextmanager
+def registered(entry: OpenClient) -> Iterator[None]:
+    """Record a client of the running event loop for the duration of the block."""
+    entries = _by_loop.setdefault(asyncio.get_running_loop(), [])
+    entries.append(entry)
+    try:
+        yield
+    finally:
+        entries.remove(entry)
+
+
+def of_loop(loop: asyncio.AbstractEventLoop) -> list[OpenClient]:
+    """Return the loop's open clients, oldest first. Any thread may call this."""
+    return list(_by_loop.get(loop, ()))
+
+
+def application_loops() -> list[asyncio.AbstractEventLoop]:
+    """Return this process's running event loops on which an asyncio client is open."""
+    loops = [reference() for reference in _by_loop.keyrefs()]  # a copy, unlike `keys`
+    return [
+        loop
+        for loop in loops
+        if loop is not None
+        and loop.is_running()
+        and any(entry.pid == os.getpid() and not entry.is_blocking for entry in of_loop(loop))
+    ]
