@@ -178,6 +178,7 @@ def _alias_of(member: Any) -> str:
 def _field(attribute: Any) -> str:
     annotation = f": {attribute.annotation}" if attribute.annotation else ""
     annotation = ": Any" if annotation == ": V" else annotation  # the type variable of Entry
+    annotation = annotation.replace("SendableTask[..., Any]", "Task")
     meaning = f": {_one_line(attribute.docstring.value)}" if attribute.docstring else ""
     return f"- `{attribute.name}{annotation}`{meaning}\n"
 
