@@ -118,7 +118,7 @@ def _has_backoff(item: Mapping[str, Any]) -> bool:
     return "retry_cause" in item and error_type not in _names_of(Retry)
 
 
-def _names_of(kind: type) -> Iterator[str]:
+def _names_of(kind: type[Retry]) -> Iterator[str]:
     """Yield the names of a class and its descendants."""
     yield kind.__name__
     for subclass in kind.__subclasses__():

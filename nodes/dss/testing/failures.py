@@ -45,7 +45,7 @@ failure_listeners.append(_record)
 
 def take_failures(queues: Collection[str], since_s: float, until_s: float) -> list[Failure]:
     """Forget the failures in these queues. Return those of a period on `clock_s`, in order."""
-    taken = []
+    taken: list[_Recorded] = []
     for kept in (_dead_letters, _retries):
         for _ in range(len(kept)):  # A running worker may append meanwhile.
             recorded = kept.popleft()

@@ -121,6 +121,19 @@ def test_retry_is_due_after_the_timeout__times_out_at_once_with_the_tasks_error(
     assert len(runs) == 2
 
 
+def test_many_tasks_fail_in_several_partitions__no_retry_is_left_behind(client):
+    worker = sync.Worker(client, queue_settings={"tasks": {"partitions": 4}})
+
+    @worker.task("flaky")
+    def flaky(failures):
+        assert worker.message.tries > failures
+
+    for number in range(60):
+        flaky.send(number % 6)
+    run_until_empty(worker)
+    assert (stats(client)["acked"], stats(client)["nacked"]) == (60, 150)
+
+
 class RateLimited(Retry):
     pass
 

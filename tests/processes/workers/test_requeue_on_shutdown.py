@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -133,13 +134,9 @@ def test_task_is_cut_off__the_next_worker_runs_it(site, task, how, processes):
     options = ["--grace", "0.1", "--requeue-on-shutdown", *processes * ["--processes", "1"]]
     worker = site.start(SITE, *options)
     site.stop_during(task, how, worker)
-
-    def has_exited():
-        if how == "to_thread":  # Only a second signal ends the wait for such a thread.
-            worker.terminate()
-        return worker.poll() is not None
-
-    wait_until("the worker exits", has_exited, TIMEOUT_S)
+    if how == "to_thread":  # Only a second signal ends the wait for such a thread.
+        worker.send_signal(signal.SIGINT)
+    assert worker.wait(TIMEOUT_S) == 0
     [message] = site.queue.peek()
     assert (message.tries, message.state != "leased") == (0, True)
     site.start(SITE)

@@ -12,7 +12,7 @@ from dramatiq_scenarios import RunningWorker, assert_stats, dead_letters, with_b
 
 from dss.base.backoff import Backoff
 from dss.base.errors import Overloaded
-from dss.client import Queue
+from dss.client import Queue, Snooze
 from dss.client.queues import poison
 from dss.dramatiq import DssBroker
 from dss.dramatiq import broker as dramatiq_broker
@@ -25,6 +25,24 @@ async def refuse(*args: Any, **options: Any) -> str:
     error = Overloaded("the node is full")
     error.code = "queue_full"
     raise error
+
+
+def test_actor_raises_a_mixed_group__it_is_retried_and_its_reason_names_the_members() -> None:
+    def scenario(broker: DssBroker) -> None:
+        runs = []
+
+        @dramatiq.actor(broker=broker, max_retries=1, **FAST)
+        def work() -> None:
+            runs.append(1)
+            raise BaseExceptionGroup("children", [Snooze(3_600), KeyError("colour")])
+
+        with RunningWorker(broker):
+            work.send()
+        [letter] = broker.client.queue("default").dead_letters()
+        assert letter.reason.endswith("KeyError: 'colour' (also Snooze: snoozed for 3600 s)")
+        assert len(runs) == 2
+
+    with_broker(scenario)
 
 
 def test_delay_in_the_past__means_now() -> None:
