@@ -9,7 +9,15 @@ spec:
       containers:
         - name: worker
           image: dss-node:0.3.0 # it includes the SDK
-          command: [dss, worker, "mailer:worker"]
+          command: [dss, worker, "mailer:worker", "--health=:8080"]
+          ports: [{name: health, containerPort: 8080}]
+          # Allow five minutes for importing the application.
+          startupProbe:
+            {httpGet: {path: /livez, port: health}, periodSeconds: 2, failureThreshold: 150}
+          # A rollout stops an old worker only when a new one has reached its queues.
+          readinessProbe: {httpGet: {path: /readyz, port: health}, timeoutSeconds: 5}
+          livenessProbe:
+            {httpGet: {path: /livez, port: health}, timeoutSeconds: 5, failureThreshold: 6}
           envFrom: [{secretRef: {name: mailer}}]
           workingDir: /app
           volumeMounts: [{name: code, mountPath: /app}]

@@ -81,6 +81,7 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
     if bad := _decode_arguments(args):
         message = f"{bad} is not valid UTF-8: names, keys and values must be UTF-8 text"
         return _report_error(args, message, EXIT_USAGE, "invalid")
+    args.argv = list(sys.argv[1:] if argv is None else argv)  # for a command that restarts itself
     module_name, _, function_name = args.run.partition(":")
     try:
         run = getattr(importlib.import_module(module_name), function_name)

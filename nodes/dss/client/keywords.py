@@ -116,6 +116,7 @@ class WorkerKeywords(TypedDict, total=False):
     max_tasks: int | None
     max_memory_mib: int | None
     queue_settings: Mapping[str, Mapping[str, Any]] | None
+    health: int | str | None
 
 
 class LoadKeywords(TypedDict, total=False):

@@ -41,6 +41,7 @@ def patches() -> Iterator[Patch]:
     yield LeaseKeeper, "settle_killed", untraced
     yield LeaseKeeper, "end", untraced
     yield WorkerBase, "_apply_queue_settings", untraced
+    yield WorkerBase, "_check_queue_names", untraced
     yield WorkerBase, "_work_as_child", _work_as_child
 
 

@@ -16,6 +16,8 @@
 * `task_commands.py`, `task_history.py`: the commands for one task, and the search of a history.
 * `task_status.py`: reads and formats a task's status.
 * `worker.py`: imports a `Worker`, and runs it.
+* `reloader.py`, `source_changes.py`: restart that worker when its code changes.
+* `worker_health.py`: `dss worker-health`, which probes a running worker.
 
 Shared:
 

@@ -12,13 +12,20 @@ import sys
 from dss.base.client_identity import name_clients
 from dss.base.errors import Invalid
 from dss.cli.common.connect import sdk_headers
+from dss.cli.queues.reloader import RELOAD_GRACE_S, Supervisor, attach_to_supervisor
 from dss.client import Worker, sync
 
-_OPTIONS = ("queues", "concurrency", "processes", "max_tasks", "max_memory_mib", "grace")
+_OPTIONS = ("queues", "concurrency", "processes", "max_tasks", "max_memory_mib", "grace", "health")
 
 
 def worker(args: argparse.Namespace) -> int:
     """Run the worker until a signal stops it."""
+    if args.reload:
+        _split_target(args.target)  # no change to the code can correct this mistake
+        args.grace = RELOAD_GRACE_S if args.grace is None else args.grace
+        if not attach_to_supervisor():
+            Supervisor(args.argv, args.target, args.grace).run()
+            return 0
     if args.endpoints:  # the module may connect while it is imported
         os.environ["DSS_ENDPOINTS"] = args.endpoints
     name_clients(args.target)
@@ -38,8 +45,8 @@ def worker(args: argparse.Namespace) -> int:
     return 0
 
 
-def _load(target: str) -> Worker | sync.Worker:
-    """Return the worker that `module:name` names. An error in the module keeps its traceback."""
+def _split_target(target: str) -> tuple[str, str]:
+    """Return the module and the name of `module:name`, or raise Invalid."""
     module_name, _, name = target.partition(":")
     name = name or "worker"
     parts = module_name.split(".")
@@ -48,6 +55,12 @@ def _load(target: str) -> Worker | sync.Worker:
             f"{target!r:.200} is not MODULE:NAME: write shop.tasks:worker for the variable "
             "`worker` in shop/tasks.py"
         )
+    return module_name, name
+
+
+def _load(target: str) -> Worker | sync.Worker:
+    """Return the worker that `module:name` names. An error in the module keeps its traceback."""
+    module_name, name = _split_target(target)
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:

@@ -1,7 +1,8 @@
-"""The arguments of `dss worker`."""
+"""The arguments of `dss worker` and `dss worker-health`."""
 
 from __future__ import annotations
 
+import argparse
 import sys
 from functools import partial
 from typing import TYPE_CHECKING
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def add_worker(commands: Commands) -> None:
-    """Add `dss worker`."""
+    """Add `dss worker` and `dss worker-health`."""
     worker = add_parser(
         commands, "worker", "run a task worker until Ctrl-C",
         "The options override those of the Worker object. If DJANGO_SETTINGS_MODULE is set, Django "
@@ -47,4 +48,30 @@ def add_worker(commands: Commands) -> None:
         "--endpoints", metavar="URL,…",
         help="comma-separated URLs of nodes or of an ingress, unless the module names its own "
         "(default: $DSS_ENDPOINTS, or else the local ports of dss up)",
+    )  # fmt: skip
+    worker.add_argument(
+        "--reload", action="store_true",
+        help="for development: restart the worker when a Python file changes; needs watchfiles, "
+        "and makes 2 the default of --grace",
+    )  # fmt: skip
+    worker.add_argument(
+        "--health", metavar="ADDRESS",
+        help="serve the HTTP probes /livez and /readyz: 8080 for that port of 127.0.0.1, :8080 "
+        "for all interfaces, or IP:8080",
+    )  # fmt: skip
+    # These abbreviations of --help would be ambiguous beside --health.
+    worker.add_argument("--h", "--he", action="help", help=argparse.SUPPRESS)
+    _add_worker_health(commands)
+
+
+def _add_worker_health(commands: Commands) -> None:
+    health = add_parser(
+        commands, "worker-health", "check that a worker is ready, as a container's health check",
+        "The exit code is 0 if it is, and otherwise 1.",
+    )  # fmt: skip
+    health.set_defaults(run="dss.cli.queues.worker_health:worker_health")
+    health.add_argument("address", metavar="ADDRESS", help="the value of dss worker --health")
+    health.add_argument(
+        "--live", action="store_true",
+        help="check liveness, which also passes while the worker starts or shuts down",
     )  # fmt: skip

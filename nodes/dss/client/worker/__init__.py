@@ -35,6 +35,9 @@ Reporting:
 * `activity.py`: describes the attempts in heartbeats, and interrupts a cancelled one.
 * `reports.py`: describes where an attempt has failed.
 * `tracebacks.py`: formats a traceback within a size limit.
+* `health.py`: decides whether the worker is live and ready.
+* `health_server.py`: serves that to HTTP probes.
+* `undeclared_queues.py`: warns about a queue whose name is probably misspelt.
 
 Processes:
 

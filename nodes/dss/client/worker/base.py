@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from datetime import tzinfo
 from functools import partial
 from typing import Any, ClassVar, Final, Generic, TypeVar, Unpack
@@ -30,6 +30,8 @@ from dss.client.worker.capacity import Capacity
 from dss.client.worker.cron import Cron
 from dss.client.worker.django_connections import close_before_fork
 from dss.client.worker.forced_stops import ForcedStop
+from dss.client.worker.health import STOPPING, Health, WorkerHealth
+from dss.client.worker.health_server import HealthServer
 from dss.client.worker.hooks import Hook, Hooks
 from dss.client.worker.options import WorkerOptions, check_queues
 from dss.client.worker.processes import Parent, Processes
@@ -38,6 +40,7 @@ from dss.client.worker.runner import WorkerContext, run_queues
 from dss.client.worker.schedules import Schedule, Schedulers
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import LeaseKeeper, Receipt, SharedLeases, TimeLimit
+from dss.client.worker.undeclared_queues import UndeclaredQueues
 
 QUEUE: Final = "tasks"
 GRACE_S: Final = 25.0
@@ -66,6 +69,9 @@ class WorkerBase(Generic[C]):
 
     _framework = "worker"
 
+    _health: WorkerHealth
+    """The health of the current or last run."""
+
     def __init__(
         self,
         client: C | None = None,
@@ -80,17 +86,19 @@ class WorkerBase(Generic[C]):
         max_tasks: int | None = None,
         max_memory_mib: int | None = None,
         queue_settings: Mapping[str, Mapping[str, Any]] | None = None,
+        health: int | str | None = None,
     ) -> None:
         self.client = client
         self.queue = queue
         self._options = WorkerOptions(
             queues, concurrency, grace, lease, unknown_retries, processes, max_tasks,
-            max_memory_mib, queue_settings,
+            max_memory_mib, queue_settings, health=health,
         ).checked()  # fmt: skip
         self._initial_queues = self._options.queues or ()
         self._tasks: dict[str, SendableTask[..., Any]] = {}
         self._schedules: dict[str, Schedule] = {}
         self._hooks = Hooks(may_await=self._may_await)
+        self._undeclared = UndeclaredQueues()
         self._is_running = False
         self._stop_requested = False
         """True if `stop` was called during this run. A start hook may delay its effect."""
@@ -229,10 +237,45 @@ class WorkerBase(Generic[C]):
         self._is_running, self._stop_requested = True, False
         running_workers.append(self)
         try:
-            yield
+            with self._serving_health():
+                yield
         finally:
             running_workers.remove(self)
             self._is_running = False
+
+    @contextmanager
+    def _serving_health(self) -> Iterator[None]:
+        address = self._options.health
+        self._health = WorkerHealth(
+            len(self.queues), self._options.lease_s, is_probed=address is not None
+        )
+
+        def check() -> Health:
+            return STOPPING if self._stop_requested else self._health.check()
+
+        server = nullcontext() if address is None else closing(HealthServer(address, check))
+        with server, closing(self._health):
+            yield
+
+    def _declared_queues(self) -> set[str]:
+        return {self.queue, *(self._options.queue_settings or ()), *self._task_queues()}
+
+    def _task_queues(self) -> set[str]:
+        return {task.queue for task in self._tasks.values()}
+
+    def _on_queue_created(self, name: str) -> None:
+        """Warn if a task's send has created a queue that this worker does not know."""
+        known = {*self._declared_queues(), *self._initial_queues, *(self._options.queues or ())}
+        self._undeclared.check_created(name, known)
+
+    async def _check_queue_names(self, client: Client) -> None:
+        """Warn if this worker receives from a queue whose name is probably misspelt."""
+        declared = self._declared_queues()
+        declared.update(schedule.task.queue for schedule in self._schedules.values())
+        # The constructor's `queues` are suspect only if they leave out the queue of a task.
+        if self._framework == "django" or self._task_queues() <= {*self._initial_queues}:
+            declared.update(self._initial_queues)
+        await self._undeclared.check_received(list(map(client.queue, self.queues)), declared)
 
     def _context(self, client: Client, recycle: Callable[[str], None]) -> WorkerContext:
         capacity = Capacity(self._options, recycle)
@@ -244,6 +287,7 @@ class WorkerBase(Generic[C]):
             client.cache,
             Reporter(client._locks.pool._name),
             self._framework,
+            on_ready=self._health.process.count_ready_queue,
         )
 
     async def _apply_queue_settings(self, client: Client) -> None:
@@ -275,6 +319,7 @@ class WorkerBase(Generic[C]):
 
     async def _work(self, client: Client) -> None:
         """Run the tasks and the schedules in this process."""
+        self._health.watch_loop()
         await self._apply_queue_settings(client)
         queues = [
             Leases(requests_of(client.queue(name)), self._options.lease_s) for name in self.queues
@@ -286,35 +331,41 @@ class WorkerBase(Generic[C]):
 
         self._stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stop)
         schedulers = Schedulers(client, self._schedules.values())
+        checking = asyncio.create_task(self._check_queue_names(client))
         try:
             if not self._stop_requested:
                 context = self._context(client, lambda _: None)
                 await run_queues(queues, context, stopping, force_stop)
         finally:
             self._stop = None
+            checking.cancel()
             await schedulers.end()
 
     def _work_as_parent(self, run: RunOnClient, child: Callable[[Parent], None]) -> None:
         """Supervise child processes that each call `child`. The schedules run in this process."""
 
-        async def begin(client: Client) -> tuple[LeaseKeeper, Schedulers]:
+        async def begin(client: Client) -> tuple[LeaseKeeper, Schedulers, asyncio.Task[None]]:
+            self._health.watch_loop()
             await self._apply_queue_settings(client)
             keeper = LeaseKeeper(client, queues, self._options.lease_s, processes.receipts)
-            return keeper, Schedulers(client, self._schedules.values())
+            checking = asyncio.create_task(self._check_queue_names(client))
+            return keeper, Schedulers(client, self._schedules.values()), checking
 
         def on_killed(overdue: list[TimeLimit], held: list[Receipt]) -> None:
             run(lambda _: keeper.settle_killed(overdue, held))
 
         async def end(_: Client) -> None:
+            checking.cancel()
             await schedulers.end()
             await keeper.end(processes.unfinished, processes.cut_off_reason)
 
         queues = self.queues
         work = partial(self._work_as_child, child)
         processes = Processes(work, self._options, queues, on_killed)
+        self._health.children = processes.state
         close_before_fork()
         # A closed client raises here, instead of ending one child after another.
-        keeper, schedulers = run(begin)
+        keeper, schedulers, checking = run(begin)
         self._stop = processes.stop
         try:
             if not self._stop_requested:
@@ -336,7 +387,11 @@ class WorkerBase(Generic[C]):
             )
             for index, name in enumerate(self.queues)
         ]
-        await parent.run_child(partial(run_queues, queues, self._context(client, parent.recycle)))
+        self._health.process = parent.tables.health
+        self._health.watch_loop()
+        context = self._context(client, parent.recycle)
+        with closing(self._health):
+            await parent.run_child(partial(run_queues, queues, context))
 
 
 def log_to_terminal() -> None:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Invalid
+from dss.base.health_address import parse_health_address
 from dss.base.limits import BATCH_ITEMS_MAX, WORKER_PROCESSES_MAX
 from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.queues.deferrals import check_unknown_retries
@@ -30,6 +31,7 @@ class WorkerOptions(NamedTuple):
     max_tasks: int | None
     max_memory_mib: int | None
     queue_settings: Mapping[str, Mapping[str, Any]] | None = None
+    health: int | str | None = None
 
     def settings_of(self, queue: str) -> Mapping[str, Any] | None:
         """Return a queue's entry of `queue_settings`, if it has one."""
@@ -59,6 +61,8 @@ class WorkerOptions(NamedTuple):
         check_seconds("grace", self.grace)
         check_unknown_retries(self.unknown_retries)
         lease_seconds(self.lease)
+        if self.health is not None:
+            parse_health_address(self.health)
         queues = None if self.queues is None else check_queues(self.queues)
         settings = check_queue_settings(self.queue_settings)
         return self._replace(queues=queues, queue_settings=settings)

@@ -42,6 +42,7 @@ from dss.client.worker.forced_stops import (
     ForcedStop,
     grace_over_reason,
 )
+from dss.client.worker.health import ChildrenState, ChildState
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.reaper import KILL_S, Reaper
 from dss.client.worker.shared_leases import ChildTables, Receipt, TimeLimit
@@ -167,6 +168,8 @@ class _Child:
         """True if the child was alive at the parent's last check. Unlike `process.is_alive()`, this
         is safe to read from other threads.
         """
+        self.was_ready = False
+        """True once the parent has seen that the child has reached all its queues."""
         self.began_s = time.monotonic()
         self.pipe, child_end = multiprocessing.Pipe()
         in_child(self.pipe.close)  # a copy in any child would keep it open
@@ -250,6 +253,9 @@ class Processes:
         self._grace = options.grace_s
         self._on_killed = on_killed
         self._children: list[_Child] = []
+        self._starts = 0
+        self._failed_starts = 0
+        """How many children have died before they were ready, since the last one was ready."""
         self._stops = 0
         self._error: DssError | None = None
 
@@ -261,6 +267,19 @@ class Processes:
         """Return the receipts of the messages that running child processes hold. Thread-safe."""
         alive = [child for child in list(self._children) if child.alive]
         return [receipt for child in alive for receipt in child.tables.receipts.read()]
+
+    def state(self) -> ChildrenState:
+        """Return the state of the children, for a health probe. Thread-safe."""
+        now_s = time.monotonic()
+        running = [
+            ChildState(
+                child.tables.health, now_s - child.began_s, bool(child.tables.receipts.read())
+            )
+            for child in list(self._children)
+            if child.alive
+        ]
+        is_stopping = self._stops > 0
+        return ChildrenState(running, self._starts >= self._count, self._failed_starts, is_stopping)
 
     def run(self) -> None:
         """Keep the child processes running until `stop`, then end them all.
@@ -288,6 +307,10 @@ class Processes:
             child.alive = False  # its leases expire, which marks its tasks as possible poison
         self._read_pipes()  # after the liveness check, so that a dead child's last message is read
         for child in list(self._children):
+            if not child.was_ready and child.tables.health.ready_queues >= len(self._queues):
+                child.was_ready = True
+                self._starts += 1
+                self._failed_starts = 0
             if child.alive:
                 child.kill_if_overdue(self._queues)
             elif child.killed:  # only now is it certain that its tasks no longer run
@@ -305,6 +328,7 @@ class Processes:
                 self._remove(child)
             elif time.monotonic() >= child.began_s + RESTART_INTERVAL_S:
                 _log.warning("%s: starting a replacement", child.describe_exit())
+                self._failed_starts += not child.was_ready
                 self._remove(child)
 
     def _remove(self, child: _Child) -> None:

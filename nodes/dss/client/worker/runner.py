@@ -101,6 +101,8 @@ class WorkerContext(NamedTuple):
     cache: Cache
     reporter: Reporter
     framework: str = "worker"
+    on_ready: Callable[[], None] = lambda: None
+    """Called once for each queue, when its runner starts to receive."""
 
 
 async def run_queues(
@@ -131,8 +133,9 @@ class QueueRunner:
 
     def __init__(self, leases: Leases, context: WorkerContext, *, only_queue: bool) -> None:
         self._queue = leases.queue
-        self._tasks, options, self._hooks, self._capacity, self._cache, self._reporter, _ = context
+        self._tasks, options, self._hooks, self._capacity, self._cache, self._reporter, *_ = context
         self._framework = context.framework
+        self._on_ready = context.on_ready
         self._has_own_process = isinstance(leases, SharedLeases) and options.slots == 1
         """True if killing a task's process affects no other task."""
         self._concurrency = options.slots
@@ -217,6 +220,7 @@ class QueueRunner:
             "worker of queue %r: up to %d at a time of %s",
             self._queue.name, self._concurrency, ", ".join(self._tasks) or "no tasks",
         )  # fmt: skip
+        self._on_ready()
         while True:
             try:
                 if resets != installation.resets:

@@ -35,6 +35,8 @@ class _HasQueue(Protocol):
     queue: str
     _options: WorkerOptions
 
+    def _on_queue_created(self, name: str) -> None: ...
+
 
 class SendableTask(TaskBase[P, R]):
     """The base class of the asyncio and the blocking `Task`.
@@ -68,7 +70,8 @@ class SendableTask(TaskBase[P, R]):
     ) -> str:
         options = {**self._options, **more} if more else self._options
         settings = self._default._options.settings_of(self.queue)
-        return await send_task(self.queue, body, options, client, settings)
+        on_created = self._default._on_queue_created
+        return await send_task(self.queue, body, options, client, settings, on_created)
 
     def _on_commit(self, body: dict[str, Any], send: Callable[[dict[str, Any]], object]) -> None:
         """Call `send` after Django's transaction, with a copy that later changes do not affect."""
@@ -149,6 +152,7 @@ async def send_task(
     options: Mapping[str, Any],
     client: Client,
     settings: Mapping[str, Any] | None = None,
+    on_created: Callable[[str], None] = lambda _: None,
 ) -> str:
     """Send a task message and return its id. Create a missing queue with `settings`."""
     options = dict(options)
@@ -161,4 +165,5 @@ async def send_task(
         return await tasks.send(body, **options)
     except NotFound:
         await create_queue(tasks, settings)
+        on_created(tasks.name)
         return await tasks.send(body, **options)

@@ -36,6 +36,7 @@ from dss.client.queues.messages import Message
 from dss.client.queues.queue import requests_of
 from dss.client.queues.requests import Ending, QueueRequests
 from dss.client.queues.task_logs import TaskLabel, log_task, task_id_of
+from dss.client.worker.health import ProcessHealth
 from dss.client.worker.reports import Reporter
 from dss.client.worker.results import store_error
 from dss.client.worker.tasks import RetryPolicy, timeout_reason
@@ -131,13 +132,14 @@ class SharedTable:
 
 
 class ChildTables:
-    """What one child process publishes: its `Receipt`s and its `TimeLimit`s."""
+    """What one child process publishes: its `Receipt`s, its `TimeLimit`s and its health."""
 
     def __init__(self, concurrency: int, queues: int) -> None:
         # Each queue can hold postponed messages, and one message that waits for a free slot.
         held = concurrency + queues * (POSTPONED_MAX + 1)
         self.receipts = SharedTable(Receipt, held, RECEIPT_BYTES)
         self.time_limits = SharedTable(TimeLimit, concurrency, TIME_LIMIT_BYTES)
+        self.health = ProcessHealth()
 
 
 class SharedLeases(Leases):

@@ -197,6 +197,8 @@ class Worker(WorkerBase[Client]):
             this many MiB.
         queue_settings: maps queue names to arguments of `Queue.create`, such as limits. A send
             creates a missing queue with them, and a starting worker applies them to its queues.
+        health: serve the HTTP probes `/livez` and `/readyz` while the worker runs: 8080 for that
+            port of 127.0.0.1, ":8080" for all interfaces, or "IP:8080".
 
     Example:
         worker = Worker(client, concurrency=16)
