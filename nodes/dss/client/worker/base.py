@@ -69,9 +69,6 @@ class WorkerBase(Generic[C]):
 
     _framework = "worker"
 
-    _health: WorkerHealth
-    """The health of the current or last run."""
-
     def __init__(
         self,
         client: C | None = None,
@@ -99,6 +96,8 @@ class WorkerBase(Generic[C]):
         self._schedules: dict[str, Schedule] = {}
         self._hooks = Hooks(may_await=self._may_await)
         self._undeclared = UndeclaredQueues()
+        self._health = WorkerHealth(self._options, queues=0)
+        """The health of the current run. Each run replaces it."""
         self._is_running = False
         self._stop_requested = False
         """True if `stop` was called during this run. A start hook may delay its effect."""
@@ -246,9 +245,7 @@ class WorkerBase(Generic[C]):
     @contextmanager
     def _serving_health(self) -> Iterator[None]:
         address = self._options.health
-        self._health = WorkerHealth(
-            len(self.queues), self._options.lease_s, is_probed=address is not None
-        )
+        self._health = WorkerHealth(self._options, len(self.queues))
 
         def check() -> Health:
             return STOPPING if self._stop_requested else self._health.check()

@@ -19,6 +19,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from dss.client.worker.options import WorkerOptions
+
 CHECK_INTERVAL_S: Final = 0.5
 """How often a thread checks that the event loop of its process runs callbacks."""
 FAILED_STARTS_MAX: Final = 3
@@ -105,20 +107,19 @@ class WorkerHealth:
 
     Args:
         queues: the number of the worker's queues.
-        is_probed: False if the worker has no health endpoint, so that nothing needs watching.
     """
 
-    def __init__(self, queues: int, limit_s: float, *, is_probed: bool) -> None:
+    def __init__(self, options: WorkerOptions, queues: int) -> None:
         self.process = ProcessHealth()
         """The state of the calling process. A child replaces it with its own."""
         self.children: Callable[[], ChildrenState] | None = None
         self._queues = queues
-        self._limit_s = limit_s
-        self._is_probed = is_probed
+        self._limit_s = options.lease_s
+        self._is_probed = options.health is not None
         self._ended = threading.Event()
 
     def watch_loop(self) -> None:
-        """Watch the running event loop until `close`."""
+        """Watch the running event loop until `close`, if the worker has a health endpoint."""
         self._ended = threading.Event()  # a forked child must not use its parent's locks
         if self._is_probed:
             args = (asyncio.get_running_loop(), self._ended)
