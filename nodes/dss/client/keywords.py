@@ -117,6 +117,7 @@ class WorkerKeywords(TypedDict, total=False):
     max_memory_mib: int | None
     queue_settings: Mapping[str, Mapping[str, Any]] | None
     requeue_on_shutdown: bool
+    health: int | str | None
 
 
 class LoadKeywords(TypedDict, total=False):

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from datetime import tzinfo
 from functools import partial
 from typing import Any, ClassVar, Final, Generic, TypeVar, Unpack
@@ -31,6 +31,8 @@ from dss.client.worker.capacity import Capacity
 from dss.client.worker.cron import Cron
 from dss.client.worker.django_connections import close_before_fork
 from dss.client.worker.forced_stops import ForcedStop
+from dss.client.worker.health import STOPPING, Health, WorkerHealth
+from dss.client.worker.health_server import HealthServer
 from dss.client.worker.hooks import Hook, Hooks
 from dss.client.worker.options import WorkerOptions, check_queues
 from dss.client.worker.outbox.base import OutboxBase
@@ -41,6 +43,7 @@ from dss.client.worker.runner import WorkerContext, run_queues
 from dss.client.worker.schedules import Schedule, Schedulers
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import LeaseKeeper, Receipt, SharedLeases, TimeLimit
+from dss.client.worker.undeclared_queues import UndeclaredQueues
 
 QUEUE: Final = "tasks"
 GRACE_S: Final = 25.0
@@ -84,12 +87,13 @@ class WorkerBase(Generic[C]):
         max_memory_mib: int | None = None,
         queue_settings: Mapping[str, Mapping[str, Any]] | None = None,
         requeue_on_shutdown: bool = False,
+        health: int | str | None = None,
     ) -> None:
         self.client = client
         self.queue = queue
         self._options = WorkerOptions(
             queues, concurrency, grace, lease, unknown_retries, processes, max_tasks,
-            max_memory_mib, queue_settings, requeue_on_shutdown,
+            max_memory_mib, queue_settings, requeue_on_shutdown, health,
         ).checked()  # fmt: skip
         self._initial_queues = self._options.queues or ()
         self._tasks: dict[str, SendableTask[..., Any]] = {}
@@ -97,6 +101,9 @@ class WorkerBase(Generic[C]):
         self._outboxes: list[OutboxBase] = []
         self._runs_schedules = True
         self._hooks = Hooks(may_await=self._may_await)
+        self._undeclared = UndeclaredQueues()
+        self._health = WorkerHealth(self._options, queues=0)
+        """The health of the current run. Each run replaces it."""
         self._is_running = False
         self._started_s = 0.0
         self._stop_requested = False
@@ -241,10 +248,43 @@ class WorkerBase(Generic[C]):
         self._started_s = clock_s()
         running_workers.append(self)
         try:
-            yield
+            with self._serving_health():
+                yield
         finally:
             running_workers.remove(self)
             self._is_running = False
+
+    @contextmanager
+    def _serving_health(self) -> Iterator[None]:
+        address = self._options.health
+        self._health = WorkerHealth(self._options, len(self.queues))
+
+        def check() -> Health:
+            return STOPPING if self._stop_requested else self._health.check()
+
+        server = nullcontext() if address is None else closing(HealthServer(address, check))
+        with server, closing(self._health):
+            yield
+
+    def _declared_queues(self) -> set[str]:
+        return {self.queue, *(self._options.queue_settings or ()), *self._task_queues()}
+
+    def _task_queues(self) -> set[str]:
+        return {task.queue for task in self._tasks.values()}
+
+    def _on_queue_created(self, name: str) -> None:
+        """Warn if a task's send has created a queue that this worker does not know."""
+        known = {*self._declared_queues(), *self._initial_queues, *(self._options.queues or ())}
+        self._undeclared.check_created(name, known)
+
+    async def _check_queue_names(self, client: Client) -> None:
+        """Warn if this worker receives from a queue whose name is probably misspelt."""
+        declared = self._declared_queues()
+        declared.update(schedule.task.queue for schedule in self._schedules.values())
+        # The constructor's `queues` are suspect only if they leave out the queue of a task.
+        if self._framework == "django" or self._task_queues() <= {*self._initial_queues}:
+            declared.update(self._initial_queues)
+        await self._undeclared.check_received(list(map(client.queue, self.queues)), declared)
 
     def _context(
         self, client: Client, recycle: Callable[[str], None], relays: Relays
@@ -259,6 +299,7 @@ class WorkerBase(Generic[C]):
             Reporter(client._locks.pool._name),
             self._framework,
             relays.lag,
+            on_ready=self._health.process.count_ready_queue,
         )
 
     def _start_schedulers(self, client: Client) -> Schedulers:
@@ -293,6 +334,7 @@ class WorkerBase(Generic[C]):
 
     async def _work(self, client: Client) -> None:
         """Run the tasks and the schedules in this process."""
+        self._health.watch_loop()
         await self._apply_queue_settings(client)
         queues = [
             Leases(requests_of(client.queue(name)), self._options.lease_s) for name in self.queues
@@ -305,36 +347,42 @@ class WorkerBase(Generic[C]):
         self._stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stop)
         schedulers = self._start_schedulers(client)
         relays = Relays(client, self._outboxes)
+        checking = asyncio.create_task(self._check_queue_names(client))
         try:
             if not self._stop_requested:
                 context = self._context(client, lambda _: None, relays)
                 await run_queues(queues, context, stopping, force_stop)
         finally:
             self._stop = None
+            checking.cancel()
             await schedulers.end()
             await relays.end()
 
     def _work_as_parent(self, run: RunOnClient, child: Callable[[Parent], None]) -> None:
         """Supervise child processes that each call `child`. The schedules run in this process."""
 
-        async def begin(client: Client) -> tuple[LeaseKeeper, Schedulers]:
+        async def begin(client: Client) -> tuple[LeaseKeeper, Schedulers, asyncio.Task[None]]:
+            self._health.watch_loop()
             await self._apply_queue_settings(client)
             keeper = LeaseKeeper(client, queues, self._options.lease_s, processes.receipts)
-            return keeper, self._start_schedulers(client)
+            checking = asyncio.create_task(self._check_queue_names(client))
+            return keeper, self._start_schedulers(client), checking
 
         def on_killed(overdue: list[TimeLimit], held: list[Receipt]) -> None:
             run(lambda _: keeper.settle_killed(overdue, held))
 
         async def end(_: Client) -> None:
+            checking.cancel()
             await schedulers.end()
             await keeper.end(processes.unfinished, processes.cut_off_reason, processes.requeued)
 
         queues = self.queues
         work = partial(self._work_as_child, child)
         processes = Processes(work, self._options, queues, on_killed)
+        self._health.children = processes.state
         close_before_fork()
         # A closed client raises here, instead of ending one child after another.
-        keeper, schedulers = run(begin)
+        keeper, schedulers, checking = run(begin)
         self._stop = processes.stop
         try:
             if not self._stop_requested:
@@ -356,11 +404,14 @@ class WorkerBase(Generic[C]):
             )
             for index, name in enumerate(self.queues)
         ]
+        self._health.process = parent.tables.health
+        self._health.watch_loop()
         # The parent has no relay, because each fork would copy its database connection.
         relays = Relays(client, self._outboxes)
         try:
             context = self._context(client, parent.recycle, relays)
-            await parent.run_child(partial(run_queues, queues, context))
+            with closing(self._health):
+                await parent.run_child(partial(run_queues, queues, context))
         finally:
             await relays.end()
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Invalid
+from dss.base.health_address import parse_health_address
 from dss.base.limits import BATCH_ITEMS_MAX, WORKER_PROCESSES_MAX
 from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.queues.deferrals import check_unknown_retries
@@ -31,6 +32,7 @@ class WorkerOptions(NamedTuple):
     max_memory_mib: int | None
     queue_settings: Mapping[str, Mapping[str, Any]] | None = None
     requeue_on_shutdown: bool = False
+    health: int | str | None = None
 
     def settings_of(self, queue: str) -> Mapping[str, Any] | None:
         """Return a queue's entry of `queue_settings`, if it has one."""
@@ -64,6 +66,8 @@ class WorkerOptions(NamedTuple):
             raise Invalid(
                 f"requeue_on_shutdown is True or False, not {self.requeue_on_shutdown!r:.60}"
             )
+        if self.health is not None:
+            parse_health_address(self.health)
         queues = None if self.queues is None else check_queues(self.queues)
         settings = check_queue_settings(self.queue_settings)
         return self._replace(queues=queues, queue_settings=settings)

@@ -104,6 +104,8 @@ class WorkerContext(NamedTuple):
     reporter: Reporter
     framework: str = "worker"
     outbox_lag: Callable[[], OutboxLag | None] = lambda: None
+    on_ready: Callable[[], None] = lambda: None
+    """Called once for each queue, when its runner starts to receive."""
 
 
 async def run_queues(
@@ -137,6 +139,7 @@ class QueueRunner:
         self._tasks, options, self._hooks, self._capacity, self._cache, self._reporter, *_ = context
         self._outbox_lag = context.outbox_lag
         self._framework = context.framework
+        self._on_ready = context.on_ready
         self._has_own_process = isinstance(leases, SharedLeases) and options.slots == 1
         """True if killing a task's process affects no other task."""
         self._concurrency = options.slots
@@ -222,6 +225,7 @@ class QueueRunner:
             "worker of queue %r: up to %d at a time of %s",
             self._queue.name, self._concurrency, ", ".join(self._tasks) or "no tasks",
         )  # fmt: skip
+        self._on_ready()
         while True:
             try:
                 if resets != installation.resets:

@@ -206,6 +206,8 @@ class Worker(WorkerBase[Client]):
             creates a missing queue with them, and a starting worker applies them to its queues.
         requeue_on_shutdown: requeue a task that a shutdown cuts off without using up an attempt.
             The task then starts again, even with `retries=0`.
+        health: serve the HTTP probes `/livez` and `/readyz` while the worker runs: 8080 for that
+            port of 127.0.0.1, ":8080" for all interfaces, or "IP:8080".
 
     Example:
         worker = Worker(client, concurrency=16)
