@@ -8,6 +8,7 @@ from the top down:
 * `client.py`: `connect` and `Client`, which put the packages below together.
 * `locks`, `queues`, `cache`: the three services.
 * `transport`: the request path to the nodes.
+* `typed_values`: carries typed values, such as pydantic models, through JSON.
 
 The other modules in this folder are helpers that all packages may use.
 """

@@ -1,4 +1,4 @@
-"""Encodes values as JSON, rejects those that JSON would silently corrupt, and decodes to types."""
+"""Encodes values as JSON, and rejects those that JSON would silently corrupt."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from dss.client import pydantic_models
 _SAFE: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
 _NAMES: Final = frozenset((str,))
 _BYTES: Final = (bytes, bytearray, memoryview)
+_TEXT_FORM_MODULES: Final = ("pathlib", "pathlib._local", "ipaddress", "pydantic.networks")
 _PLAIN_DEPTH: Final = 6
 _Finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
 
@@ -41,22 +42,23 @@ class _Unencodable(Exception):
         self.path: list[str] = []
 
 
-def json_text(value: Any, subject: str = "body") -> bytes:
+def json_text(value: Any, subject: str = "body", *, text_forms: bool = False) -> bytes:
     """Encode a value as JSON. Dates, UUIDs and Decimals become strings.
 
     Dataclasses and pydantic models become objects.
 
     Args:
         subject: what error messages call the value.
+        text_forms: also accept paths, URLs and IP addresses, which become strings.
 
     Raises:
         ValueError: the value contains NaN or Infinity.
         TypeError: the value contains bytes, or an object that has no JSON form.
     """
     try:
-        if not _is_plain(value):
-            _check(value)
-        return _encode(value)
+        if not is_plain(value):
+            _check(value, text_forms)
+        return unchecked_json(value)
     except _Unencodable as error:
         place = "".join(reversed(error.path))
         raise error.kind(f"{subject}{place} {error.problem}") from None
@@ -64,30 +66,25 @@ def json_text(value: Any, subject: str = "body") -> bytes:
         raise ValueError(f"{subject} contains itself, or is nested too deeply for JSON") from None
 
 
-def from_json(data: bytes, kind: Any) -> Any:
-    """Decode JSON text to a type, which may contain pydantic models.
-
-    Raises:
-        msgspec.DecodeError: the text does not match the type.
-    """
-    if pydantic_models.mentions_model(kind):
-        return pydantic_models.validate(data, kind)
-    return msgspec.json.decode(data, type=kind, dec_hook=_decode_model)
+def unchecked_json(value: Any) -> bytes:
+    """Encode a value without the checks of `json_text`. Bytes become Base64 text."""
+    return msgspec.json.encode(value, enc_hook=_encode_model_or_text)
 
 
-def convert(value: Any, kind: Any) -> Any:
-    """Convert a decoded JSON value to a type, or raise msgspec.ValidationError."""
-    if pydantic_models.mentions_model(kind):
-        return pydantic_models.validate(_encode(value), kind)
-    return msgspec.convert(value, kind, str_keys=True, dec_hook=_decode_model)
+def _has_text_form(value: Any) -> bool:
+    return any(base.__module__ in _TEXT_FORM_MODULES for base in type(value).__mro__)
 
 
-def check_type(kind: Any) -> None:
-    """Raise TypeError unless JSON can be decoded to this type."""
-    if pydantic_models.mentions_model(kind):
-        pydantic_models.validator_of(kind)
-    else:
-        msgspec.json.schema(kind, schema_hook=_model_schema)
+def _encode_model_or_text(value: Any) -> Any:
+    if not pydantic_models.is_model(type(value)) and _has_text_form(value):
+        return str(value)
+    return _encode_model(value)
+
+
+def _encode_checked_or_text(value: Any) -> Any:
+    if not pydantic_models.is_model(type(value)) and _has_text_form(value):
+        return str(value)
+    return _encode_checked(value)
 
 
 def _encode_model(value: Any) -> Any:
@@ -96,22 +93,7 @@ def _encode_model(value: Any) -> Any:
     return pydantic_models.dump(value)
 
 
-def _encode(value: Any) -> bytes:
-    return msgspec.json.encode(value, enc_hook=_encode_model)
-
-
-def _decode_model(kind: Any, value: Any) -> Any:
-    """Decode a model inside a dataclass. msgspec refuses the value for any other unknown class."""
-    return convert(value, kind) if pydantic_models.is_model(kind) else value
-
-
-def _model_schema(kind: type) -> dict[str, Any]:
-    if not pydantic_models.is_model(kind):
-        raise NotImplementedError
-    return {"type": "object"}
-
-
-def _is_plain(value: Any) -> bool:
+def is_plain(value: Any) -> bool:
     """Return True if the value is shallow, and has only basic JSON types without NaN or Infinity.
 
     msgspec validates that in C, which is faster than `_check`.
@@ -123,7 +105,7 @@ def _is_plain(value: Any) -> bool:
     return True
 
 
-def _check(value: Any) -> None:
+def _check(value: Any, text_forms: bool) -> None:
     kind = type(value)
     if kind in _SAFE:
         return
@@ -139,7 +121,7 @@ def _check(value: Any) -> None:
                     TypeError, f"has the key {name!r:.60}: JSON has only strings as keys"
                 )
             if type(part) not in _SAFE:
-                _check_part(part, f"[{name!r:.60}]")
+                _check_part(part, f"[{name!r:.60}]", text_forms)
         if not _NAMES.issuperset(map(type, value)):
             names = msgspec.json.decode(msgspec.json.encode(dict.fromkeys(value)))
             if len(names) < len(value):
@@ -153,7 +135,7 @@ def _check(value: Any) -> None:
     elif kind is list or kind is tuple:
         for at, part in enumerate(value):
             if type(part) not in _SAFE:
-                _check_part(part, f"[{at}]")
+                _check_part(part, f"[{at}]", text_forms)
     elif isinstance(value, _BYTES):
         raise _Unencodable(
             TypeError,
@@ -161,9 +143,10 @@ def _check(value: Any) -> None:
             "(base64.b64encode(…).decode()), or the bytes alone",
         )
     else:  # a date, a dataclass, a set, a model, …
-        plain = msgspec.to_builtins(value, builtin_types=_BYTES[:2], enc_hook=_encode_checked)
+        hook = _encode_checked_or_text if text_forms else _encode_checked
+        plain = msgspec.to_builtins(value, builtin_types=_BYTES[:2], enc_hook=hook)
         if type(plain) is not kind:
-            _check(plain)
+            _check(plain, text_forms)
 
 
 def _encode_checked(value: Any) -> Any:
@@ -177,9 +160,9 @@ def _encode_checked(value: Any) -> Any:
     return plain
 
 
-def _check_part(part: Any, step: str) -> None:
+def _check_part(part: Any, step: str, text_forms: bool) -> None:
     try:
-        _check(part)
+        _check(part, text_forms)
     except _Unencodable as error:
         error.path.append(step)
         raise

@@ -1,18 +1,20 @@
 """Converts pydantic models to and from JSON.
 
 pydantic is optional and slow to import. A program that has a model has already imported it, so this
-module only looks it up in `sys.modules`.
+module looks it up in `sys.modules`. Only `validator_of` imports it, for a type such as `Path`.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import lru_cache
-from typing import Any, Final, NamedTuple, get_args
+from functools import lru_cache, wraps
+from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 import msgspec
+
+T = TypeVar("T")
 
 _BY_NAME_VERSION: Final = (2, 11)
 """The first release that can validate a field by its name although it has an alias. With older
@@ -26,6 +28,21 @@ class _Validator(NamedTuple):
 
     adapter: Any
     options: dict[str, bool]
+
+
+def cached_by_type(function: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Cache the results of a function whose argument is an annotation."""
+    cached = lru_cache(maxsize=1_024)(function)
+
+    @wraps(function)
+    def look_up(annotation: Any) -> T:
+        try:
+            hash(annotation)
+        except TypeError:  # `Annotated` can hold any object
+            return function(annotation)
+        return cached(annotation)
+
+    return look_up
 
 
 def is_model(kind: Any) -> bool:
@@ -42,7 +59,31 @@ def mentions_model(annotation: Any) -> bool:
 
 def dump(model: Any) -> Any:
     """Return a model as the JSON value from which `validate` restores it."""
-    return model.model_dump(mode="json", round_trip=True, by_alias=not _validates_by_name())
+    try:
+        return model.model_dump(mode="json", round_trip=True, by_alias=not _validates_by_name())
+    except UnicodeDecodeError:
+        raise ValueError(
+            f"a {type(model).__name__} has bytes that are not UTF-8: set ser_json_bytes and "
+            'val_json_bytes to "base64" in its model_config'
+        ) from None
+
+
+def dump_as(value: Any, annotation: Any) -> Any:
+    """Return any value as JSON, with the annotation's serializers, or raise TypeError."""
+    adapter = validator_of(annotation).adapter
+    by_alias = not _validates_by_name()
+    try:
+        return adapter.dump_python(
+            value, mode="json", round_trip=True, by_alias=by_alias, warnings=False
+        )
+    except ValueError:
+        raise TypeError(f"pydantic cannot encode this {type(value).__name__} as JSON") from None
+
+
+def is_secret(value: Any) -> bool:
+    """Return True for a value such as a `SecretStr`."""
+    types = sys.modules.get("pydantic.types")
+    return isinstance(value, tuple(getattr(types, name, ()) for name in _SECRET_TYPES))
 
 
 def has_secret(value: Any) -> bool:
@@ -68,10 +109,20 @@ def validate(data: bytes, annotation: Any) -> Any:
         return adapter.validate_json(data, **options)
 
 
-def validate_plain(value: str | bytes, annotation: Any) -> Any:
+def validate_plain(value: str | bytes, annotation: Any, *, strict: bool) -> Any:
     """Check a value that is not JSON against a type such as `Model | str`, like `validate`."""
+    adapter = validator_of(annotation).adapter
     with _msgspec_errors():
-        return validator_of(annotation).adapter.validate_python(value, strict=True)
+        return adapter.validate_python(value, strict=strict)
+
+
+def validate_objects(value: Any, annotation: Any) -> Any:
+    """Validate a mixture of JSON and finished objects, with fields by name, like `validate`."""
+    adapter, options = validator_of(annotation)
+    if options:
+        options = {"by_name": True, "by_alias": False}
+    with _msgspec_errors():
+        return adapter.validate_python(value, strict=False, **options)
 
 
 @contextmanager
@@ -85,19 +136,25 @@ def _msgspec_errors() -> Iterator[None]:
         raise msgspec.ValidationError(f"{first['msg']} - at `{place}`") from None
 
 
+@cached_by_type
+def supports(annotation: Any) -> bool:
+    """Return True if pydantic is installed, and can validate the type."""
+    try:
+        validator_of(annotation)
+    except TypeError:
+        return False
+    return True
+
+
+@cached_by_type
 def validator_of(annotation: Any) -> _Validator:
     """Return the validator for a type. Raise TypeError if pydantic does not support it."""
-    key: Hashable = annotation
     try:
-        hash(key)
-    except TypeError:  # `Annotated` can hold any object
-        return _validator.__wrapped__(key)
-    return _validator(key)
-
-
-@lru_cache(maxsize=1_024)
-def _validator(annotation: Any) -> _Validator:
-    pydantic = sys.modules["pydantic"]
+        import pydantic
+    except ImportError:
+        raise TypeError(f"{annotation} needs pydantic, which is not installed") from None
+    if not hasattr(pydantic, "TypeAdapter"):
+        raise TypeError(f"{annotation} needs pydantic 2")
     try:
         adapter = pydantic.TypeAdapter(annotation)
     except pydantic.PydanticUserError as error:

@@ -17,15 +17,15 @@ PROGRAM = """
 import sys
 from typing import TYPE_CHECKING
 from types import ModuleType
+from unittest.mock import Mock
 
 sys.path.insert(0, sys.argv[1])
 import dss
 sys.modules["msgspec"] = ModuleType("msgspec")
 sys.modules["dss.client"] = ModuleType("dss.client")
 sys.modules["dss.client"].__path__ = [dss.__path__[0] + "/client"]
-sys.modules["dss.client.json_text"] = ModuleType("json_text")
-sys.modules["dss.client.json_text"].json_text = None
-sys.modules["dss.client.json_text"].convert = None
+for name in ("", ".codec", ".comparison", ".conversion"):
+    sys.modules[f"dss.client.typed_values{name}"] = Mock()
 from dss.client.worker.tasks import RetryPolicy, TaskBase
 
 if TYPE_CHECKING:

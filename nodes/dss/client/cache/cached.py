@@ -28,8 +28,8 @@ from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TAG_BYTES_MAX, CACHE_TAGS_MAX
 from dss.base.names import fitting_key
 from dss.client.cache.single_flight import LoadOptions, Variant
-from dss.client.json_text import check_type
 from dss.client.signatures import signature_of
+from dss.client.typed_values.conversion import check_type
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)

@@ -362,8 +362,8 @@ class Loads:
         try:
             if value is None:
                 options = options._replace(ttl_ms=options.none_ttl_ms, type=None)
-            data, content_type = stored(value)
             try:
+                data, content_type = stored(value, options.type)
                 value = value_of(data, content_type, options.type)
             except TypeMismatch as mismatch:
                 kind = type(value).__name__

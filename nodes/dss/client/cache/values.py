@@ -14,10 +14,13 @@ import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN
+from dss.client.cache.trailers import hints_in, with_trailer
 from dss.client.checks import Duration, seconds_of
-from dss.client.json_text import from_json, json_text
+from dss.client.json_text import is_plain, unchecked_json
 from dss.client.pydantic_models import mentions_model, validate_plain
 from dss.client.transport.http_codecs import BYTES_TYPE, TEXT_TYPE
+from dss.client.typed_values import codec
+from dss.client.typed_values.conversion import from_json, needs_pydantic
 from dss.client_common.charsets import decode_text
 
 if TYPE_CHECKING:  # With a default, a bare `Entry` is valid under strict checking.
@@ -70,16 +73,29 @@ class TypeMismatch(Exception):
     """The cached value does not match the requested type."""
 
 
-def stored(value: Any) -> tuple[bytes, str]:
+def stored(value: Any, type: Any = None) -> tuple[bytes, str]:
     """Encode a value for the cache, and return its bytes and content type.
 
-    A value that JSON cannot represent raises ValueError or TypeError.
+    Args:
+        type: the type to which readers will decode the value, if that is known.
+
+    Raises:
+        TypeError, ValueError: JSON cannot represent the value, or it would be read back changed.
+        TypeMismatch: the value does not match `type`.
     """
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value), BYTES_TYPE
     if isinstance(value, str):
         return value.encode(), TEXT_TYPE
-    return json_text(value, "value"), _JSON
+    if is_plain(value) and (type is None or not needs_pydantic(type)):
+        return unchecked_json(value), _JSON
+    if type is None:
+        return with_trailer(*codec.encode_untyped(value)), _JSON
+    try:
+        data, hints = codec.encode(value, type)
+    except codec.Mismatch as mismatch:
+        raise TypeMismatch(str(mismatch)) from None
+    return with_trailer(unchecked_json(data), hints), _JSON
 
 
 def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
@@ -100,11 +116,14 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         return plain
     try:
         if kind == _JSON:
-            return from_json(data, type)
-        if mentions_model(type):
-            return validate_plain(plain, type)
+            if (hints := hints_in(data)) is None:
+                return from_json(data, type)
+            return codec.decode(msgspec.json.decode(data), hints, type)
         # Not strict: a counter that `incr` created is text, and may be read as an int.
-        return msgspec.convert(plain, type, strict=isinstance(plain, bytes))
+        strict = isinstance(plain, bytes)
+        if needs_pydantic(type):
+            return validate_plain(plain, type, strict=strict or mentions_model(type))
+        return msgspec.convert(plain, type, strict=strict)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise TypeMismatch(str(error)) from None
 

@@ -23,7 +23,9 @@ from dss.base.limits import REASON_CHARS_MAX
 from dss.base.task_formats import RESULTS_PREFIX, worker_result_key
 from dss.client.cache.cache import Cache
 from dss.client.client import Client
+from dss.client.json_text import json_text
 from dss.client.queues.queue import requests_of
+from dss.client.worker.tasks import TaskBase
 from dss.client.worker.thread_sends import with_plain_ids
 
 LOOKUP_S: Final = 1.0
@@ -41,6 +43,8 @@ class Outcome(msgspec.Struct, frozen=True):
     """The task's return value."""
     error: str | None = None
     """The reason of the dead letter, or None if the task has succeeded."""
+    hints: Any = None
+    """What restores the types of `value`, for a task with `convert=True`."""
 
 
 async def dead_letter_outcome(queue: str, message_id: str, client: Client) -> Outcome | None:
@@ -76,13 +80,27 @@ async def check_may_store(cache: Cache, queue: str) -> None:
         return
 
 
-async def store_value(cache: Cache, queue: str, message_id: str, value: Any, ttl_s: float) -> None:
-    """Store a task's return value. Raise TypeError or ValueError if it has no JSON form."""
-    key, outcome = worker_result_key(queue, message_id), {"finished_s": time.time(), "value": value}
+def outcome_of(task: TaskBase[..., Any], value: Any) -> msgspec.Raw:
+    """Encode a task's success. Raise TypeError or ValueError if JSON cannot carry its value."""
+
+    def encode(value: Any) -> msgspec.Raw:
+        data, hints = task.encode_result(value)
+        outcome = {"finished_s": time.time(), "value": data}
+        if hints is not None:
+            outcome["hints"] = hints
+        return msgspec.Raw(json_text(outcome, "value"))
+
     try:
-        await cache.set(key, outcome, ttl=ttl_s)
+        return encode(value)
     except TypeError:  # searching every value for message ids would be slow
-        await cache.set(key, outcome | {"value": with_plain_ids(value)}, ttl=ttl_s)
+        return encode(with_plain_ids(value))
+
+
+async def store_value(
+    cache: Cache, queue: str, message_id: str, outcome: msgspec.Raw, ttl_s: float
+) -> None:
+    """Store what `outcome_of` has returned."""
+    await cache.set(worker_result_key(queue, message_id), outcome, ttl=ttl_s)
 
 
 async def store_error(cache: Cache, queue: str, message_id: str, reason: str, ttl_s: float) -> None:

@@ -48,7 +48,7 @@ from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, grace_over
 from dss.client.worker.hooks import Hooks, TaskCall
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.reports import Reporter
-from dss.client.worker.results import check_may_store, store_error, store_value
+from dss.client.worker.results import check_may_store, outcome_of, store_error, store_value
 from dss.client.worker.sending import SendableTask
 from dss.client.worker.shared_leases import SharedLeases
 from dss.client.worker.tasks import timeout_reason
@@ -70,6 +70,7 @@ class _Call(NamedTuple):
     name: str
     args: list[Any]
     kwargs: dict[str, Any]
+    hints: Any
 
 
 def _call_of(message: Message) -> _Call | None:
@@ -77,7 +78,7 @@ def _call_of(message: Message) -> _Call | None:
     body = message.body if isinstance(message.body, dict) else {}
     name, args, kwargs = body.get("task"), body.get("args", []), body.get("kwargs", {})
     if isinstance(name, str) and isinstance(args, list) and isinstance(kwargs, dict):
-        return _Call(name, args, kwargs)
+        return _Call(name, args, kwargs, body.get("dss_hints"))
     return None
 
 
@@ -375,7 +376,7 @@ class QueueRunner:
             return
         try:
             task = self._task_named(call.name)
-            args, kwargs = task.arguments(call.args, call.kwargs)
+            args, kwargs = task.arguments(call.args, call.kwargs, call.hints)
         except Invalid as error:
             self._subscription.undo_start(message)
             problem = unknown_task_reason(call.name)
@@ -490,7 +491,7 @@ class QueueRunner:
         message = attempt.message
         if (ttl_s := task.retry_policy.result_ttl) is not None:
             try:
-                await self._store(message, store_value, value, ttl_s)
+                await self._store(message, store_value, outcome_of(task, value), ttl_s)
             except Exception as error:  # a retry would repeat the task's effects, and fail again
                 failure = Reject(f"the task ran, but its result was not stored: {reason_of(error)}")
                 await self._fail(attempt, task, failure.with_traceback(error.__traceback__))

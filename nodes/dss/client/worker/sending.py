@@ -139,8 +139,9 @@ class SendableTask(TaskBase[P, R]):
             )
         if outcome.error is not None:
             raise TaskFailed(f"task {self.name!r}, message {message_id}, failed: {outcome.error}")
-        convert = self._converter.convert_result
-        return convert(outcome.value) if self.retry_policy.convert else outcome.value
+        if self.retry_policy.convert:
+            return self._converter.decode_result(outcome.value, outcome.hints)
+        return outcome.value
 
 
 async def send_task(

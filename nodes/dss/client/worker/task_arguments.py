@@ -1,14 +1,44 @@
-"""Converts a task's JSON arguments and result to their annotated types, for `convert=True`."""
+"""Carries a task's arguments and result with their annotated types, for `convert=True`."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
-from typing import Any, get_type_hints
+from types import SimpleNamespace
+from typing import Any, NamedTuple, get_type_hints
 
 from dss.base.errors import Invalid
-from dss.client.json_text import convert
+from dss.client.pydantic_models import cached_by_type
+from dss.client.signatures import signature_of
+from dss.client.typed_values import codec
+from dss.client.typed_values.comparison import Altered
+from dss.client.typed_values.conversion import contains_model
+
+
+class _Argument(NamedTuple):
+    """One argument of a call."""
+
+    key: str
+    """The key of its hints, such as `args.0` or `kwargs.user`."""
+    parameter: str
+    value: Any
+
+
+@cached_by_type  # `with_options` creates a task for each send.
+def _model_parameters(function: Callable[..., Any]) -> list[str]:
+    """Return the names of the parameters whose annotations contain a pydantic model."""
+    found = []
+    names = getattr(inspect.unwrap(function), "__globals__", {})
+    for name, parameter in signature_of(function).parameters.items():
+        # Another parameter's annotation may exist only for type checkers.
+        alone = SimpleNamespace(__annotations__={name: parameter.annotation})
+        with suppress(Exception):  # An annotation can be any expression.
+            if contains_model(get_type_hints(alone, names)[name]):
+                found.append(name)
+    return found
 
 
 class ArgumentConverter:
@@ -32,28 +62,84 @@ class ArgumentConverter:
                 f"define or import their types at the top level of the module: {error}"
             ) from None
 
-    def convert(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return the converted arguments. Raise Invalid if one does not match its annotation."""
-        bound = self._signature.bind(*args, **kwargs)
-        for name, value in bound.arguments.items():
-            wanted = self._types.get(name, Any)
-            kind = self._signature.parameters[name].kind
-            if kind is inspect.Parameter.VAR_POSITIONAL:
-                wanted = tuple[wanted, ...]  # type: ignore[valid-type]
-            elif kind is inspect.Parameter.VAR_KEYWORD:
-                wanted = dict[str, wanted]  # type: ignore[valid-type]
+    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the fields of a message for a call that matches the signature.
+
+        Raises:
+            Invalid: an argument does not match its annotation, or would arrive changed.
+            TypeError, ValueError: an argument has no JSON form.
+        """
+        values = []
+        hints = {}
+        for key, parameter, value in self._arguments(args, kwargs):
             try:
-                bound.arguments[name] = convert(value, wanted)
+                encoded = codec.encode(value, self._types.get(parameter, Any), parameter)
+            except (codec.Mismatch, Altered) as error:
+                raise self._invalid(f"argument {parameter!r}", error) from None
+            values.append(encoded.data)
+            if encoded.hints is not None:
+                hints[key] = encoded.hints
+        fields: dict[str, Any] = {"args": tuple(values[: len(args)])}
+        if kwargs:
+            fields["kwargs"] = dict(zip(kwargs, values[len(args) :], strict=True))
+        if hints:
+            fields["dss_hints"] = hints
+        return fields
+
+    def decode(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], hints: Mapping[str, Any]
+    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return a message's arguments. Raise Invalid if one does not match its annotation."""
+        values = []
+        for key, parameter, data in self._arguments(args, kwargs):
+            wanted = self._types.get(parameter, Any)
+            try:
+                values.append(codec.decode(data, hints.get(key), wanted))
             except Exception as error:  # a dataclass's `__post_init__` may raise anything
-                raise Invalid(f"task {self._name!r}, argument {name!r}: {error}") from None
+                raise self._invalid(f"argument {parameter!r}", error) from None
+        keywords = dict(zip(kwargs, values[len(args) :], strict=True))
+        bound = self._signature.bind(*values[: len(args)], **keywords)
         return bound.args, bound.kwargs
 
-    def convert_result(self, value: Any) -> Any:
-        """Return the converted result. Raise Invalid if it does not match the annotation."""
+    def encode_result(self, value: Any) -> codec.Encoded:
+        """Encode a return value. Raise TypeError or ValueError if it cannot arrive unchanged."""
+        try:
+            return codec.encode(value, self._types.get("return", Any), "result")
+        except (codec.Mismatch, Invalid):
+            # The task has succeeded. `decode_result` reports the mismatch to the caller.
+            return codec.Encoded(value)
+
+    def decode_result(self, data: Any, hints: Any) -> Any:
+        """Return a stored result. Raise Invalid if it does not match the annotation."""
         wanted = self._types.get("return", Any)
         try:
-            return convert(value, wanted)
+            return codec.decode(data, hints, wanted)
         except Exception as error:
-            raise Invalid(f"task {self._name!r}, result: {error}") from None
+            raise self._invalid("result", error) from None
+
+    def warn_about_models(self) -> None:
+        """Log a warning for each model in the signature of a task that has no `convert=True`."""
+        if "pydantic" in sys.modules:
+            for name in _model_parameters(self._function):
+                codec.warn_once(
+                    f"task {self._name!r}: argument {name!r} is annotated with a pydantic model, "
+                    "but arrives as a dict. Register the task with convert=True"
+                )
+
+    def _arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[_Argument]:
+        parameters = self._signature.parameters
+        ordered = list(parameters.values())
+        position = 0
+        for index, value in enumerate(args):
+            parameter = ordered[position]
+            if parameter.kind is not parameter.VAR_POSITIONAL:
+                position += 1
+            yield _Argument(f"args.{index}", parameter.name, value)
+        for keyword, value in kwargs.items():
+            parameter = parameters.get(keyword, ordered[-1])
+            if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
+                parameter = ordered[-1]  # `**kwargs` takes the keyword.
+            yield _Argument(f"kwargs.{keyword}", parameter.name, value)
+
+    def _invalid(self, subject: str, error: Exception) -> Invalid:
+        return Invalid(f"task {self._name!r}, {subject}: {error}")

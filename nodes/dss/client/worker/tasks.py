@@ -6,15 +6,13 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
-import msgspec
-
 from dss.base.backoff import Backoff
 from dss.base.error_text import TIMEOUT_REASON_START
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
 from dss.client.checks import Duration, check_seconds, seconds_of
-from dss.client.json_text import json_text
 from dss.client.signatures import signature_of
+from dss.client.typed_values.codec import Encoded
 from dss.client.worker.task_arguments import ArgumentConverter
 
 P = ParamSpec("P")
@@ -111,19 +109,28 @@ class TaskBase(Generic[P, R]):
         except TypeError as error:
             raise Invalid(f"task {self.name}{self._signature}: {error}") from None
         self._valid_call = call
+        if not self.retry_policy.convert:
+            self._converter.warn_about_models()
 
     def arguments(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], hints: Any = None
     ) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Validate a message's arguments and return them, converted if the task has `convert`.
+
+        Args:
+            hints: the message's field `dss_hints`.
 
         Raises:
             Invalid: the arguments do not match the function's signature or annotations.
         """
         self.check(*args, **kwargs)
         if self.retry_policy.convert:
-            return self._converter.convert(args, kwargs)
+            return self._converter.decode(args, kwargs, hints if isinstance(hints, dict) else {})
         return args, kwargs
+
+    def encode_result(self, value: Any) -> Encoded:
+        """Return a result as it is stored. Raise TypeError or ValueError if that would alter it."""
+        return self._converter.encode_result(value) if self.retry_policy.convert else Encoded(value)
 
     async def finish(self, result: Any) -> Any:
         """Return the task function's result, after awaiting it if it is awaitable.
@@ -154,7 +161,7 @@ class TaskBase(Generic[P, R]):
     def body(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the message body for a call of this task, or raise Invalid for bad arguments."""
         self.check(*args, **kwargs)
-        if self.retry_policy.convert:  # refuse now what the worker would refuse
-            self._converter.convert(*msgspec.json.decode(json_text([args, kwargs])))
+        if self.retry_policy.convert:
+            return {"task": self.name, **self._converter.encode(args, kwargs)}
         body: dict[str, Any] = {"task": self.name, "args": args}
         return {**body, "kwargs": kwargs} if kwargs else body

@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr, computed_field
 
 from dss.client.cache.values import TypeMismatch, stored, value_of
-from dss.client.json_text import convert
+from dss.client.typed_values.conversion import convert
 from helpers.in_process.cache_client import run_with_cache_clients
 
 

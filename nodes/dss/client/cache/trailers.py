@@ -1,0 +1,47 @@
+"""Stores a value's hints (see `typed_values`) after its JSON text, where other readers ignore them.
+
+A cached value has no field for them: its content type has at most 256 characters, and older
+clients and other languages parse the whole value as JSON. All that JSON allows after a value is
+whitespace. The trailer is therefore a line feed, and then the deflated hints with a space for each
+0 bit and a tab for each 1 bit.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any, Final
+
+import msgspec
+
+from dss.base.limits import KIB
+
+HINTS_BYTES_MAX: Final = 64 * KIB * KIB
+"""Bounds what a forged trailer can inflate to. Real hints are a few times as long as their value."""
+
+_TO_BLANKS: Final = bytes.maketrans(b"01", b" \t")
+_TO_BITS: Final = bytes.maketrans(b" \t", b"01")
+_ENDS: Final = (b" ", b"\t")
+
+
+def with_trailer(text: bytes, hints: Any) -> bytes:
+    """Append the hints, unless they are None."""
+    if hints is None:
+        return text
+    packed = zlib.compress(msgspec.json.encode(hints), wbits=-zlib.MAX_WBITS)
+    bits = f"{int.from_bytes(packed):0{8 * len(packed)}b}"
+    return b"%b\n%b" % (text, bits.encode().translate(_TO_BLANKS))
+
+
+def hints_in(data: bytes) -> Any:
+    """Return the hints in a stored value, or None. Any other trailing whitespace has no meaning."""
+    if data[-1:] not in _ENDS:
+        return None
+    blanks = data.rpartition(b"\n")[2]
+    if blanks.strip(b" \t") or len(blanks) % 8:
+        return None
+    packed = int(blanks.translate(_TO_BITS), 2).to_bytes(len(blanks) // 8)
+    try:
+        text = zlib.decompressobj(-zlib.MAX_WBITS).decompress(packed, HINTS_BYTES_MAX)
+        return msgspec.json.decode(text, type=dict)
+    except (zlib.error, msgspec.DecodeError):
+        return None

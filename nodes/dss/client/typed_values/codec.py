@@ -1,0 +1,190 @@
+"""Encodes a value as JSON and hints, verifies that they restore it, and decodes them."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import msgspec
+
+from dss.client import pydantic_models
+from dss.client.json_text import is_plain, json_text, unchecked_json
+from dss.client.typed_values.comparison import Altered, Comparison, is_equal
+from dss.client.typed_values.conversion import contains_model, convert, needs_pydantic
+from dss.client.typed_values.layouts import Layout, describe, rebuild
+from dss.client.typed_values.reflection import declared_by, is_validated, parts_of
+from dss.client.typed_values.unset_fields import Unset, find_unset, mark_unset
+
+_log = logging.getLogger("dss.client")
+
+
+class _Hints(msgspec.Struct, omit_defaults=True):
+    unset: Unset | None = None
+    layout: Layout | None = None
+
+
+class Encoded(NamedTuple):
+    """A value as decoded JSON."""
+
+    data: Any
+    hints: Any = None
+    """What `decode` needs besides `data` and the type. None if it needs nothing."""
+
+
+class Mismatch(Exception):
+    """A value or its JSON is not valid for the type."""
+
+
+class _Verified(NamedTuple):
+    encoded: Encoded
+    comparison: Comparison
+
+
+def decode(data: Any, hints: Any, kind: Any) -> Any:
+    """Return the value that `encode` was given, or raise msgspec.ValidationError."""
+    if hints is None:
+        return convert(data, kind)
+    parsed = msgspec.convert(hints, _Hints)
+    if parsed.layout is None or not pydantic_models.supports(kind):
+        value = convert(data, kind)
+    else:
+        try:
+            value = rebuild(data, parsed.layout, kind)
+        except (TypeError, KeyError) as error:
+            raise msgspec.ValidationError(f"its type hints do not apply: {error}") from None
+    if parsed.unset is not None:
+        mark_unset(value, parsed.unset)
+    return value
+
+
+def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
+    """Encode a value for a receiver that decodes it to `kind`.
+
+    Raises:
+        Mismatch: the value is not valid for `kind`.
+        Altered: the value would arrive changed.
+        TypeError, ValueError: the value has no JSON form.
+    """
+    try:
+        data = msgspec.json.decode(json_text(value, subject))
+    except TypeError as error:
+        return _encode_by_type(value, kind, error)
+    try:
+        return _with_hints(value, data, kind)
+    except Mismatch as error:
+        if not needs_pydantic(kind):
+            raise
+        return _encode_by_type(value, kind, error)
+
+
+def _encode_by_type(value: Any, kind: Any, failure: Exception) -> Encoded:
+    """Encode a value whose JSON form depends on its annotation, such as a URL or bytes."""
+    try:
+        if needs_pydantic(kind):
+            data = pydantic_models.dump_as(value, kind)
+        elif declared_by(kind).has_any:
+            raise failure
+        else:
+            data = msgspec.json.decode(unchecked_json(value))
+        json_text(data)
+    except (TypeError, ValueError):
+        raise failure from None
+    try:
+        return _with_hints(value, data, kind, is_final=True)
+    except Mismatch:
+        if needs_pydantic(kind):
+            raise
+        raise failure from None
+
+
+def _with_hints(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> Encoded:
+    """Return the JSON with the fewest hints that restore the value."""
+    uses_pydantic = _or_mismatch(needs_pydantic, kind) or contains_model(kind)
+    if not uses_pydantic:
+        received = _or_mismatch(convert, data, kind)
+        if is_plain(value) or is_equal(value, received):
+            return Encoded(data)
+    unset = find_unset(value) if uses_pydantic else None
+    simple: _Verified | Altered | Mismatch
+    try:
+        simple = _verify(value, data, _Hints(unset), kind, is_final)
+        if not simple.comparison.conversions or not uses_pydantic:
+            return _accept(simple)
+    except (Altered, Mismatch) as error:
+        simple = error
+    try:
+        detailed = _verify(value, data, _Hints(unset, describe(value, data)), kind, is_final)
+    except (TypeError, Mismatch) as error:
+        if isinstance(simple, _Verified):
+            return _accept(simple)
+        raise (error if isinstance(error, Altered) else simple) from None
+    if isinstance(simple, _Verified):
+        if simple.comparison.conversions <= detailed.comparison.conversions:
+            return _accept(simple)
+    elif isinstance(simple, Mismatch) and is_plain(value):
+        raise simple  # A layout is validated in lax mode, which a strict type must not get.
+    return _accept(detailed)
+
+
+def _or_mismatch(function: Any, *arguments: Any) -> Any:
+    try:
+        return function(*arguments)
+    except Exception as error:  # A validator or `__post_init__` may raise anything.
+        raise Mismatch(str(error)) from error
+
+
+def _verify(value: Any, data: Any, hints: _Hints, kind: Any, is_final: bool) -> _Verified:
+    is_empty = hints.unset is None and hints.layout is None
+    encoded = Encoded(data, None if is_empty else _as_json(hints))
+    received = _or_mismatch(decode, *encoded, kind)
+    return _Verified(encoded, Comparison(value, received, kind, is_final=is_final))
+
+
+def _as_json(hints: _Hints) -> Any:
+    return msgspec.json.decode(msgspec.json.encode(hints))
+
+
+def _accept(verified: _Verified) -> Encoded:
+    for name in verified.comparison.lost_private:
+        warn_once(f"{name} is a private attribute, so its value is not sent or cached")
+    return verified.encoded
+
+
+def encode_untyped(value: Any) -> tuple[bytes, Any]:
+    """Return the JSON text and the hints of a value whose reader will choose the type.
+
+    A model that cannot be restored is not refused, because the reader may want only its JSON.
+    """
+    text = json_text(value, "value", text_forms=True)
+    if "pydantic" not in sys.modules or next(_outermost_models(value), None) is None:
+        return text, None
+    hints = _Hints(find_unset(value))
+    with suppress(TypeError):
+        hints.layout = describe(value, msgspec.json.decode(text))
+    if hints.layout is None or b'"fields":' in msgspec.json.encode(hints.layout):
+        for model in _outermost_models(value):
+            try:
+                encode(model, type(model))
+            except (TypeError, ValueError, Mismatch) as error:
+                name = type(model).__name__
+                warn_once(f"a cached {name} cannot be read back as it was written: {error}")
+                hints.layout = None
+    return text, _as_json(hints)
+
+
+def _outermost_models(value: Any) -> Iterator[Any]:
+    if is_validated(type(value)):
+        yield value
+    else:
+        for _, part in parts_of(value):
+            yield from _outermost_models(part)
+
+
+@lru_cache(maxsize=1_024)
+def warn_once(message: str) -> None:
+    """Log a warning, unless this process has logged it recently."""
+    _log.warning("%s", message)

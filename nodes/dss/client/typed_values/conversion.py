@@ -1,0 +1,113 @@
+"""Converts JSON to a type. msgspec does that, unless the type needs pydantic."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+import msgspec.inspect
+
+from dss.client import pydantic_models
+from dss.client.json_text import unchecked_json
+from dss.client.pydantic_models import cached_by_type, is_model, mentions_model
+from dss.client.typed_values.reflection import (
+    Declared,
+    declared_by,
+    field_types,
+    is_record,
+    is_validated,
+)
+
+_CONSTRAINT_PACKAGES: Final = ("pydantic", "annotated_types")
+
+
+def from_json(text: bytes, kind: Any) -> Any:
+    """Decode JSON text to a type, or raise msgspec.DecodeError."""
+    if needs_pydantic(kind):
+        return pydantic_models.validate(text, kind)
+    return msgspec.json.decode(text, type=kind, dec_hook=_decode_model)
+
+
+def convert(data: Any, kind: Any) -> Any:
+    """Convert a decoded JSON value to a type, or raise msgspec.ValidationError."""
+    if needs_pydantic(kind):
+        return pydantic_models.validate(unchecked_json(data), kind)
+    return msgspec.convert(data, kind, str_keys=True, dec_hook=_decode_model)
+
+
+def check_type(kind: Any) -> None:
+    """Raise TypeError unless JSON can be decoded to this type."""
+    if needs_pydantic(kind):
+        pydantic_models.validator_of(kind)
+    else:
+        msgspec.json.schema(kind, schema_hook=_model_schema)
+
+
+@cached_by_type
+def needs_pydantic(kind: Any) -> bool:
+    """Return True if msgspec would refuse the type or ignore its constraints, unlike pydantic."""
+    if mentions_model(kind):
+        return True
+    if not any(map(_is_beyond_msgspec, _nested(kind, set()))) and _msgspec_accepts(kind):
+        return False
+    return pydantic_models.supports(kind)
+
+
+@cached_by_type
+def contains_model(kind: Any) -> bool:
+    """Return True if the type has a model anywhere, even in a field of a dataclass."""
+    return any(is_model(cls) for declared in _nested(kind, set()) for cls in declared.classes)
+
+
+def _nested(annotation: Any, seen: set[type]) -> Iterator[Declared]:
+    """Yield what an annotation declares, and what the fields of its dataclasses declare."""
+    declared = declared_by(annotation)
+    yield declared
+    for cls in declared.classes:
+        if is_record(cls) and not is_validated(cls) and cls not in seen:
+            seen.add(cls)
+            for field_type in field_types(cls).values():
+                yield from _nested(field_type, seen)
+
+
+def _is_beyond_msgspec(declared: Declared) -> bool:
+    for item in declared.metadata:
+        packages = {base.__module__.partition(".")[0] for base in type(item).__mro__}
+        if packages.intersection(_CONSTRAINT_PACKAGES) or _has_schema(item):
+            return True
+    return any(_needs_validator(cls) for cls in declared.classes if not is_model(cls))
+
+
+def _needs_validator(cls: type) -> bool:
+    if is_validated(cls) or _has_schema(cls):
+        return True
+    # For an abstract class such as `Iterable`, msgspec passes on a JSON value that is an instance.
+    if is_record(cls) or inspect.isabstract(cls) or issubclass(cls, dict | tuple):
+        return False
+    return isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType)
+
+
+def _has_schema(item: Any) -> bool:
+    return hasattr(item, "__get_pydantic_core_schema__")
+
+
+def _msgspec_accepts(kind: Any) -> bool:
+    """Return False for a type such as `date | str`, whose members look alike in JSON."""
+    try:
+        msgspec.json.Decoder(kind)
+    except TypeError:
+        return False
+    return True
+
+
+def _decode_model(kind: Any, data: Any) -> Any:
+    """Decode a class that msgspec does not know. msgspec refuses a result of another class."""
+    return convert(data, kind) if needs_pydantic(kind) else data
+
+
+def _model_schema(kind: type) -> dict[str, Any]:
+    if not needs_pydantic(kind):
+        raise NotImplementedError
+    return {"type": "object"}
