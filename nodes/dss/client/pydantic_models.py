@@ -122,7 +122,7 @@ def validate_objects(value: Any, annotation: Any) -> Any:
     if options:
         options = {"by_name": True, "by_alias": False}
     with _msgspec_errors():
-        return adapter.validate_python(value, strict=False, **options)
+        return adapter.validate_python(value, **options)
 
 
 @contextmanager

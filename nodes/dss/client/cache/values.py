@@ -85,7 +85,8 @@ def stored(value: Any, type: Any = None) -> tuple[bytes, str]:
     """
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value), BYTES_TYPE
-    if isinstance(value, str):
+    # Text has no hints, which a member of `Size | str` needs.
+    if isinstance(value, str) and not (isinstance(value, Enum) and type and needs_pydantic(type)):
         return value.encode(), TEXT_TYPE
     if is_plain(value) and (type is None or not needs_pydantic(type)):
         return unchecked_json(value), _JSON

@@ -49,7 +49,7 @@ def decode(data: Any, hints: Any, kind: Any) -> Any:
     if hints is None:
         return convert(data, kind)
     parsed = msgspec.convert(hints, _Hints)
-    if parsed.layout is None or not pydantic_models.supports(kind):
+    if parsed.layout is None:
         value = convert(data, kind)
     else:
         try:
@@ -115,6 +115,8 @@ def _with_hints(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> 
         if not simple.comparison.conversions or not uses_pydantic:
             return _accept(simple)
     except (Altered, Mismatch) as error:
+        if isinstance(error, Mismatch) and is_plain(value):
+            raise
         simple = error
     try:
         detailed = _verify(value, data, _Hints(unset, describe(value, data)), kind, is_final)
@@ -125,8 +127,6 @@ def _with_hints(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> 
     if isinstance(simple, _Verified):
         if simple.comparison.conversions <= detailed.comparison.conversions:
             return _accept(simple)
-    elif isinstance(simple, Mismatch) and is_plain(value):
-        raise simple  # A layout is validated in lax mode, which a strict type must not get.
     return _accept(detailed)
 
 

@@ -82,24 +82,24 @@ class Comparison:
         elif isinstance(sent, SETS) and isinstance(received, SETS):
             self._compare_items(*_aligned(sent, received), place)
         elif kind is type(received) and place.is_final and not is_equal(sent, received):
-            if is_secret(sent):
-                raise Altered(f"`{place.path}` is a secret, which would arrive as asterisks")
-            raise _changed(place)
+            raise _masked(place) if is_secret(sent) else _changed(place)
 
     def _check_conversion(self, sent: Any, received: Any, place: _Place) -> None:
         """Raise Altered if a part that has its annotated type has arrived with another one."""
         declared = declared_by(place.annotation)
-        # The JSON of these has no use unless it is converted back.
-        is_opaque = is_secret(sent) or (isinstance(sent, _BYTES) and not place.in_model)
+        if is_secret(sent):
+            raise _masked(place)
+        # Base64 text has no use unless it is converted back.
+        is_binary = isinstance(sent, _BYTES) and not place.in_model
         if type(sent) in _JSON_TYPES or (not is_record(type(sent)) and is_equal(sent, received)):
             return
-        if declared.has_any and not place.in_model and not is_opaque:
+        if declared.has_any and not place.in_model and not is_binary:
             if type(received) in _JSON_TYPES:
                 return
         if isinstance(sent, SEQUENCES + SETS) and isinstance(received, SEQUENCES + SETS):
             if declared.covers(received) and not (declared.has_any and place.in_model):
                 return
-        if declared.covers(sent) or (declared.has_any and place.in_model) or is_opaque:
+        if declared.covers(sent) or (declared.has_any and place.in_model) or is_binary:
             raise Altered(
                 f"`{place.path}` is a {type(sent).__name__}, and would arrive as a "
                 f"{type(received).__name__}: name its class in the annotation"
@@ -178,6 +178,12 @@ def _aligned(sent: Any, received: Any) -> tuple[list[Any], list[Any]]:
     return (
         shared + sorted(sent - received, key=str),
         [copies[item] for item in shared] + sorted(received - sent, key=str),
+    )
+
+
+def _masked(place: _Place) -> Altered:
+    return Altered(
+        f"`{place.path}` is a secret, which would arrive as asterisks: pass a reference to it"
     )
 
 

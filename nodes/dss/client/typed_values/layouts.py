@@ -25,6 +25,7 @@ from dss.client import pydantic_models
 from dss.client.json_text import json_text, unchecked_json
 from dss.client.pydantic_models import cached_by_type, is_model
 from dss.client.typed_values.comparison import Comparison, is_equal
+from dss.client.typed_values.conversion import convert
 from dss.client.typed_values.reflection import (
     SCALARS,
     SEQUENCES,
@@ -156,7 +157,11 @@ def _name(kind: type) -> str:
 
 def rebuild(data: Any, layout: Layout, kind: Any) -> Any:
     """Return the value that a layout describes, or raise msgspec.ValidationError."""
-    value = _Scope(kind, in_model=False).build(data, layout)
+    scope = _Scope(kind, in_model=False)
+    value = scope.build(data, layout)
+    # A reader of the cache may decode a model to an unrelated type, such as a dataclass.
+    if scope.known_records == {False} or not pydantic_models.supports(kind):
+        return convert(data, kind)
     if is_model(kind) and isinstance(value, kind):
         return value
     return pydantic_models.validate_objects(value, kind)
@@ -170,12 +175,16 @@ class _Scope:
         self._declared = declared.classes
         # Outside a model, a part that is annotated with `Any` arrives as JSON.
         self._standard = _STANDARD if in_model or not declared.has_any else ()
+        self.known_records: set[bool] = set()
+        """For the records that were built, whether the annotation has their class."""
         self._found: dict[tuple[str, ...], type | None] = {}
 
     def build(self, data: Any, layout: Layout) -> Any:
         if layout.json is not msgspec.UNSET:
             data = layout.json
         kind = self._class_named(tuple(layout.classes))
+        if layout.classes and (layout.fields is not None or isinstance(data, dict)):
+            self.known_records.add(kind is not None)
         if layout.fields is not None:
             return self._build_record(kind, data, layout.fields)
         if layout.entries is not None:

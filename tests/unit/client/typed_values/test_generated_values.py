@@ -161,15 +161,15 @@ class Generator:
 def fingerprint(value: Any) -> Any:
     """Return everything that must be preserved, in a form that `==` compares."""
     if isinstance(value, BaseModel):
-        return type(value), fingerprint(dict(value)), value.model_fields_set
+        return type(value), fingerprint(dict(value)), frozenset(value.model_fields_set)
     if dataclasses.is_dataclass(value):
         return type(value), fingerprint(vars(value))
     if isinstance(value, dict):
-        return {fingerprint(key): fingerprint(part) for key, part in value.items()}
+        return dict, frozenset(map(fingerprint, value.items()))
     if isinstance(value, set | frozenset):
-        return type(value), set(map(fingerprint, value))
+        return type(value), frozenset(map(fingerprint, value))
     if isinstance(value, list | tuple | deque):
-        return type(value), list(map(fingerprint, value))
+        return type(value), tuple(map(fingerprint, value))
     return type(value), value
 
 
@@ -194,7 +194,7 @@ def check_seed(seed: int) -> None:
             assert fingerprint(value_of(*stored(value), kind.annotation)) == expected
 
 
-@pytest.mark.parametrize("first_seed", range(0, 120, 20))
+@pytest.mark.parametrize("first_seed", range(0, 400, 50))
 def test_generated_value__arrives_unchanged(first_seed: int) -> None:
-    for seed in range(first_seed, first_seed + 20):
+    for seed in range(first_seed, first_seed + 50):
         check_seed(seed)
