@@ -182,8 +182,9 @@ class SendableTask(TaskBase[P, R]):
             )
         if outcome.error is not None:
             raise TaskFailed(f"task {self.name!r}, message {message_id}, failed: {outcome.error}")
-        convert = self._converter.convert_result
-        return convert(outcome.value) if self.retry_policy.convert else outcome.value
+        if self.retry_policy.convert:
+            return self._converter.decode_result(outcome.value, outcome.hints)
+        return outcome.value
 
     async def _relayed(self, row_id: str, wait_s: float, client: Client) -> tuple[str, str]:
         """Wait for a row's relay, and return its queue and message id. Raise as `result` does."""
