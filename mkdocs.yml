@@ -63,6 +63,7 @@ nav:
   - Background tasks:
       - guides/tasks.md
       - guides/workers.md
+      - guides/outbox.md
       - guides/celery.md
       - guides/dramatiq.md
       - guides/flow-control.md
@@ -89,6 +90,7 @@ nav:
       - reference/timeouts.md
       - reference/task-states.md
       - reference/tasks.md
+      - reference/outbox.md
       - reference/workers.md
       - reference/applications.md
       - reference/spans.md

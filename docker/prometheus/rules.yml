@@ -128,6 +128,15 @@ groups:
       summary: messages in queue {{ $labels.queue }} have waited for over 15 minutes
       description: The oldest ready message has waited for a consumer for over 15 minutes. Delayed messages and paused queues do not count. Neither does a queue that has reached a rate or concurrency limit in the last 15 minutes, unless its consumers held messages and acknowledged none.
       runbook: docs/reference/runbook.md#dssqueuemessagesold
+  - alert: DssOutboxBehind
+    expr: max by (queue) (max_over_time(dss_queue_outbox_lag_seconds[1m])) > 60 or max by (queue) (max_over_time(dss_queue_outbox_refused_rows[1m])) > 0
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: the workers of queue {{ $labels.queue }} do not empty their outbox
+      description: Committed tasks have waited in an outbox's table for over a minute, a queue refuses some of them, or a worker cannot read the table. No task is lost.
+      runbook: docs/reference/runbook.md#dssoutboxbehind
   - alert: DssDeadLetters
     expr: sum by (queue) (max_over_time(dss_queue_messages{state=~"dead"}[1m])) > 0
     for: 1m

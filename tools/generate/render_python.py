@@ -51,6 +51,8 @@ _OTHER_MODULES: Final = {
     "dramatiq": "[Dramatiq](../guides/dramatiq.md)",
     "django": "[Django](../guides/django.md)",
     "django_tasks": "[Django tasks](../guides/django.md#django-tasks)",
+    "django.outbox": "[the outbox](../guides/outbox.md#django)",
+    "sqlalchemy": "[the outbox](../guides/outbox.md#sqlalchemy)",
     "limits": "[limiting HTTP requests](../guides/flow-control.md#limiting-http-requests)",
     "otel": "[tracing](../guides/tracing.md)",
     "testing": "[testing your application](../guides/testing.md)",
@@ -61,7 +63,7 @@ Message.
 """
 _CONSTRUCTED: Final = (
     "Worker", "Retry", "Snooze", "DssBroker", "MemoryFences", "AsgiGuard", "RedisGuard", "SqlGuard",
-    "DssStorage",
+    "DssStorage", "Outbox",
 )  # fmt: skip
 """The classes that users instantiate themselves, so the reference shows their `__init__`. Instances
 of the other classes come from the client.
@@ -85,7 +87,8 @@ _HEAD: Final = """\
 # Python API
 
 This page lists what `dss.client`, `dss.client.sync`, `dss.guards`, `dss.celery`, `dss.dramatiq`,
-`dss.django`, `dss.django_tasks`, `dss.limits`, `dss.otel` and `dss.testing` export.
+`dss.django`, `dss.django_tasks`, `dss.django.outbox`, `dss.sqlalchemy`, `dss.limits`, `dss.otel` and
+`dss.testing` export.
 Durations are seconds or a `timedelta`. [`Snooze`](#snooze) describes a `Delay`.
 The guides have examples; start with the [Python client](../guides/client.md).
 """
@@ -201,7 +204,8 @@ def _signature(function: Any, name: str) -> str:
         if decorator.endswith("contextmanager"):
             text = f"@{decorator.rpartition('.')[2]}\n{text}"
     text = text.replace(": C |", ": Client |")  # the type variable of the workers' base class
-    text = text.replace("SendableTask[..., Any]", "Task")
+    text = text.replace("SendableTask[..., Any]", "Task").replace("SendableTask[P, Any]", "Task")
+    text = text.replace("WorkerBase[Any]", "Worker")
     return f"\n```python\n{text}\n```\n"
 
 

@@ -143,6 +143,7 @@ async def send_batch(
             Result(result.item, error) if isinstance(result.error, NotFound) else result
             for result in results
         ]
+    calls[0].task._default._on_queue_created(queue.name)
     # Messages that were stored before NotFound were deleted with their queue, so resend all.
     return await _send_messages(queue, calls, messages)
 

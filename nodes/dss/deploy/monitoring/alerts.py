@@ -306,6 +306,20 @@ ALERTS: Final = (
         "obsolete messages with `dss queue withdraw NAME ID` or `dss queue purge NAME`.",
     ),
     Alert(
+        name="DssOutboxBehind",
+        expr="max by (queue) (max_over_time(dss_queue_outbox_lag_seconds[1m])) > 60 "
+        "or max by (queue) (max_over_time(dss_queue_outbox_refused_rows[1m])) > 0",
+        pending_for="5m",
+        severity="warning",
+        summary="the workers of queue {{ $labels.queue }} do not empty their outbox",
+        meaning="Committed tasks have waited in an outbox's table for over a minute, a queue "
+        "refuses some of them, or a worker cannot read the table. No task is lost.",
+        check="The workers' logs name the cause: a full or forbidden queue, an error of the "
+        "database, or the id and the error of a refused row.",
+        action="Drain the full queue, or correct the bearer token or the database's settings. "
+        "For a refused row, change the queue's settings or cancel the task.",
+    ),
+    Alert(
         name="DssDeadLetters",
         expr=f"{_recent('dead')} > 0",
         pending_for="1m",

@@ -35,6 +35,7 @@ from pydantic import (
     field_serializer,
     model_validator,
 )
+from test_generated_values import fingerprint, task_for
 
 from dss.client import Invalid, Queue, TaskFailed, Worker, sync
 from dss.client.cache.values import TypeMismatch, stored, value_of
@@ -43,7 +44,6 @@ from dss.client.typed_values.codec import warn_once
 from helpers.clients.queue_stats import counts
 from helpers.in_process.cache_client import run_with_cache_clients
 from helpers.in_process.worker_scenarios import running, with_worker
-from test_generated_values import fingerprint, task_for
 
 T = TypeVar("T")
 NOON = datetime(2030, 1, 2, 12, 0, 0, 5, UTC)
@@ -367,7 +367,10 @@ def test_sender_is_a_script__its_subclass_is_found_by_name() -> None:
 @pytest.mark.parametrize(
     ("hints", "reason"),
     [
-        ({"layout": {"classes": ["zoo:Cat", f"{__name__}:Pet"]}}, "zoo:Cat is not a known subclass"),
+        (
+            {"layout": {"classes": ["zoo:Cat", f"{__name__}:Pet"]}},
+            "zoo:Cat is not a known subclass",
+        ),
         ({"layout": {"classes": [f"{__name__}:Dog"], "json": {"name": 7}}}, "valid string"),
         ({"layout": {"entries": [["", {"json": []}, {}]]}}, "do not apply"),
         ({"unset": 7}, "Expected `object"),

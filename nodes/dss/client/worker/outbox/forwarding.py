@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -26,6 +26,9 @@ from dss.client.queues.task_logs import TaskLabel, log_task
 from dss.client.transport.retries import retries_full_queue
 from dss.client.worker.outbox.rows import EXPIRED, Row, decode_message, now_ms
 from dss.client.worker.outbox.table import BATCH_ROWS, Table
+
+if TYPE_CHECKING:
+    from dss.client.worker.base import WorkerBase
 
 SEND_S: Final = 30.0
 """How long rows are sent after they were read. Another relay may have sent them since, so this must
@@ -115,11 +118,11 @@ def outgoing(rows: Sequence[Row], outcomes: Outcomes) -> Iterator[Outgoing]:
 async def forward(
     queue: Queue,
     items: Sequence[Outgoing],
-    settings: Mapping[str, Any] | None,
+    worker: WorkerBase[Any],
     outcomes: Outcomes,
     time_limit_s: float = SEND_S,
 ) -> None:
-    """Send messages, and add their outcomes. Create a missing queue with `settings`.
+    """Send messages, and add their outcomes. Create a missing queue as `worker` declares it.
 
     Raises:
         DssError: the queue takes no messages now. The remaining ones have no outcome.
@@ -127,7 +130,7 @@ async def forward(
     token = retries_full_queue.set(False)
     try:
         async with asyncio.timeout(time_limit_s):
-            await _send_in_order(queue, items, settings, outcomes)
+            await _send_in_order(queue, items, worker, outcomes)
     except TimeoutError:
         raise Unavailable(f"the queue nodes have not responded within {SEND_S:g} s") from None
     finally:
@@ -135,7 +138,7 @@ async def forward(
 
 
 async def _send_in_order(
-    queue: Queue, items: Sequence[Outgoing], settings: Mapping[str, Any] | None, outcomes: Outcomes
+    queue: Queue, items: Sequence[Outgoing], worker: WorkerBase[Any], outcomes: Outcomes
 ) -> None:
     remaining = iter(items)
     batches = in_batches([item.arguments for item in items])
@@ -151,7 +154,8 @@ async def _send_in_order(
             if not may_create:
                 raise
             may_create = False
-            await create_queue(queue, settings)
+            await create_queue(queue, worker._options.settings_of(queue.name))
+            worker._on_queue_created(queue.name)
             waiting.appendleft(batch)
         except DssError as error:
             is_full = error.code == "queue_full"

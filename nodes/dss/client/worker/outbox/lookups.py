@@ -118,8 +118,7 @@ class Locator(NamedTuple):
             item.arguments["delay_ms"] = HOLD_MS
             item.arguments.pop("at_ms", None)
             item.arguments.pop("ttl_ms", None)
-        settings = outbox._worker._options.settings_of(row.queue)
-        await forward(self.client.queue(row.queue), items, settings, outcomes)
+        await forward(self.client.queue(row.queue), items, outbox._worker, outcomes)
         if outcomes.sent or outcomes.expired:
             await outcomes.save()
         else:  # The queue refuses the message, so no relay can have sent it.

@@ -256,11 +256,10 @@ class Relay:
         async def send() -> None:
             try:
                 items = list(outgoing(rows, self._outcomes))
-                settings = self._outbox._worker._options.settings_of(queue)
                 time_limit_s = deadline_s - clock_s()
                 if items and time_limit_s > 0:
-                    target = self._client.queue(queue)
-                    await forward(target, items, settings, self._outcomes, time_limit_s)
+                    target, worker = self._client.queue(queue), self._outbox._worker
+                    await forward(target, items, worker, self._outcomes, time_limit_s)
             except Exception as error:
                 count = self._failures.get(queue, (0, ""))[0]
                 self._failures[queue] = count + 1, reason_of(error)
