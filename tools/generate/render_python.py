@@ -87,8 +87,8 @@ _HEAD: Final = """\
 # Python API
 
 This page lists what `dss.client`, `dss.client.sync`, `dss.guards`, `dss.celery`, `dss.dramatiq`,
-`dss.django`, `dss.django_tasks`, `dss.django.outbox`, `dss.sqlalchemy`, `dss.limits`, `dss.otel` and
-`dss.testing` export.
+`dss.django`, `dss.django_tasks`, `dss.django.outbox`, `dss.sqlalchemy`, `dss.limits`, `dss.otel`
+and `dss.testing` export.
 Durations are seconds or a `timedelta`. [`Snooze`](#snooze) describes a `Delay`.
 The guides have examples; start with the [Python client](../guides/client.md).
 """

@@ -12,7 +12,9 @@ from contextlib import suppress
 from uuid import uuid4
 
 import pytest
+import sqlalchemy as sa
 
+from dss.sqlalchemy import Outbox, outbox_table
 from dss.testing import run_until_empty
 from helpers.clients.blocking_calls import io_thread_stopped, warm_up
 from helpers.processes.dss_up import environment
@@ -564,3 +566,19 @@ def test_dramatiq__actor_and_its_retry_continue_the_trace(client, queue, traces,
     assert (failed.attributes[OUTCOME], failed.attributes["error.type"]) == ("retry", "ValueError")
     assert completed.attributes[OUTCOME] == "completed"
     assert len(traces.all()) == 6
+
+
+def test_outbox__continues_the_senders_trace_and_its_relay_has_no_spans(
+    client, name, traces, tmp_path
+):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool)
+    table = outbox_table(sa.MetaData())
+    table.create(engine)
+    worker = sync.Worker(client, queue=name)
+    outbox, task = Outbox(worker, engine, table), worker.task("ship")(lambda: None)
+    with traces.span("request") as request, engine.begin() as connection:
+        outbox.send(connection, task)
+    run_until_empty(worker)
+    assert traces.child_names(request) == [f"send {name}"]
+    assert traces.child_names(traces.one(f"send {name}")) == [f"process {name} ship"]
+    assert "dss/outbox/" not in traces.text()

@@ -17,7 +17,7 @@ FILE = re.compile(r"`((?:[\w-]+/)+(?:[\w.-]+\.(?:py|md|yaml|yml))?)`")
 BASES = ("", "nodes/dss", "simulation", "operator")
 EXTERNAL = {"crds/", "shop/locks.py"}
 """Paths outside the repository: a folder that Helm defines, and a file that the reader writes."""
-CACHE_KEYS = ("dss/results/", "dss/schedules/", "dss/django-tasks/")
+CACHE_KEYS = ("dss/results/", "dss/schedules/", "dss/django-tasks/", "dss/outbox/")
 """The prefixes of the SDK's cache keys, which look like paths."""
 
 

@@ -47,6 +47,10 @@ def age(node=1):
     return f'dss_queue_oldest_ready_age_seconds{{queue="q",node="queue-{node}"}}'
 
 
+def outbox(name, node=1):
+    return f'dss_queue_outbox_{name}{{queue="q",node="queue-{node}"}}'
+
+
 def locks_up(*values):
     return {f'up{{job="dss-lock",node="lock-{n}"}}': each for n, each in enumerate(values, 1)}
 
@@ -170,6 +174,14 @@ CASES = {
         Case("drained after a resume", {age(): "0+60x31 0x30", PAUSED: "1x24 0x35"}),
         Case("delayed messages", {age(): "0x60", messages("delayed"): "5x60"}),
         Case("ages on two leaders are not added", {age(): "600x60", age(2): "600x60"}),
+    ],
+    "DssOutboxBehind": [
+        Case("behind", {outbox("lag_seconds"): "0x9 120x50"}, since(15)),
+        Case("a refused row", {outbox("refused_rows"): "0x9 1x50"}, since(15)),
+        Case("a standby on another node",
+             {outbox("lag_seconds"): "120x60", outbox("lag_seconds", 2): "0x60"}, since(5)),
+        Case("a burst", {outbox("lag_seconds"): "0x9 120 180 0x50"}),
+        Case("busy", {outbox("lag_seconds"): "5x60", outbox("refused_rows"): "0x60"}),
     ],
     "DssDeadLetters": [
         Case("dead letters", {messages("dead"): "0x9 1x50"}, since(11)),
