@@ -316,6 +316,7 @@ def _configured(worker: WorkerBase[Any], monitor: _Monitor) -> Iterator[None]:
     """Adapt an idle worker to a test for the duration of the block."""
     options = worker._options
     worker._runs_schedules = monitor.runs_schedules
+    worker.configure(health=None)  # Parallel tests would compete for the port.
     if isinstance(worker, Worker) and options.processes:  # An event loop cannot fork.
         worker.configure(processes=None, concurrency=options.slots)
     try:

@@ -26,6 +26,7 @@ def worker(args: argparse.Namespace) -> int:
     if args.reload:
         _split_target(args.target)  # no change to the code can correct this mistake
         args.grace = RELOAD_GRACE_S if args.grace is None else args.grace
+        args.requeue_on_shutdown = True
         if not attach_to_supervisor():
             Supervisor(args.argv, args.target, args.grace).run()
             return 0

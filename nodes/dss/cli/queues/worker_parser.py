@@ -56,7 +56,7 @@ def add_worker(commands: Commands) -> None:
     worker.add_argument(
         "--reload", action="store_true",
         help="for development: restart the worker when a Python file changes; needs watchfiles, "
-        "and makes 2 the default of --grace",
+        "implies --requeue-on-shutdown, and makes 2 the default of --grace",
     )  # fmt: skip
     worker.add_argument(
         "--health", metavar="ADDRESS",
