@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import socket
 import threading
 import time
 import traceback
@@ -78,6 +79,15 @@ def test_schedules__run_only_on_request(client, monkeypatch):
     report.send("sent")
     run_until_empty(worker, schedules=True)
     assert started == ["often", "rare"]
+
+
+def test_worker_with_a_health_probe__does_not_need_its_port(client):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        worker = sync.Worker(client, health=taken.getsockname()[1])
+        job, runs = scripted(worker)
+        job.send()
+        run_until_empty(worker)
+    assert runs == ["job"]
 
 
 def test_wrong_options__are_refused_before_anything_runs(client):

@@ -18,7 +18,9 @@ from dss.client import Worker, connect
 from dss.client.worker.outbox import forwarding, relay, table
 
 SENDER_STEPS = ("before send", "after send", "in savepoint", "before commit", "after commit")
-RELAY_STEPS = ("after read", "during send", "after send", "before update", "after update")
+RELAY_STEPS = (
+    "after read", "before send", "during send", "after send", "before update", "after update",
+)  # fmt: skip
 
 
 class Crash:
@@ -71,6 +73,7 @@ def add_relay_steps(crash):
         return rows
 
     async def send_batch(*args):
+        crash.reach("before send")
         asyncio.get_running_loop().call_later(0.001, crash.reach, "during send")
         await send(*args)
         crash.reach("after send")

@@ -77,8 +77,9 @@ def test_kills__lose_nothing_and_send_nothing_twice_or_uncommitted(
     with sync.connect(cluster.endpoints()) as client:
         queue = client.queue(name)
         delivered = [message.body["args"][0] for message in queue.consume(idle=0)]
-        assert queue.stats()["duplicates"], "no row was sent again, so the test has shown nothing"
+        duplicates = queue.stats()["duplicates"]
     committed = sorted(row.id for row in query(url, "SELECT id FROM orders"))
     by_sender = sorted(delivered, key=lambda order: order.partition("/")[0])  # a stable sort
     assert by_sender == committed
+    assert duplicates, "no row was sent again, so the test has shown nothing"
     assert len(list(groupby(order.partition("/")[0] for order in delivered))) > len(SENDER_STEPS)

@@ -109,6 +109,9 @@ def test_endless_task__does_not_keep_the_old_code_running(project, how):
         save(project, "NUMBER = 2")
         project.wait_for_log("version 2")
         assert ("does not stop, and is killed" in project.log()) == (how == "holds the GIL")
+        if how == "waits":
+            project.wait_for_log("working", 2)
+            assert "failed, attempt" not in project.log()
     wait_until_no_worker_is_left(project)
 
 
