@@ -71,7 +71,7 @@ class Host:
         }.items():  # fmt: skip
             monkeypatch.setattr(processes, name, fake)
         self.on_killed = Mock()
-        options = SimpleNamespace(slots=2, processes=2, grace_s=GRACE_S)
+        options = SimpleNamespace(slots=2, processes=2, grace_s=GRACE_S, requeue_on_shutdown=False)
         self.parent = Processes(Mock(), options, ["jobs"], self.on_killed)
 
     def new_child(self):

@@ -24,7 +24,7 @@ RECORDS = {"lock": locks.OPERATIONS, "queue": queues.OPERATIONS, "cache": cache.
 ROUTES = routes_by_role([])
 NOT_IN_THE_SDK = {
     "lock": {"list", "waits", "events"},
-    "queue": {"dead.reasons", "promote", "interrupt"},
+    "queue": {"dead.reasons", "interrupt"},
     "cache": set(),
 }
 """The operations with a route that the SDK never sends through a `Channel`."""
