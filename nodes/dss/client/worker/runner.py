@@ -301,7 +301,8 @@ class QueueRunner:
                 self._cut_off_reason = force_stop.reason
         self._grace_over = True
         for attempt in self._running.values():
-            attempt.is_requeued = self._requeues_on_shutdown and not _has_timed_out(attempt)
+            was_ending = attempt.is_cancelled or _has_timed_out(attempt)
+            attempt.is_requeued = self._requeues_on_shutdown and not was_ending
         self._cancel(settling=False)
         await self._wait_for_jobs()
         # The client closes after this, which releases the locks that the tasks hold.
