@@ -89,6 +89,7 @@ nav:
       - reference/timeouts.md
       - reference/task-states.md
       - reference/tasks.md
+      - reference/values.md
       - reference/applications.md
       - reference/spans.md
       - Command line: reference/cli.md

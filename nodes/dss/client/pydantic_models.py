@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache, wraps
-from typing import Any, Final, NamedTuple, TypeVar, get_args
+from typing import Any, Final, NamedTuple, NewType, TypeVar, cast, get_args
 
 import msgspec
 
@@ -21,6 +21,8 @@ _BY_NAME_VERSION: Final = (2, 11)
 releases, models are stored under their aliases.
 """
 _SECRET_TYPES: Final = ("Secret", "SecretStr", "SecretBytes")
+_BASE64: Final[Any] = {"ser_json_bytes": "base64", "val_json_bytes": "base64"}
+"""Outside models, bytes are Base64 as with msgspec, so that a constraint does not change them."""
 
 
 class _Validator(NamedTuple):
@@ -76,7 +78,7 @@ def dump_as(value: Any, annotation: Any) -> Any:
         return adapter.dump_python(
             value, mode="json", round_trip=True, by_alias=by_alias, warnings=False
         )
-    except ValueError:
+    except Exception:  # A serializer may raise anything for a value of another type.
         raise TypeError(f"pydantic cannot encode this {type(value).__name__} as JSON") from None
 
 
@@ -156,7 +158,12 @@ def validator_of(annotation: Any) -> _Validator:
     if not hasattr(pydantic, "TypeAdapter"):
         raise TypeError(f"{annotation} needs pydantic 2")
     try:
-        adapter = pydantic.TypeAdapter(annotation)
+        if mentions_model(annotation) or _has_bytes_encoder(annotation):
+            adapter = pydantic.TypeAdapter(annotation)
+        else:
+            # pydantic refuses a config for a dataclass, but not for a NewType of it.
+            wrapped = cast("Any", NewType)("Value", annotation)
+            adapter = pydantic.TypeAdapter(wrapped, config=_BASE64)
     except pydantic.PydanticUserError as error:
         raise TypeError(error.message) from None
     if not _validates_by_name():
@@ -164,6 +171,11 @@ def validator_of(annotation: Any) -> _Validator:
     # pydantic tries aliases first, so a field could otherwise get another field's value.
     by_alias = not _has_ambiguous_alias(annotation, set())
     return _Validator(adapter, {"by_name": True, "by_alias": by_alias})
+
+
+def _has_bytes_encoder(annotation: Any) -> bool:
+    """Return True for a type such as `Base64Bytes`, which decodes its text itself."""
+    return hasattr(annotation, "encoder") or any(map(_has_bytes_encoder, get_args(annotation)))
 
 
 def _has_ambiguous_alias(annotation: Any, seen: set[type]) -> bool:

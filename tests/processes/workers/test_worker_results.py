@@ -6,9 +6,11 @@ import asyncio
 import time
 from dataclasses import dataclass
 from datetime import date, timedelta
+from typing import Annotated
 from uuid import uuid4
 
 import pytest
+from pydantic import AfterValidator, BaseModel, PositiveInt
 
 from dss.client import Invalid, TaskFailed, Unavailable, Worker, connect
 from dss.client.worker.schedules import Scheduler
@@ -36,6 +38,47 @@ def with_worker(cluster, scenario):
 @dataclass
 class Invoice:
     due: date
+
+
+class Contact(BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+class Customer(Contact):
+    since: date
+
+
+class Hashed(BaseModel):
+    password: Annotated[str, AfterValidator(lambda text: f"hash of {text}")]
+
+
+def test_models__arrive_as_arguments_and_results_unchanged_or_not_at_all(cluster):
+    async def scenario(worker, queue):
+        @worker.task("echo", convert=True, result_ttl=HOUR)
+        async def echo(contact: Contact) -> list[Contact]:
+            return [contact]
+
+        @worker.task("hashed", convert=True, result_ttl=HOUR)
+        async def hashed() -> Hashed:
+            return Hashed(password="tea")
+
+        @worker.task("negative", convert=True, result_ttl=HOUR)
+        async def negative() -> PositiveInt:
+            return -1
+
+        working = asyncio.create_task(worker.run(signals=False))
+        sent = Customer(name="Ann", since=date(2030, 1, 2))
+        (contact,) = await echo.result(await asyncio.to_thread(echo.send_blocking, sent))
+        assert (contact, contact.model_fields_set) == (sent, {"name", "since"})
+        with pytest.raises(TaskFailed, match=r"not stored.*password` would arrive with another"):
+            await hashed.result(await hashed.send())
+        with pytest.raises(Invalid, match="result: Input should be greater than 0"):
+            await negative.result(await negative.send())
+        worker.stop()
+        await working
+
+    with_worker(cluster, scenario)
 
 
 def test_result__is_the_value_or_the_failure_of_the_last_attempt(cluster):

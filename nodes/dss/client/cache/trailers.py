@@ -1,4 +1,4 @@
-"""Stores a value's hints (see `typed_values`) after its JSON text, where other readers ignore them.
+"""Stores a value's hints (see `typed_values`) after its JSON text, where others ignore them.
 
 A cached value has no field for them: its content type has at most 256 characters, and older
 clients and other languages parse the whole value as JSON. All that JSON allows after a value is
@@ -16,7 +16,7 @@ import msgspec
 from dss.base.limits import KIB
 
 HINTS_BYTES_MAX: Final = 64 * KIB * KIB
-"""Bounds what a forged trailer can inflate to. Real hints are a few times as long as their value."""
+"""Bounds what a forged trailer can inflate to. Real hints are far shorter."""
 
 _TO_BLANKS: Final = bytes.maketrans(b"01", b" \t")
 _TO_BITS: Final = bytes.maketrans(b" \t", b"01")

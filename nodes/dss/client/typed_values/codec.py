@@ -79,6 +79,14 @@ def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
         if not needs_pydantic(kind):
             raise
         return _encode_by_type(value, kind, error)
+    except RecursionError:  # A serializer has left the cycle out of the JSON.
+        raise Altered("it contains itself") from None
+    except Altered as error:
+        if contains_model(kind) or pydantic_models.supports(kind):
+            raise
+        # Only pydantic can follow a layout, and a program need not have it.
+        warn_once(f"{subject} arrives changed: {error}")
+        return Encoded(data)
 
 
 def _encode_by_type(value: Any, kind: Any, failure: Exception) -> Encoded:
@@ -124,10 +132,8 @@ def _with_hints(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> 
         if isinstance(simple, _Verified):
             return _accept(simple)
         raise (error if isinstance(error, Altered) else simple) from None
-    if isinstance(simple, _Verified):
-        if simple.comparison.conversions <= detailed.comparison.conversions:
-            return _accept(simple)
-    return _accept(detailed)
+    candidates = [simple, detailed] if isinstance(simple, _Verified) else [detailed]
+    return _accept(min(candidates, key=lambda verified: verified.comparison.conversions))
 
 
 def _or_mismatch(function: Any, *arguments: Any) -> Any:
@@ -162,18 +168,23 @@ def encode_untyped(value: Any) -> tuple[bytes, Any]:
     text = json_text(value, "value", text_forms=True)
     if "pydantic" not in sys.modules or next(_outermost_models(value), None) is None:
         return text, None
-    hints = _Hints(find_unset(value))
-    with suppress(TypeError):
-        hints.layout = describe(value, msgspec.json.decode(text))
-    if hints.layout is None or b'"fields":' in msgspec.json.encode(hints.layout):
+    try:
+        return text, _untyped_hints(value, text)
+    except (TypeError, ValueError, Mismatch, RecursionError) as error:
+        name = type(next(_outermost_models(value))).__name__
+        warn_once(f"a cached {name} cannot be read back as it was written: {error}")
+    with suppress(RecursionError):
+        return text, _as_json(_Hints(find_unset(value)))
+    return text, None
+
+
+def _untyped_hints(value: Any, text: bytes) -> Any:
+    layout = describe(value, msgspec.json.decode(text))
+    # `describe` has verified each model for which it lists no fields.
+    if b'"fields":' in msgspec.json.encode(layout):
         for model in _outermost_models(value):
-            try:
-                encode(model, type(model))
-            except (TypeError, ValueError, Mismatch) as error:
-                name = type(model).__name__
-                warn_once(f"a cached {name} cannot be read back as it was written: {error}")
-                hints.layout = None
-    return text, _as_json(hints)
+            encode(model, type(model))
+    return _as_json(_Hints(find_unset(value), layout))
 
 
 def _outermost_models(value: Any) -> Iterator[Any]:

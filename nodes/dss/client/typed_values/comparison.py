@@ -7,7 +7,7 @@ Outside a record, no validator has seen a part yet, so one may still change it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple
@@ -22,11 +22,15 @@ from dss.client.typed_values.reflection import (
     field_types,
     fields_of,
     generic_origin,
+    is_excluded,
     is_record,
     is_validated,
 )
 
 _JSON_TYPES: Final = SCALARS | {list, dict}
+_OBJECT_DEPTH_MAX: Final = 3
+"""How many levels of objects without `__eq__` are compared. They may refer to each other."""
+_COLLECTIONS: Final = SEQUENCES + SETS
 _BYTES: Final = (bytes, bytearray, memoryview)
 
 
@@ -67,6 +71,8 @@ class Comparison:
 
     def _compare(self, sent: Any, received: Any, place: _Place) -> None:
         kind = type(sent)
+        if isinstance(sent, Iterator):
+            raise Altered(f"`{place.path}` is an iterator, which encoding uses up: use a list")
         if kind is not type(received) and not _is_same_generic(kind, type(received)):
             self._check_conversion(sent, received, place)
             self.conversions += 1
@@ -93,13 +99,17 @@ class Comparison:
         is_binary = isinstance(sent, _BYTES) and not place.in_model
         if type(sent) in _JSON_TYPES or (not is_record(type(sent)) and is_equal(sent, received)):
             return
-        if declared.has_any and not place.in_model and not is_binary:
-            if type(received) in _JSON_TYPES:
-                return
-        if isinstance(sent, SEQUENCES + SETS) and isinstance(received, SEQUENCES + SETS):
-            if declared.covers(received) and not (declared.has_any and place.in_model):
-                return
-        if declared.covers(sent) or (declared.has_any and place.in_model) or is_binary:
+        if isinstance(sent, Mapping) and is_record(type(received)):
+            return
+        # Outside a model, a part that is annotated with `Any` arrives as JSON.
+        is_untyped = declared.has_any and not place.in_model
+        if is_untyped and type(received) in _JSON_TYPES and not is_binary:
+            return
+        accepts_all = declared.has_any and place.in_model
+        are_collections = isinstance(sent, _COLLECTIONS) and isinstance(received, _COLLECTIONS)
+        if are_collections and declared.covers(received) and not accepts_all:
+            return
+        if declared.covers(sent) or accepts_all or is_binary:
             raise Altered(
                 f"`{place.path}` is a {type(sent).__name__}, and would arrive as a "
                 f"{type(received).__name__}: name its class in the annotation"
@@ -123,8 +133,7 @@ class Comparison:
                 continue
             types = types or field_types(kind)
             inner = _Place(f"{place.path}.{name}", types.get(name, Any), True, is_validated(kind))
-            is_excluded = getattr(field_infos(kind).get(name), "exclude", None) is True
-            if is_excluded and not is_equal(part, copies.get(name)):
+            if is_excluded(kind, name) and not is_equal(part, copies.get(name)):
                 raise Altered(
                     f"`{inner.path}` has exclude=True, so its value would be lost: use a model "
                     "without that field"
@@ -136,17 +145,21 @@ class Comparison:
             self._compare_model_state(sent, received, place)
 
     def _compare_model_state(self, sent: Any, received: Any, place: _Place) -> None:
-        if differing := sent.model_fields_set ^ received.model_fields_set:
-            # `model_construct` may list names that are not fields.
-            if names := differing & fields_of(sent).keys():
-                raise Altered(f"`{place.path}.{min(names)}` would not keep its set or unset state")
+        kind = type(sent)
+        fields = fields_of(sent)
+        for name in field_infos(kind).keys() - fields.keys():
+            if hasattr(kind, name):  # An ORM's descriptor would load it from the database.
+                raise Altered(f"`{place.path}.{name}` is not loaded: refresh the row first")
+        # `model_construct` may list names that are not fields.
+        if names := (sent.model_fields_set ^ received.model_fields_set) & fields.keys():
+            raise Altered(f"`{place.path}.{min(names)}` would not keep its set or unset state")
         copies = getattr(received, "__pydantic_private__", None) or {}
         for name, part in (getattr(sent, "__pydantic_private__", None) or {}).items():
             if not is_equal(part, copies.get(name)):
                 self.lost_private.add(f"{type(sent).__name__}.{name}")
 
 
-def is_equal(sent: Any, received: Any) -> bool:
+def is_equal(sent: Any, received: Any, depth: int = _OBJECT_DEPTH_MAX) -> bool:
     """Compare like `==`, but also handle NaN, arrays, and classes without `__eq__`."""
     with suppress(Exception):  # The comparison of two arrays has no truth value.
         if sent == received:
@@ -154,12 +167,13 @@ def is_equal(sent: Any, received: Any) -> bool:
     if type(sent) is not type(received) or is_secret(sent) or is_record(type(sent)):
         return False
     if isinstance(sent, datetime):  # In the hour that repeats, `==` is False across time zones.
-        return sent.isoformat() == received.isoformat()
-    if type(sent).__eq__ is object.__eq__:
+        return bool(sent.isoformat() == received.isoformat())
+    if not any("__eq__" in vars(base) for base in type(sent).__mro__[:-1]):
         state = getattr(sent, "__dict__", {})
         copies = getattr(received, "__dict__", {})
-        return all(is_equal(part, copies.get(name)) for name, part in state.items())
-    return not isinstance(sent, (*SEQUENCES, *SETS, dict)) and repr(sent) == repr(received)
+        pairs = ((part, copies.get(name)) for name, part in state.items())
+        return not depth or all(is_equal(*pair, depth - 1) for pair in pairs)
+    return not isinstance(sent, (*_COLLECTIONS, dict)) and repr(sent) == repr(received)
 
 
 def _is_same_scalar(sent: Any, received: Any) -> bool:

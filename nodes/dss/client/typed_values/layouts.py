@@ -22,10 +22,10 @@ from uuid import UUID
 import msgspec
 
 from dss.client import pydantic_models
-from dss.client.json_text import json_text, unchecked_json
+from dss.client.json_text import unchecked_json
 from dss.client.pydantic_models import cached_by_type, is_model
 from dss.client.typed_values.comparison import Comparison, is_equal
-from dss.client.typed_values.conversion import convert
+from dss.client.typed_values.conversion import convert, needs_pydantic
 from dss.client.typed_values.reflection import (
     SCALARS,
     SEQUENCES,
@@ -35,6 +35,7 @@ from dss.client.typed_values.reflection import (
     field_types,
     fields_of,
     generic_origin,
+    is_excluded,
     is_record,
     is_validated,
 )
@@ -45,7 +46,7 @@ _STANDARD: Final = (
     *_COLLECTIONS, bytes, date, datetime, time, timedelta, Decimal, UUID, Path,
     IPv4Address, IPv4Network, IPv6Address, IPv6Network,
 )  # fmt: skip
-"""The classes that are restored although the annotation does not name them, as in a model's `Any`."""
+"""The classes that are restored although the annotation does not name them, as for `Any`."""
 _UNNAMED_PACKAGES: Final = ("pydantic.main", "pydantic.root_model", "typing", "abc")
 _ABSENT: Final = object()
 
@@ -95,7 +96,7 @@ def _describe_record(record: Any, data: Any) -> Layout:
     kind = type(record)
     if is_model(kind):
         with suppress(Exception):  # A validator may raise anything. The fields may still work.
-            text = json_text(record)
+            text = unchecked_json(record)
             copy = pydantic_models.validate(text, kind)
             if unset := find_unset(record):
                 mark_unset(copy, unset)
@@ -117,7 +118,7 @@ def _is_sent(record: Any, name: str, part: Any) -> bool:
         return True
     if type(part) is type(info.default) and is_equal(part, info.default):
         return name in getattr(record, "model_fields_set", ())
-    return info.exclude is not True
+    return not is_excluded(type(record), name)
 
 
 def _describe_mapping(mapping: Mapping[Any, Any], data: Any) -> Layout:
@@ -160,7 +161,8 @@ def rebuild(data: Any, layout: Layout, kind: Any) -> Any:
     scope = _Scope(kind, in_model=False)
     value = scope.build(data, layout)
     # A reader of the cache may decode a model to an unrelated type, such as a dataclass.
-    if scope.known_records == {False} or not pydantic_models.supports(kind):
+    applies = any(scope.known_records) if scope.known_records else needs_pydantic(kind)
+    if not applies or not pydantic_models.supports(kind):
         return convert(data, kind)
     if is_model(kind) and isinstance(value, kind):
         return value
@@ -183,7 +185,7 @@ class _Scope:
         if layout.json is not msgspec.UNSET:
             data = layout.json
         kind = self._class_named(tuple(layout.classes))
-        if layout.classes and (layout.fields is not None or isinstance(data, dict)):
+        if (kind and is_record(kind)) or (not kind and layout.classes and isinstance(data, dict)):
             self.known_records.add(kind is not None)
         if layout.fields is not None:
             return self._build_record(kind, data, layout.fields)
@@ -201,9 +203,9 @@ class _Scope:
         return data if kind is None else pydantic_models.validate(unchecked_json(data), kind)
 
     def _build_record(self, kind: type | None, data: Any, fields: dict[str, Layout]) -> Any:
-        parts = data if isinstance(data, dict) else {}
         if kind is None:
-            return {name: self.build(parts.get(name), field) for name, field in fields.items()}
+            return data
+        parts = data if isinstance(data, dict) else {}
         types = field_types(kind)
         values = {
             name: _Scope(types.get(name, Any), in_model=is_validated(kind)).build(

@@ -86,6 +86,7 @@ def _is_typed_container(kind: type) -> bool:
     return hasattr(kind, "__total__") or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
 
 
+@cached_by_type
 def is_record(kind: type) -> bool:
     """Return True for a class with named fields: a model, a dataclass, a Struct or an attrs one."""
     markers = "__dataclass_fields__", "__struct_fields__", "__attrs_attrs__"
@@ -118,6 +119,11 @@ def field_infos(kind: Any) -> Mapping[str, Any]:
     return getattr(kind, "model_fields", {}) if infos is None else infos
 
 
+def is_excluded(kind: type, name: str) -> bool:
+    """Return True for a field with `exclude=True`, whose value must not leave the process."""
+    return getattr(field_infos(kind).get(name), "exclude", None) is True
+
+
 def fields_of(record: Any) -> dict[str, Any]:
     """Return the values of a record's fields, including a model's extra fields."""
     kind = type(record)
@@ -141,12 +147,30 @@ def parts_of(value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, SEQUENCES):
         parts = enumerate(value)
     elif is_record(type(value)):
-        parts = fields_of(value).items()
+        fields = fields_of(value).items()
+        parts = (
+            (name, part)
+            for name, part in fields
+            if type(part) not in SCALARS and not is_excluded(type(value), name)
+        )
     elif isinstance(value, Mapping):
         parts = value.items()
     elif isinstance(value, SETS):  # The order of a set differs between processes.
-        parts = ((item, item) for item in value)
+        parts = ((_stable_text(item), item) for item in value if type(item) not in SCALARS)
     return ((str(name), part) for name, part in parts if type(part) not in SCALARS)
+
+
+def _stable_text(item: Any) -> str:
+    """Return a text that identifies a hashable value. Its `str` depends on the order of sets."""
+    kind = type(item)
+    if is_record(kind):
+        fields = [part for name, part in fields_of(item).items() if not is_excluded(kind, name)]
+        return f"{kind.__name__}({','.join(map(_stable_text, fields))})"
+    if isinstance(item, SETS):
+        return f"{{{','.join(sorted(map(_stable_text, item)))}}}"
+    if isinstance(item, tuple):
+        return f"({','.join(map(_stable_text, item))})"
+    return repr(item) if kind in SCALARS else str(item)
 
 
 def generic_origin(kind: type) -> type:

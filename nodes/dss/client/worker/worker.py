@@ -243,7 +243,8 @@ class Worker(WorkerBase[Client]):
             timeout: seconds that an attempt may take. An `async def` task is then cancelled. A
                 `def` task can have a timeout only with `processes`, and its process is killed.
             convert: convert the JSON arguments and the result to the annotated types, such as
-                dates, dataclasses and pydantic models. `send` refuses arguments that do not match.
+                dates, dataclasses and whatever pydantic validates. `send` refuses arguments that
+                do not match, or that would arrive changed.
             queue: the task's queue, instead of the worker's.
             result_ttl: store the task's outcome in the cache for this many seconds, for `result`.
         """

@@ -19,8 +19,8 @@ from uuid import UUID, uuid4
 import pydantic
 import pytest
 from pydantic import AliasPath, BaseModel, ConfigDict, Field, HttpUrl, RootModel, create_model
+from typed_round_trips import fingerprint, task_for
 
-from dss.client import Worker
 from dss.client.cache.values import stored, value_of
 from dss.client.json_text import json_text
 
@@ -156,28 +156,6 @@ class Generator:
             return cls.model_validate(values, by_name=True, by_alias=False)
 
         return Kind(base, draw)
-
-
-def fingerprint(value: Any) -> Any:
-    """Return everything that must be preserved, in a form that `==` compares."""
-    if isinstance(value, BaseModel):
-        return type(value), fingerprint(dict(value)), frozenset(value.model_fields_set)
-    if dataclasses.is_dataclass(value):
-        return type(value), fingerprint(vars(value))
-    if isinstance(value, dict):
-        return dict, frozenset(map(fingerprint, value.items()))
-    if isinstance(value, set | frozenset):
-        return type(value), frozenset(map(fingerprint, value))
-    if isinstance(value, list | tuple | deque):
-        return type(value), tuple(map(fingerprint, value))
-    return type(value), value
-
-
-def task_for(annotation: Any) -> Any:
-    def function(value): ...
-
-    function.__annotations__ = {"value": annotation, "return": annotation}
-    return Worker().task("work", convert=True)(function)
 
 
 def check_seed(seed: int) -> None:

@@ -4,6 +4,7 @@ import json
 import logging
 import sys
 from abc import ABC, abstractmethod
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
@@ -35,15 +36,13 @@ from pydantic import (
     field_serializer,
     model_validator,
 )
+from typed_round_trips import fingerprint, task_for
 
-from dss.client import Invalid, Queue, TaskFailed, Worker, sync
+from dss.client import Invalid, Worker, sync
 from dss.client.cache.values import TypeMismatch, stored, value_of
 from dss.client.json_text import json_text
 from dss.client.typed_values.codec import warn_once
-from helpers.clients.queue_stats import counts
 from helpers.in_process.cache_client import run_with_cache_clients
-from helpers.in_process.worker_scenarios import running, with_worker
-from test_generated_values import fingerprint, task_for
 
 T = TypeVar("T")
 NOON = datetime(2030, 1, 2, 12, 0, 0, 5, UTC)
@@ -165,6 +164,10 @@ class Envelope(msgspec.Struct):
     update: Update
 
 
+class Stamp(msgspec.Struct):
+    number: int
+
+
 class Options(TypedDict):
     update: Update
 
@@ -235,6 +238,7 @@ UNCHANGED = {
     "address as a key": (dict[IPv4Address, int], {IPv4Address("10.0.0.1"): 1}),
     "types in a dataclass": (Upload, Upload(Path("/a"), 1)),
     "binary": (list[bytes], [b"\xff\0"]),
+    "constrained binary": (list[Annotated[bytes, Field(max_length=2)]], [b"\xff\0"]),
     "annotated serializer": (Timestamp, NOON),
 }
 
@@ -266,6 +270,9 @@ def test_model_in_a_struct__keeps_its_unset_fields() -> None:
         (tuple[Pet, Any], (REX, date.min), (REX, "0001-01-01")),
         (dict, {"at": date.min}, {"at": "0001-01-01"}),
         (str, UUID(int=0), str(UUID(int=0))),
+        (Annotated[bytes, Field(max_length=3)], "dGVh", b"tea"),
+        (pydantic.Base64Bytes, "dGVh", b"tea"),
+        (Pet | dict, OrderedDict(name="Tom"), Pet(name="Tom")),
         (object, [1], [1]),
         (Iterable[int], [1], [1]),
         (SecretStr, "hunter2", SecretStr("hunter2")),
@@ -306,6 +313,7 @@ REFUSED = {
     "binary field": (*own(model_with(bytes)(a=b"\xff")), "ser_json_bytes"),
     "bytes for Any": (dict[str, Any], {"a": b"tea"}, "is bytes"),
     "bytes for text": (str, b"tea", "bytes"),
+    "iterator": (*own(model_with(Iterable[int])(a=[1])), "iterator"),
     "infinity": (*own(model_with(float)(a=float("inf"))), "inf"),
 }
 
@@ -315,6 +323,15 @@ def test_value_that_cannot_arrive__is_refused(annotation: Any, value: Any, reaso
     with pytest.raises((Invalid, TypeError, ValueError), match=reason) as raised:
         task_for(annotation).body((value,), {})
     assert "hunter2" not in str(raised.value)
+
+
+def test_row_whose_fields_have_expired__is_refused() -> None:
+    table = create_model("Table", __base__=Row)
+    row = table(at=NOON)
+    del vars(row)["at"]
+    table.at = property(lambda row: pytest.fail("the database was queried"))
+    with pytest.raises(Invalid, match=r"`\$.at` is not loaded"):
+        task_for(table).body((row,), {})
 
 
 def test_message__has_the_json_of_older_releases_and_hints_beside_it() -> None:
@@ -367,7 +384,10 @@ def test_sender_is_a_script__its_subclass_is_found_by_name() -> None:
 @pytest.mark.parametrize(
     ("hints", "reason"),
     [
-        ({"layout": {"classes": ["zoo:Cat", f"{__name__}:Pet"]}}, "zoo:Cat is not a known subclass"),
+        (
+            {"layout": {"classes": ["zoo:Cat", f"{__name__}:Pet"]}},
+            "zoo:Cat is not a known subclass",
+        ),
         ({"layout": {"classes": [f"{__name__}:Dog"], "json": {"name": 7}}}, "valid string"),
         ({"layout": {"entries": [["", {"json": []}, {}]]}}, "do not apply"),
         ({"unset": 7}, "Expected `object"),
@@ -422,31 +442,28 @@ def test_loss_that_older_releases_accepted__is_logged_once(caplog) -> None:
     assert "Model cannot be read back as it was written" in messages[2]
 
 
-def test_worker__gets_arguments_and_returns_results_unchanged() -> None:
-    async def scenario(worker: Worker, queue: Queue) -> None:
-        @worker.task("echo", convert=True, result_ttl=60)
-        async def echo(*pets: Pet, **updates: Update) -> tuple[list[Pet], Update]:
-            return list(pets), updates["pets"]
+def test_keyword_with_the_name_of_another_parameter__has_its_own_type() -> None:
+    @Worker().task("walk", convert=True)
+    def walk(first: Pet, /, *pets: Pet, **updates: Update) -> None: ...
 
-        @worker.task("double", convert=True, result_ttl=60)
-        async def double() -> Doubled:
-            return Doubled(a=1)
+    call = (REX, REX, Pet(name="Tom")), {"pets": Update(), "first": Update(name=None)}
+    body = json.loads(json_text(walk.body(*call)))
+    arguments = walk.arguments(body["args"], body["kwargs"], body["dss_hints"])
+    assert fingerprint(arguments) == fingerprint(call)
 
-        @worker.task("negative", convert=True, result_ttl=60)
-        async def negative() -> PositiveInt:
-            return -1
 
-        update = Update(name="Anna")
-        ids = await echo.send(REX, pets=update), await double.send(), await negative.send()
-        async with running(worker):
-            await counts(queue, acked=2, dead=1)
-        assert fingerprint(await echo.result(ids[0])) == fingerprint(([REX], update))
-        with pytest.raises(TaskFailed, match=r"was not stored.*another value"):
-            await double.result(ids[1])
-        with pytest.raises(Invalid, match="result: Input should be greater than 0"):
-            await negative.result(ids[2])
+def test_subclass_that_pydantic_cannot_build__arrives_as_its_base_with_a_warning(caplog) -> None:
+    class Signed(Stamp):
+        by: str
 
-    with_worker(scenario)
+    assert received(Stamp, Signed(1, "Ann")) == Stamp(1)
+    assert "is a Signed, and would arrive as a Stamp" in caplog.text
+
+
+def test_model_with_an_excluded_back_reference__can_be_set_in_the_cache() -> None:
+    node = model_with(Any, Field(None, exclude=True))()
+    node.a = [node]
+    assert value_of(*stored(node)) == {}
 
 
 @pytest.mark.parametrize("worker_class", [Worker, sync.Worker])
