@@ -13,6 +13,7 @@ from contextlib import suppress
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import transaction
+from pydantic import BaseModel
 from pytest import raises
 from dss import client as aio
 from dss.client import sync
@@ -54,6 +55,15 @@ database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 settings.configure(DATABASES={"default": database})
 view(task_of(sync.Worker(client)))
 asyncio.run(main())
+
+class Update(BaseModel):
+    name: str | None = None
+
+@sync.Worker(client).task("update", queue=queue.name, convert=True)
+def update(change: Update): ...
+
+with transaction.atomic():
+    update.send_on_commit(Update())
 """
 
 
@@ -61,6 +71,7 @@ def test_both_clients__send_only_the_committed_calls_as_they_were_made(cluster):
     name, env = uuid4().hex, environment() | {"DSS_ENDPOINTS": cluster.endpoints()}
     subprocess.run([sys.executable, "-c", PROGRAM, name], env=env, check=True, timeout=90)
     with sync.connect(cluster.endpoints()) as client:
-        sent = [message.body["args"] for message in client.queue(name).receive(10)]
+        sent = [message.body for message in client.queue(name).receive(10)]
         client.queue(name).delete()
-    assert sent == [["outside"], [["committed"]]] * 2
+    assert sent.pop()["dss_hints"] == {"args.0": {"unset": {"fields": ["name"]}}}
+    assert [body["args"] for body in sent] == [["outside"], [["committed"]]] * 2

@@ -50,7 +50,10 @@ def needs_pydantic(kind: Any) -> bool:
     """Return True if msgspec would refuse the type or ignore its constraints, unlike pydantic."""
     if mentions_model(kind):
         return True
-    if not any(map(_is_beyond_msgspec, _nested(kind, set()))) and _msgspec_accepts(kind):
+    parts = list(_nested(kind, set()))
+    if any(isinstance(item, msgspec.Meta) for part in parts for item in part.metadata):
+        return False  # pydantic would ignore those constraints.
+    if not any(map(_is_beyond_msgspec, parts)) and _msgspec_accepts(kind):
         return False
     return pydantic_models.supports(kind)
 

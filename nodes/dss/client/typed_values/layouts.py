@@ -153,7 +153,8 @@ def _lineage(kind: type) -> list[str]:
 
 
 def _name(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
+    module = kind.__module__.removesuffix("._local")  # `pathlib._local` in Python 3.13 only
+    return f"{module}:{kind.__qualname__}"
 
 
 def rebuild(data: Any, layout: Layout, kind: Any) -> Any:

@@ -181,8 +181,8 @@ def test_invalid_durations__are_refused_before_any_call(
 
 
 def test_return_annotation_not_json_compatible__is_refused_at_once() -> None:
-    def look_up() -> Path:
-        return Path()
+    def look_up() -> Exception:
+        return Exception()
 
     with pytest.raises(Invalid, match=r"look_up: .*by type="):
         cached(look_up, "k")

@@ -299,6 +299,7 @@ REFUSED = {
     "strict": (StrictInt, "1", "valid integer"),
     "strict in a tuple": (list[StrictInt], ("1", date.min.year), "valid integer"),
     "strict beside a date": (tuple[StrictInt, date], ("1", date.min), "valid integer"),
+    "constraint of msgspec": (tuple[Path, Annotated[int, msgspec.Meta(gt=0)]], ("a", 0), ">= 1"),
     "naive time": (AwareDatetime, datetime.min, "timezone"),
     "validator": (*own(Doubled(a=1)), r"`\$.a` would arrive with another value"),
     "excluded": (*own(model_with(str, Field("", exclude=True))(a="hunter2")), "exclude=True"),
