@@ -92,6 +92,7 @@ nav:
       - reference/tasks.md
       - reference/outbox.md
       - reference/workers.md
+      - reference/values.md
       - reference/applications.md
       - reference/spans.md
       - Command line: reference/cli.md
