@@ -79,7 +79,7 @@ def run_until_empty(
     timeout: Duration = 30,
     delayed: bool = True,
     check: bool = True,
-    skip: Literal["backoffs", "all", "nothing"] = "backoffs",
+    skip: Literal["backoffs", "all", "nothing"] = "nothing",
     schedules: bool | Sequence[str] = False,
 ) -> Coroutine[Any, Any, None] | None:
     """Run a worker until its queues are empty, including the tasks that its tasks send.
@@ -94,8 +94,8 @@ def run_until_empty(
             behind a timed pause.
         check: raise AssertionError if a task became a dead letter. The error is also an instance
             of the task's own exception, which is its `__cause__`.
-        skip: which delays end as soon as no task can run. "all" adds those that your code has
-            chosen, with `delay`, `at`, `Retry` or `Snooze`.
+        skip: which delays end as soon as no task can run: the "backoffs" after errors, or "all",
+            which adds those that your code has chosen, with `delay`, `at`, `Retry` or `Snooze`.
         schedules: the names of schedules to send once, now. With True, all run by the clock.
 
     Example:
@@ -159,6 +159,7 @@ class _Monitor:
         self._timeout_s = timeout_s
         self._states = ("ready", "leased", "behind", *(("delayed",) if delayed else ()))
         self._check = check
+        self._skips_nothing = skip == "nothing"
         self._skipper = DelaySkipper(skip, timeout_s)
         self._schedules = _schedules_named(worker, schedules)
         self._outboxes = OutboxMonitor(worker)
@@ -226,10 +227,12 @@ class _Monitor:
             raise caused_by(TimeoutError(text), cause)
         if self._check:
             self._outboxes.check()
+            has_waited = self._skips_nothing and any(not one.is_final for one in failures)
+            advice = '. To fail without waiting for retries, pass skip="backoffs"' * has_waited
             for name, each in (await self._stats(client)).items():
                 count = each["dead_lettered"] - self._dead_before.get(name, 0)
                 final = [one for one in failures if one.is_final and one.queue == name]
-                await _check_dead_letters(client.queue(name), count, final)
+                await _check_dead_letters(client.queue(name), count, final, advice)
 
     async def _reported_retry(self, client: Client) -> BaseException | None:
         """Return the failure of a delayed task, as its queue has recorded it."""
@@ -278,7 +281,9 @@ async def _check_clock() -> None:
     )
 
 
-async def _check_dead_letters(queue: Queue, count: int, failures: list[Failure]) -> None:
+async def _check_dead_letters(
+    queue: Queue, count: int, failures: list[Failure], advice: str
+) -> None:
     """Raise AssertionError for the new dead letters of a queue.
 
     Args:
@@ -301,7 +306,7 @@ async def _check_dead_letters(queue: Queue, count: int, failures: list[Failure])
         f"{max(count, len(failures))} task(s) of queue {queue.name!r} failed; pass check=False to "
         f"allow that. The queue's dead letters have these reasons: {reasons[:_REASONS_MAX]}"
     )
-    raise caused_by(AssertionError(text), cause)
+    raise caused_by(AssertionError(text + advice), cause)
 
 
 async def _is_dead_letter(queue: Queue, failure: Failure) -> bool:

@@ -114,8 +114,16 @@ def test_bug_with_long_backoffs__uses_all_attempts_without_waiting(client):
     job, runs = scripted(worker, *6 * [KeyError("colour")], pause=HOUR, pause_max=HOUR)
     job.send()
     with pytest.raises(AssertionError, match=r"1 task.*colour") as raised:
-        run_until_empty(worker, timeout=5 * HOUR)
+        run_until_empty(worker, timeout=5 * HOUR, skip="backoffs")
     assert (len(runs), isinstance(raised.value, KeyError)) == (6, True)
+
+
+def test_bug_without_skipping__is_named_with_the_option_that_saves_the_wait(client):
+    worker = sync.Worker(client)
+    job, _ = scripted(worker, *2 * [KeyError("colour")], retries=1, pause=0.01)
+    job.send()
+    with pytest.raises(KeyError, match='skip="backoffs"'):
+        run_until_empty(worker)
 
 
 def test_retry_is_due_after_the_timeout__times_out_at_once_with_the_tasks_error(client):
@@ -123,10 +131,10 @@ def test_retry_is_due_after_the_timeout__times_out_at_once_with_the_tasks_error(
     job, runs = scripted(worker, error, pause=100 * HOUR, pause_max=100 * HOUR)
     job.send()
     with pytest.raises(TimeoutError, match=r"1 delayed in 'tasks'.*KeyError: 'colour'") as raised:
-        run_until_empty(worker, timeout=HOUR)
+        run_until_empty(worker, timeout=HOUR, skip="backoffs")
     assert raised.value.__cause__ is error
     with pytest.raises(TimeoutError, match="KeyError: 'colour'"):  # Only the queue still knows it.
-        run_until_empty(worker, timeout=HOUR)
+        run_until_empty(worker, timeout=HOUR, skip="backoffs")
     run_until_empty(worker, skip="all")
     assert len(runs) == 2
 
@@ -140,7 +148,7 @@ def test_many_tasks_fail_in_several_partitions__no_retry_is_left_behind(client):
 
     for number in range(60):
         flaky.send(number % 6)
-    run_until_empty(worker)
+    run_until_empty(worker, skip="backoffs")
     assert (stats(client)["acked"], stats(client)["nacked"]) == (60, 150)
 
 
@@ -151,10 +159,10 @@ class RateLimited(Retry):
 @pytest.mark.parametrize(
     ("steps", "options"),
     [
-        ([RateLimited(delay=HOUR)], {}),
-        ([Snooze(HOUR)], {}),
-        ([KeyError(), Snooze(HOUR)], {}),
-        ([KeyError()], {"skip": "nothing"}),
+        ([RateLimited(delay=HOUR)], {"skip": "backoffs"}),
+        ([Snooze(HOUR)], {"skip": "backoffs"}),
+        ([KeyError(), Snooze(HOUR)], {"skip": "backoffs"}),
+        ([KeyError()], {}),
     ],
     ids=str,
 )
@@ -190,7 +198,7 @@ def test_retry_depends_on_a_running_task__its_backoff_is_not_skipped_meanwhile(c
         assert done.is_set()
 
     slow.send(), dependent.send()
-    run_until_empty(worker, timeout=HOUR)
+    run_until_empty(worker, timeout=HOUR, skip="backoffs")
     assert stats(client)["acked"] == 2
 
 
@@ -284,7 +292,7 @@ def test_task_fails_in_a_child_process__the_test_gets_its_exception_and_stack(cl
     job, _ = scripted(worker, *6 * [error], pause=600)
     worker.schedule(job, NEVER)
     with pytest.raises(kind, match=rf"1 task.*{type(error).__name__}.*51") as raised:
-        run_until_empty(worker, schedules=["job"], timeout=HOUR)
+        run_until_empty(worker, schedules=["job"], timeout=HOUR, skip="backoffs")
     assert "in job" in "".join(traceback.format_exception(raised.value))
 
 
@@ -324,7 +332,7 @@ CALLS = {
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 def test_client_lives_in_another_thread__the_tasks_run_there(client, call, runs_worker):
     worker = dss.client.Worker()
-    good, runs = scripted(worker, KeyError(), name="good", pause=20)
+    good, runs = scripted(worker, KeyError(), name="good", pause=0.01)
     bad, _ = scripted(worker, ValueError("bug"), name="bad", retries=0)
     with application(worker, runs_worker=runs_worker) as web:
         good.send_blocking()

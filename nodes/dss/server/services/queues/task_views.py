@@ -54,6 +54,7 @@ class _WorkerBody(msgspec.Struct, forbid_unknown_fields=True):
     task: str
     args: Raw = Raw(b"[]")
     kwargs: Raw = Raw(b"{}")
+    dss_hints: Raw = _ABSENT
 
 
 class _DjangoHeader(msgspec.Struct):

@@ -8,9 +8,11 @@ import zlib
 from typing import Any
 
 import dramatiq
+import pydantic
 import pytest
 
 from dss.celery.envelope import Envelope, encode
+from dss.client import Worker
 from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 from dss.server.services.queues.task_views import TaskView, task_of
 
@@ -36,6 +38,21 @@ def test_worker_and_django_tasks__have_the_id_that_their_sender_got() -> None:
     assert task_of(body, False, {}, "0-1") == TaskView("worker", "mail", "0-1", *arguments)
     headers = {"django-task": '{"id": "d1", "enqueued_s": 1}'}
     assert task_of(body, False, headers, "0-1") == TaskView("django", "mail", "d1", *arguments)
+    headers = {"dss-outbox-id": "o1"}
+    assert task_of(body, False, headers, "0-1") == TaskView("worker", "mail", "o1", *arguments)
+
+
+def test_task_with_hints__is_still_recognized() -> None:
+    class Patch(pydantic.BaseModel):
+        name: str | None = None
+
+    def update(patch: Patch) -> None: ...
+
+    update.__annotations__["patch"] = Patch
+    body = Worker().task("update", convert=True)(update).prepare(Patch()).body
+    assert b"dss_hints" in body
+    expected = TaskView("worker", "update", "0-1", '[{"name": null}]', "{}")
+    assert task_of(body, False, {}, "0-1") == expected
 
 
 def test_dramatiq_message__is_decoded_unless_it_is_pickled() -> None:
