@@ -23,6 +23,13 @@ CHANNEL: Final = "dss_outbox"
 STATEMENT_S: Final = 30.0
 """After this time, a connection counts as lost."""
 CLOSE_S: Final = 2.0
+_PREFER_INDEXES: Final = (
+    "SELECT set_config(name, 'off', false) FROM pg_settings "
+    "WHERE name IN ('enable_seqscan', 'enable_bitmapscan', 'enable_sort', 'jit')"
+)
+"""A backlog grows faster than PostgreSQL updates its statistics. With a plan that suited the small
+table, each batch would read the whole backlog. The cost of a disabled plan must not start the JIT.
+"""
 
 Dialect = Literal["postgresql", "mysql", "sqlite"]
 T = TypeVar("T")
@@ -219,6 +226,7 @@ def _subscribe(notify: Callable[[], object], link: Link) -> Any:
     reported = driver.get_server_pid() if "asyncpg" in library else driver.info.backend_pid
     if link.execute("SELECT pg_backend_pid()", ()).rows[0][0] != reported:
         return None
+    link.execute(_PREFER_INDEXES, ())  # No other client shares this session.
     if "asyncpg" in library:
         return driver
     if "psycopg" in library:
