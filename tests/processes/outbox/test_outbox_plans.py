@@ -4,6 +4,7 @@ import pytest
 from outbox_lab import SqlAlchemySender, create_tables, query
 
 from dss.client import Worker
+from dss.client.worker.outbox.rows import EXPIRED
 from dss.client.worker.outbox.table import BATCH_ROWS, Table
 from helpers.waiting import run
 
@@ -31,9 +32,20 @@ async def mark_sent(table, rows):
     assert await table.mark_sent(dict.fromkeys(rows, "1"), keep_messages=False) == len(rows)
 
 
+async def mark_expired(table, rows):
+    assert await table.mark_ended(rows, EXPIRED) == len(rows)
+
+
+async def mark_refused(table, rows):
+    assert await table.mark_refused(rows, "too large", 1) == len(rows)
+
+
 @pytest.mark.parametrize("driver", ["postgresql+asyncpg", "postgresql+psycopg"])
-@pytest.mark.parametrize("step", [read, mark_sent])
-def test_sudden_backlog__is_not_read_for_each_batch(new_database, driver, step):
+@pytest.mark.parametrize(
+    ("step", "message_bytes"),
+    [(read, 10), (read, 17_000), (mark_sent, 10), (mark_expired, 10), (mark_refused, 10)],
+)
+def test_sudden_backlog__is_not_read_for_each_batch(new_database, driver, step, message_bytes):
     url = new_database(driver)
     create_tables(url)
     query(url, "ALTER TABLE dss_outbox SET (autovacuum_enabled = off)")
@@ -47,7 +59,7 @@ def test_sudden_backlog__is_not_read_for_each_batch(new_database, driver, step):
             await table.connection.listen(lambda: None)
             for _ in range(20):  # The driver prepares the statement, and the server keeps its plan.
                 await table.due([])
-            add_rows(url, "pending", 1_000, 50 * BATCH_ROWS)
+            add_rows(url, "pending", 1_000, 50 * BATCH_ROWS, message_bytes)
             rows = await table.due([])
             await execute("BEGIN")  # The counters are not reset during a transaction.
             [(before,)] = (await execute(ROWS_READ)).rows

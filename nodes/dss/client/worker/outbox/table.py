@@ -89,6 +89,14 @@ def _marks(count: int) -> str:
     return ", ".join("?" * count)
 
 
+def _unindexed(condition: str) -> str:
+    """Keep a condition on the state from using its index, in a statement that names its rows.
+
+    Statistics usually say that no row is pending, so the database would search the whole backlog.
+    """
+    return f"CASE WHEN {condition} THEN 1 ELSE 0 END = 1"
+
+
 class Table:
     """Reads and updates an outbox's rows. Each method raises DatabaseError if that fails."""
 
@@ -111,7 +119,7 @@ class Table:
         """Execute an UPDATE or DELETE for some rows, and return how many it has changed."""
         # After a failover or a restore, the database may have given a `seq` to another row.
         marks = _marks(len(rows))
-        sql = f"{start} WHERE seq IN ({marks}) AND id IN ({marks}) AND {only}"
+        sql = f"{start} WHERE seq IN ({marks}) AND id IN ({marks}) AND {_unindexed(only)}"
         parameters = (*values, *[row.seq for row in rows], *[row.id for row in rows])
         return (await self.connection.execute(_in_style(self._database, sql), parameters)).count
 
@@ -145,7 +153,7 @@ class Table:
             return rows
         found = await self._select(
             f"SELECT {_COLUMNS}, message FROM {self._name} WHERE id IN ({_marks(len(large))}) "
-            f"AND {_IS_PENDING}",
+            f"AND {_unindexed(_IS_PENDING)}",
             *large,
         )
         whole = {row.id: row for row in map(Row.of, found)}
