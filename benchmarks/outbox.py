@@ -36,8 +36,10 @@ WARM_UP_TASKS = 400
 GAP_S = (1.0, 5.0)
 """The range of the idle time before each task whose latency is measured."""
 IDLE_WORKERS = 20
-SETTLE_S = 10.0
-"""The time in which new workers finish connecting, and slow down their polling."""
+SETTLE_S = 65.0
+"""The count begins after this time. A standby relay first connects after a minute, and SQLAlchemy
+makes eight queries of its own on the first connection of a process.
+"""
 STALLED_S = 60.0
 """The run fails if tasks are missing, and none has started for this time."""
 
@@ -220,7 +222,7 @@ async def latency_goal(servers: Servers, samples: int, results: dict[str, Any]) 
 
 
 async def idle_goal(servers: Servers, seconds: float, results: dict[str, Any]) -> Goal:
-    """Count all statements at the server, including those that set up a connection."""
+    """Count all statements at the server, including BEGIN and COMMIT."""
     async with servers.deployed(senders=1, workers=IDLE_WORKERS) as deployments:
         for deployment in deployments.values():
             await deployment.latency_ms()
@@ -268,7 +270,7 @@ async def run(arguments: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parser = cli.new_parser("benchmarks.outbox", __doc__, seconds=4.0, rounds=5, output=RESULTS)
+    parser = cli.new_parser("benchmarks.outbox", __doc__, seconds=3.0, rounds=5, output=RESULTS)
     cli.add_choices(parser, "--only", ("latency", "throughput", "idle"), "parts to run")
     add = parser.add_argument
     add("--senders", type=cli.positive(int), default=2, help="sender processes, for throughput")

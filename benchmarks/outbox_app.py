@@ -28,7 +28,9 @@ TRANSACTIONS = 8
 REPORT_S = 0.1
 
 metadata = sa.MetaData()
-orders = sa.Table("orders", metadata, sa.Column("id", sa.BigInteger, primary_key=True))
+orders = sa.Table(
+    "orders", metadata, sa.Column("id", sa.BigInteger, primary_key=True, autoincrement=False)
+)
 table = outbox_table(metadata)
 starts: list[tuple[int, float]] = []
 """The number and the start time of each task that has not been reported yet."""
