@@ -26,7 +26,7 @@ def _program(name: str, package: str) -> str:
 
     Debian does not put PostgreSQL's programs on PATH, so its directories are searched too.
     """
-    places = Path("/usr/lib/postgresql").glob(f"*/bin/{name}")
+    places = [*Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), *Path("/usr/sbin").glob(name)]
     found = shutil.which(name) or next(map(str, places), None)
     if found is None:
         pytest.skip(f"{name} is not installed (apt-get install {package})")
@@ -86,6 +86,25 @@ def postgres_server() -> Iterator[str]:
         dsn = f"host={folder} user=postgres dbname=postgres"
         with _running(run, folder, user, lambda: psycopg.connect(dsn).close()):
             yield dsn
+
+
+@contextmanager
+def pgbouncer(server_folder: str) -> Iterator[str]:
+    """Run PgBouncer in transaction mode before a `postgres_server`, and yield its socket's folder.
+
+    Consecutive transactions use different sessions of the server, if the pool has several.
+    """
+    program = _program("pgbouncer", "pgbouncer")
+    with _folder() as (folder, user):
+        Path(folder, "users").write_text('"postgres" ""\n')
+        Path(folder, "ini").write_text(
+            f"[databases]\n* = host={server_folder} port=5432\n"
+            f"[pgbouncer]\nunix_socket_dir = {folder}\nlisten_port = 5432\nauth_type = trust\n"
+            "auth_file = users\npool_mode = transaction\nserver_round_robin = 1\n"
+        )
+        dsn = f"host={folder} user=postgres dbname=postgres"
+        with _running([program, "ini"], folder, user, lambda: psycopg.connect(dsn).close()):
+            yield folder
 
 
 @contextmanager

@@ -23,6 +23,8 @@ CHANNEL: Final = "dss_outbox"
 STATEMENT_S: Final = 30.0
 """After this time, a connection counts as lost."""
 CLOSE_S: Final = 2.0
+_UNKNOWN_STATEMENT: Final = "26000"
+"""PostgreSQL's error code for a prepared statement that the session does not have."""
 _PREFER_INDEXES: Final = (
     "SELECT set_config(name, 'off', false) FROM pg_settings "
     "WHERE name IN ('enable_seqscan', 'enable_bitmapscan', 'enable_sort', 'jit')"
@@ -94,6 +96,19 @@ class _OpenLink:
 
         return await self._run(connected)
 
+    async def call_in_one_session(self, function: Callable[[Link], T]) -> T:
+        """Do as `call`, but keep a pooler from changing the server's session within a statement.
+
+        asyncpg prepares and executes a statement in two requests. After a failure, close the link.
+        """
+        driver = await self.call(lambda link: link.driver)
+        if not hasattr(driver, "add_listener"):
+            return await self.call(function)
+        await driver.execute("BEGIN")
+        result = await self.call(function)
+        await driver.execute("COMMIT")
+        return result
+
     async def close(self) -> None:
         try:
             with suppress(Exception):  # The connection may be broken.
@@ -128,6 +143,8 @@ class Connection:
         self.is_listening = False
         self._open: _OpenLink | None = None
         self._has_tried_listening = False
+        self._loses_statements = False
+        """True once a prepared statement has vanished, as it does behind some poolers."""
         self._socket: int | None = None
         """The socket of a listening driver that reads notifications only during a statement."""
         self._on_notification: Callable[[], None] = lambda: None
@@ -144,13 +161,18 @@ class Connection:
     async def _call(self, function: Callable[[Link], T]) -> T:
         self._unwatch_socket()
         self._open = self._open or _OpenLink(self.database)
+        call = self._open.call_in_one_session if self._loses_statements else self._open.call
         try:
             async with asyncio.timeout(STATEMENT_S):
-                return await self._open.call(function)
+                return await call(function)
         except BaseException as error:
             await self._disconnect()
             if not isinstance(error, Exception):
                 raise
+            sqlstate = getattr(getattr(error, "orig", error), "sqlstate", None)
+            if sqlstate == _UNKNOWN_STATEMENT and not self._loses_statements:
+                self._loses_statements = True
+                return await self._call(function)
             table = self.database.table
             raise DatabaseError(
                 f"the outbox cannot use table {table}: {_describe(error)}"
