@@ -54,6 +54,7 @@ nav:
       - guides/queues.md
       - guides/cache.md
       - guides/django.md
+      - guides/fastapi.md
       - guides/http.md
       - guides/console.md
       - guides/tracing.md

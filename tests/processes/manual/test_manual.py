@@ -48,6 +48,7 @@ def checkout_shell(cluster: Cluster, folder: Path) -> Shell:
             (folder / each.name).symlink_to(each)
     (folder / ".venv").symlink_to(sys.prefix)
     env = {"DSS_ENDPOINTS": cluster.endpoints(), "PATH": PATH, "PYTHONUNBUFFERED": "1"}
+    env["PYTEST_ADDOPTS"] = "-p anyio"  # A reader has this plugin, which pyproject.toml turns off.
     return Shell(folder, cluster.base_port, environment() | env)
 
 

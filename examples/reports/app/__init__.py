@@ -1,0 +1,1 @@
+"""Sales reports that are built in the background."""
