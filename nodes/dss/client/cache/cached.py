@@ -11,7 +11,7 @@ import inspect
 import logging
 import re
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -20,7 +20,7 @@ from functools import partial, update_wrapper
 from operator import attrgetter
 from string import Formatter
 from types import SimpleNamespace
-from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, get_type_hints
+from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, get_type_hints, overload
 from urllib.parse import quote
 from uuid import UUID
 
@@ -239,6 +239,19 @@ class Cached(Generic[P, R]):
         if self._is_class_method and not any(map(inspect.isclass, given[:1])):
             signature = self._bound_signature
         return self._key(self._arguments(signature.bind_partial(*given, **kwargs)))
+
+    # Without the first overload, pyright would take a blocking function that returns Any for an
+    # asyncio one.
+    @overload
+    def forget(self: Cached[..., None], *args: Any, **kwargs: Any) -> bool: ...
+
+    @overload
+    def forget(
+        self: Cached[..., Awaitable[Any]], *args: Any, **kwargs: Any
+    ) -> Coroutine[Any, Any, bool]: ...
+
+    @overload
+    def forget(self, *args: Any, **kwargs: Any) -> bool: ...
 
     def forget(self, *args: Any, **kwargs: Any) -> Any:
         """Delete the cached result for these arguments. Return False if there was none.

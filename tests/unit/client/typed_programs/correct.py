@@ -64,6 +64,8 @@ def blocking_cache(cache: sync.Cache) -> None:
     assert_type(cache.wait_for_any({"k": ""}, type=Item), dict[str, Entry[Item]])
     version_of(cache.entry("k", type=Item))
     cache.get("k", type=list[Item] | None)
+    assert_type(cache.cached("k")(find).forget(), bool)
+    cache.cached("k")(lambda: cache.get("other")).forget()  # A result of type Any needs no await.
 
 
 async def asyncio_cache(client: Client, blocking: sync.Cache) -> None:
@@ -79,6 +81,7 @@ async def asyncio_cache(client: Client, blocking: sync.Cache) -> None:
     assert_type(await cache.wait_for("k", type=Item), Entry[Item] | None)
     assert_type(await cache.wait_for_any(["k"], type=Item), dict[str, Entry[Item]])
     assert_type(await cache.cached("k")(load)(), Item)
+    assert_type(await cache.cached("k")(load).forget(), bool)
     int(await asyncio.to_thread(blocking.get, "k", 0))
 
 
