@@ -38,6 +38,7 @@ def build_until_it_saves(page):
     expect(page.get_by_role("status")).to_have_text("running")
 
 
+@pytest.mark.smoke
 def test_build__shows_its_progress_and_then_its_file(page, site):
     page.get_by_label("Title").fill(HTML)
     page.get_by_label("Region").select_option("north")

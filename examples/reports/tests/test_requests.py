@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 from fastapi.testclient import TestClient
+from sqlalchemy.orm import SessionTransaction
 
 from app.main import app
 from app.schemas import Build
@@ -72,3 +73,12 @@ def test_cancelled_build_never_runs(http: TestClient) -> None:
     run_until_empty(worker)
 
     assert http.get(f"{report}/csv").status_code == 404
+
+
+def test_failed_commit_is_not_reported_as_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*args: object, **kwargs: object) -> None:
+        raise ConnectionError("the database is gone")
+
+    monkeypatch.setattr(SessionTransaction, "commit", fail)
+    with TestClient(app, raise_server_exceptions=False) as http:
+        assert http.post("/reports", json={"title": "Revenue", "year": 2025}).status_code == 500
