@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -16,7 +15,7 @@ from dss.client.json_text import is_plain, json_text, unchecked_json
 from dss.client.typed_values.comparison import Altered, Comparison, is_equal
 from dss.client.typed_values.conversion import contains_model, convert, needs_pydantic
 from dss.client.typed_values.layouts import Layout, describe, rebuild
-from dss.client.typed_values.reflection import declared_by, is_validated, parts_of
+from dss.client.typed_values.reflection import declared_by
 from dss.client.typed_values.unset_fields import Unset, find_unset, mark_unset
 
 _log = logging.getLogger("dss.client")
@@ -163,36 +162,15 @@ def _accept(verified: _Verified) -> Encoded:
 def encode_untyped(value: Any) -> tuple[bytes, Any]:
     """Return the JSON text and the hints of a value whose reader will choose the type.
 
-    A model that cannot be restored is not refused, because the reader may want only its JSON.
+    The hints list only unset fields. A reader that names a base class must not get a subclass's
+    fields, and a reader without a type needs no classes.
     """
     text = json_text(value, "value", text_forms=True)
-    if "pydantic" not in sys.modules or next(_outermost_models(value), None) is None:
-        return text, None
-    try:
-        return text, _untyped_hints(value, text)
-    except (TypeError, ValueError, Mismatch, RecursionError) as error:
-        name = type(next(_outermost_models(value))).__name__
-        warn_once(f"a cached {name} cannot be read back as it was written: {error}")
-    with suppress(RecursionError):
-        return text, _as_json(_Hints(find_unset(value)))
+    if "pydantic" in sys.modules:
+        with suppress(RecursionError):  # A serializer has left a cycle out of the JSON.
+            if unset := find_unset(value):
+                return text, _as_json(_Hints(unset))
     return text, None
-
-
-def _untyped_hints(value: Any, text: bytes) -> Any:
-    layout = describe(value, msgspec.json.decode(text))
-    # `describe` has verified each model for which it lists no fields.
-    if b'"fields":' in msgspec.json.encode(layout):
-        for model in _outermost_models(value):
-            encode(model, type(model))
-    return _as_json(_Hints(find_unset(value), layout))
-
-
-def _outermost_models(value: Any) -> Iterator[Any]:
-    if is_validated(type(value)):
-        yield value
-    else:
-        for _, part in parts_of(value):
-            yield from _outermost_models(part)
 
 
 @lru_cache(maxsize=1_024)

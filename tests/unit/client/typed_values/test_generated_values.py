@@ -18,7 +18,7 @@ from uuid import UUID, uuid4
 
 import pydantic
 import pytest
-from pydantic import AliasPath, BaseModel, ConfigDict, Field, HttpUrl, RootModel, create_model
+from pydantic import AliasPath, ConfigDict, Field, HttpUrl, RootModel, create_model
 from typed_round_trips import fingerprint, task_for
 
 from dss.client.cache.values import stored, value_of
@@ -168,8 +168,6 @@ def check_seed(seed: int) -> None:
         (received,), _ = task.arguments(body["args"], {}, body.get("dss_hints"))
         assert fingerprint(received) == expected, (seed, value)
         assert fingerprint(value_of(*stored(value, kind.annotation), kind.annotation)) == expected
-        if isinstance(value, BaseModel):  # as `cache.set` stores it
-            assert fingerprint(value_of(*stored(value), kind.annotation)) == expected
 
 
 @pytest.mark.parametrize("first_seed", range(0, 400, 50))

@@ -39,6 +39,7 @@ from pydantic import (
 from typed_round_trips import fingerprint, task_for
 
 from dss.client import Invalid, Worker, sync
+from dss.client.cache.trailers import hints_in
 from dss.client.cache.values import TypeMismatch, stored, value_of
 from dss.client.json_text import json_text
 from dss.client.typed_values.codec import warn_once
@@ -399,8 +400,16 @@ def test_hints_that_cannot_be_followed__are_wrong_arguments(hints: Any, reason: 
         task_for(Pet).arguments([{"name": "Tom"}], {}, {"args.0": hints})
 
 
+def test_set__stores_only_the_json_and_the_unset_fields() -> None:
+    data, content_type = stored(Home(pets=[REX]))
+    assert "sit" not in str(hints_in(data))
+    home = value_of(data, content_type, Home)
+    assert fingerprint(home) == fingerprint(Home(pets=[Pet(name="Rex")]))
+    assert type(value_of(*stored(Scroll()), Click | Scroll)) is Scroll
+
+
 def test_cached_model__is_plain_json_for_readers_without_a_type() -> None:
-    data, content_type = stored([REX])
+    data, content_type = stored([REX], list[Pet])
     assert content_type == "application/json"
     assert json.loads(data) == value_of(data, content_type) == [REX.model_dump()]
     assert fingerprint(value_of(data, content_type, list[Pet])) == fingerprint([REX])
@@ -437,10 +446,9 @@ def test_loss_that_older_releases_accepted__is_logged_once(caplog) -> None:
         assert value_of(*stored(Doubled(a=1))) == {"a": 2}
     messages = [record.getMessage() for record in caplog.records]
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
-    assert len(messages) == 3
+    assert len(messages) == 2
     assert "'pets' is annotated with a pydantic model, but arrives as a dict" in messages[0]
     assert "Session._connection is a private attribute" in messages[1]
-    assert "Model cannot be read back as it was written" in messages[2]
 
 
 def test_keyword_with_the_name_of_another_parameter__has_its_own_type() -> None:
@@ -492,10 +500,11 @@ def test_cache__returns_values_unchanged_or_refuses_them(tmp_path) -> None:
         async def double() -> Doubled:
             return Doubled(a=1)
 
-        await one.cache.set("set", value)
+        await one.cache.set("set", (value[0][1:], value[1]))
         for client in (one, two):
             assert fingerprint(await client.cache.cached("pets")(pets)()) == fingerprint(value)
-            assert fingerprint(await client.cache.get("set", type=kind)) == fingerprint(value)
+            read = await client.cache.get("set", type=kind)
+            assert fingerprint(read) == fingerprint((value[0][1:], value[1]))
         assert loads == [1]
         with pytest.raises(TypeError, match="another value"):
             await one.cache.cached("double")(double)()
