@@ -203,6 +203,6 @@ def _masked(place: _Place) -> Altered:
 
 def _changed(place: _Place) -> Altered:
     return Altered(
-        f"`{place.path}` would arrive with another value: a validator or serializer changes it "
-        "each time. Make that function accept its own result unchanged"
+        f"`{place.path}` would arrive with another value: a serializer hides it, or a validator "
+        "changes it each time. Use a model without that function"
     )

@@ -35,6 +35,7 @@ from dss.client.typed_values.reflection import (
     field_types,
     fields_of,
     generic_origin,
+    has_serializer,
     is_excluded,
     is_record,
     is_validated,
@@ -70,6 +71,8 @@ _KEEP: Final = Layout()
 def describe(value: Any, data: Any) -> Layout:
     """Return the layout that rebuilds `value` from `data`, the JSON at the value's position."""
     kind = type(value)
+    if isinstance(value, str) and isinstance(data, str) and not str.__eq__(value, data):
+        return _KEEP  # The serializer of its class has masked the text.
     if kind in SCALARS:
         return _KEEP if kind is type(data) and value == data else Layout(json=value)
     if is_record(kind):
@@ -103,12 +106,47 @@ def _describe_record(record: Any, data: Any) -> Layout:
             if not Comparison(record, copy, kind).conversions:
                 return _with_json(_lineage(kind), msgspec.json.decode(text), data)
     parts = _field_data(kind, data)
-    fields = {
-        name: describe(part, parts.get(name, _ABSENT))
-        for name, part in fields_of(record).items()
-        if _is_sent(record, name, part)
-    }
+    fields = {}
+    serialized = None
+    for name, part in fields_of(record).items():
+        if not _is_sent(record, name, part):
+            continue
+        given = parts.get(name, _ABSENT)
+        if has_serializer(kind, name):
+            serialized = serialized or _serialized_fields(record)
+            if name not in serialized:
+                continue
+            # A serializer may hide a value on purpose, so the hints must not reveal it.
+            if not _is_only_rounded(part, serialized[name]):
+                fields[name] = _with_json([], serialized[name], given)
+                continue
+        fields[name] = describe(part, given)
     return Layout(_lineage(kind), fields=fields)
+
+
+def _serialized_fields(record: Any) -> Mapping[str, Any]:
+    """Return the JSON of each field, as the record's own class writes it."""
+    data = pydantic_models.dump_as(record, type(record))
+    if getattr(record, "__pydantic_root_model__", False):
+        return {"root": data}
+    return data if isinstance(data, dict) else {}
+
+
+def _is_only_rounded(value: Any, data: Any) -> bool:
+    """Return True if a serializer's output lacks at most the precision of numbers and times."""
+    if isinstance(value, SEQUENCES + SETS):
+        is_parallel = isinstance(data, list) and len(data) == len(value)
+        return is_parallel and all(map(_is_only_rounded, value, data))
+    if isinstance(value, Mapping):
+        is_parallel = isinstance(data, dict) and len(data) == len(value)
+        return is_parallel and all(map(_is_only_rounded, value.values(), data.values()))
+    if isinstance(value, datetime | time | timedelta):
+        return data is not None
+    with suppress(TypeError, ValueError):
+        if isinstance(value, float | Decimal):
+            return abs(float(value) - float(data)) < 1
+        return bool(pydantic_models.dump_as(value, Any) == data)
+    return False
 
 
 def _is_sent(record: Any, name: str, part: Any) -> bool:

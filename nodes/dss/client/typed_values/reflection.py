@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from hashlib import blake2b
 from types import UnionType
 from typing import (
     Annotated,
@@ -23,6 +24,7 @@ from dss.client.pydantic_models import cached_by_type, is_model
 SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 SEQUENCES: Final = (list, tuple, deque)
 SETS: Final = (set, frozenset)
+_SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer")
 
 
 class Declared(NamedTuple):
@@ -124,6 +126,28 @@ def is_excluded(kind: type, name: str) -> bool:
     return getattr(field_infos(kind).get(name), "exclude", None) is True
 
 
+def has_serializer(kind: Any, name: str) -> bool:
+    """Return True if the application's own code decides what a field's JSON is."""
+    if not is_validated(kind):
+        return False
+    decorators = kind.__pydantic_decorators__
+    if decorators.model_serializers:
+        return True
+    for serializer in decorators.field_serializers.values():
+        if name in serializer.info.fields or "*" in serializer.info.fields:
+            return True
+    info = field_infos(kind).get(name)
+    if info is None:
+        return False
+    declared = declared_by(info.annotation)
+    encoders = getattr(kind, "model_config", {}).get("json_encoders") or {}
+    return (
+        getattr(info, "exclude_if", None) is not None
+        or any(type(item).__name__ in _SERIALIZERS for item in (*info.metadata, *declared.metadata))
+        or any(base in encoders for cls in declared.classes for base in cls.__mro__)
+    )
+
+
 def fields_of(record: Any) -> dict[str, Any]:
     """Return the values of a record's fields, including a model's extra fields."""
     kind = type(record)
@@ -156,8 +180,13 @@ def parts_of(value: Any) -> Iterator[tuple[str, Any]]:
     elif isinstance(value, Mapping):
         parts = value.items()
     elif isinstance(value, SETS):  # The order of a set differs between processes.
-        parts = ((_stable_text(item), item) for item in value if type(item) not in SCALARS)
+        parts = ((_digest(item), item) for item in value if type(item) not in SCALARS)
     return ((str(name), part) for name, part in parts if type(part) not in SCALARS)
+
+
+def _digest(item: Any) -> str:
+    """Return a name for an item of a set. Its text may have fields that a serializer hides."""
+    return blake2b(_stable_text(item).encode(), digest_size=8).hexdigest()
 
 
 def _stable_text(item: Any) -> str:

@@ -34,8 +34,10 @@ from pydantic import (
     StrictInt,
     create_model,
     field_serializer,
+    model_serializer,
     model_validator,
 )
+from pydantic_core import core_schema
 from typed_round_trips import fingerprint, task_for
 
 from dss.client import Invalid, Worker, sync
@@ -115,6 +117,39 @@ class Revealed(BaseModel):
     @field_serializer("token", when_used="json")
     def reveal(self, token: SecretStr) -> str:
         return token.get_secret_value()
+
+
+class Kennel(BaseModel):
+    pet: Pet
+    rooms: Annotated[
+        list[str],
+        PlainSerializer(",".join),
+        BeforeValidator(lambda rooms: rooms.split(",") if isinstance(rooms, str) else rooms),
+    ]
+
+
+class Masked(BaseModel, frozen=True):
+    card: str
+    note: str = ""
+
+    @field_serializer("card")
+    def mask(self, card: str) -> str:
+        return "****"
+
+
+class Filtered(BaseModel):
+    password: str = ""
+
+    @model_serializer(mode="wrap")
+    def without_password(self, dump: Any) -> Any:
+        return {name: part for name, part in dump(self).items() if name != "password"}
+
+
+class CardNumber(str):
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
+        mask = core_schema.plain_serializer_function_ser_schema(lambda _: "****")
+        return core_schema.no_info_after_validator_function(cls, handler(str), serialization=mask)
 
 
 class Row(BaseModel):
@@ -225,6 +260,10 @@ UNCHANGED = {
     "text or path": (Path | str, "a"),
     "standard types in Any": own(model_with(dict[str, Any])(a={"b": (NOON, {Decimal(1)})})),
     "lossy serializer": own(Rounded(at=NOON)),
+    "rounded numbers": own(
+        model_with(list[Annotated[float, PlainSerializer(round)]])(a=[1.25, 2.0])
+    ),
+    "lossless serializer beside a subclass": own(Kennel(pet=REX, rooms=["a", "b"])),
     "invalid default": own(model_with(int, None)()),
     "default of another type": own(model_with(Path, "a")()),
     "Json field": own(model_with(pydantic.Json[list[int]])(a="[1]")),
@@ -325,6 +364,33 @@ def test_value_that_cannot_arrive__is_refused(annotation: Any, value: Any, reaso
     with pytest.raises((Invalid, TypeError, ValueError), match=reason) as raised:
         task_for(annotation).body((value,), {})
     assert "hunter2" not in str(raised.value)
+
+
+def hiding(annotation: Any, substitute: Any) -> Any:
+    return model_with(Annotated[annotation, PlainSerializer(lambda _: substitute)])
+
+
+Payer = create_model("Payer", __base__=Pet, a=Masked)
+HIDDEN = {
+    "field serializer": own(Masked(card="hunter2")),
+    "model serializer": own(Filtered(password="hunter2")),
+    "type's serializer": own(model_with(CardNumber)(a="hunter2")),
+    "number": own(hiding(float, 0)(a=4242.5)),
+    "part of a model": own(hiding(Twin, {"name": ""})(a=Twin(name="hunter2"))),
+    "items": own(hiding(list[str], [])(a=["hunter2"])),
+    "in a set": (set[Masked], {Masked(card="hunter2")}),
+    "in a subclass": own(Home(pets=[Payer(name="", a=Masked(card="hunter2"))])),
+}
+
+
+@pytest.mark.parametrize(("annotation", "value"), HIDDEN.values(), ids=HIDDEN)
+def test_value_that_a_serializer_hides__never_leaves_the_process(
+    annotation: Any, value: Any
+) -> None:
+    with pytest.raises(Invalid):
+        task_for(annotation).body((value,), {})
+    data, _ = stored(value)
+    assert "hunter2" not in f"{data!r} {hints_in(data)}"
 
 
 def test_row_whose_fields_have_expired__is_refused() -> None:
