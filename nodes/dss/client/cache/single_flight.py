@@ -41,6 +41,7 @@ from dss.client.checks import Duration, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.transport.older_nodes import OlderNode
+from dss.client.typed_values.codec import Lossy, warn_once
 
 LOAD_S_MIN: Final = 0.1
 LOAD_S_MAX: Final = 600.0
@@ -356,6 +357,8 @@ class Loads:
     async def fill(self, options: LoadOptions, claim: str, value: Any) -> Any:
         """Store a loaded value, and return it decoded as other readers will see it.
 
+        A value that they would see changed is returned as it is, and is not stored.
+
         Raises:
             TypeError, ValueError: the value cannot be stored, or does not match `options.type`.
         """
@@ -365,6 +368,10 @@ class Loads:
             try:
                 data, content_type = stored(value, options.type)
                 value = value_of(data, content_type, options.type)
+            except Lossy as error:
+                warn_once(f"a loaded value of type {options.type} is not cached: {error}")
+                self.give_up(options.key, claim)
+                return value
             except TypeMismatch as mismatch:
                 kind = type(value).__name__
                 raise TypeError(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from contextlib import suppress
 from functools import lru_cache
@@ -12,7 +13,7 @@ import msgspec
 
 from dss.client import pydantic_models
 from dss.client.json_text import is_plain, json_text, unchecked_json
-from dss.client.typed_values.comparison import Altered, Comparison, is_equal
+from dss.client.typed_values.comparison import Altered, Comparison, UsedUp, is_equal
 from dss.client.typed_values.conversion import contains_model, convert, needs_pydantic
 from dss.client.typed_values.layouts import Layout, describe, rebuild
 from dss.client.typed_values.reflection import declared_by
@@ -36,6 +37,10 @@ class Encoded(NamedTuple):
 
 class Mismatch(Exception):
     """A value or its JSON is not valid for the type."""
+
+
+class Lossy(Altered):
+    """A value has a JSON form, which would not restore it. The value itself is intact."""
 
 
 class _Verified(NamedTuple):
@@ -65,7 +70,7 @@ def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
 
     Raises:
         Mismatch: the value is not valid for `kind`.
-        Altered: the value would arrive changed.
+        Altered: the value would arrive changed. `Lossy` if its JSON may still be of use.
         TypeError, ValueError: the value has no JSON form.
     """
     try:
@@ -79,10 +84,12 @@ def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
             raise
         return _encode_by_type(value, kind, error)
     except RecursionError:  # A serializer has left the cycle out of the JSON.
-        raise Altered("it contains itself") from None
+        raise Lossy("it contains itself") from None
+    except UsedUp:
+        raise
     except Altered as error:
         if contains_model(kind) or pydantic_models.supports(kind):
-            raise
+            raise Lossy(str(error)) from None
         # Only pydantic can follow a layout, and a program need not have it.
         warn_once(f"{subject} arrives changed: {error}")
         return Encoded(data)
@@ -173,7 +180,11 @@ def encode_untyped(value: Any) -> tuple[bytes, Any]:
     return text, None
 
 
-@lru_cache(maxsize=1_024)
 def warn_once(message: str) -> None:
-    """Log a warning, unless this process has logged it recently."""
+    """Log a warning, unless this process has logged it recently, even for another index."""
+    _warn(re.sub(r"\[\d+\]", "[…]", message))
+
+
+@lru_cache(maxsize=1_024)
+def _warn(message: str) -> None:
     _log.warning("%s", message)

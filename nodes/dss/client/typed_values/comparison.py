@@ -38,6 +38,10 @@ class Altered(TypeError):
     """A value would arrive changed. The message names the part, and never quotes its value."""
 
 
+class UsedUp(Altered):
+    """Encoding has consumed an iterator, so even the sender's value has changed."""
+
+
 class _Place(NamedTuple):
     """The position of a part within the compared value."""
 
@@ -72,7 +76,7 @@ class Comparison:
     def _compare(self, sent: Any, received: Any, place: _Place) -> None:
         kind = type(sent)
         if isinstance(sent, Iterator):
-            raise Altered(f"`{place.path}` is an iterator, which encoding uses up: use a list")
+            raise UsedUp(f"`{place.path}` is an iterator, which encoding uses up: use a list")
         if kind is not type(received) and not _is_same_generic(kind, type(received)):
             self._check_conversion(sent, received, place)
             self.conversions += 1

@@ -10,6 +10,8 @@ from functools import cached_property
 from types import SimpleNamespace
 from typing import Any, NamedTuple, get_type_hints
 
+import msgspec
+
 from dss.base.errors import Invalid
 from dss.client.pydantic_models import cached_by_type
 from dss.client.signatures import signature_of
@@ -102,12 +104,16 @@ class ArgumentConverter:
         return bound.args, bound.kwargs
 
     def encode_result(self, value: Any) -> codec.Encoded:
-        """Encode a return value. Raise TypeError or ValueError if it cannot arrive unchanged."""
+        """Encode a return value. Raise TypeError or ValueError if it has no JSON form."""
         try:
             return codec.encode(value, self._types.get("return", Any), "result")
         except (codec.Mismatch, Invalid):
             # The task has succeeded. `decode_result` reports the mismatch to the caller.
             return codec.Encoded(value)
+        except codec.Lossy as error:  # A refusal would turn a finished task into a dead letter.
+            codec.warn_once(f"task {self._name!r}: its result arrives changed: {error}")
+            text, hints = codec.encode_untyped(value)
+            return codec.Encoded(msgspec.Raw(text), hints)
 
     def decode_result(self, data: Any, hints: Any) -> Any:
         """Return a stored result. Raise Invalid if it does not match the annotation."""

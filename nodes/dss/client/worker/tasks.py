@@ -129,7 +129,7 @@ class TaskBase(Generic[P, R]):
         return args, kwargs
 
     def encode_result(self, value: Any) -> Encoded:
-        """Return a result as it is stored. Raise TypeError or ValueError if that would alter it."""
+        """Return a result as it is stored. Raise TypeError or ValueError if JSON cannot hold it."""
         return self._converter.encode_result(value) if self.retry_policy.convert else Encoded(value)
 
     async def finish(self, result: Any) -> Any:

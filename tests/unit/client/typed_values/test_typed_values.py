@@ -44,7 +44,8 @@ from dss.client import Invalid, Worker, sync
 from dss.client.cache.trailers import hints_in
 from dss.client.cache.values import TypeMismatch, stored, value_of
 from dss.client.json_text import json_text
-from dss.client.typed_values.codec import warn_once
+from dss.client.typed_values.codec import _warn
+from dss.client.worker.results import outcome_of
 from helpers.in_process.cache_client import run_with_cache_clients
 
 T = TypeVar("T")
@@ -499,7 +500,7 @@ def test_stored_hints__keep_their_format() -> None:
 
 
 def test_loss_that_older_releases_accepted__is_logged_once(caplog) -> None:
-    warn_once.cache_clear()
+    _warn.cache_clear()
     session = Session()
     session._connection = "open"
 
@@ -553,6 +554,48 @@ def test_schedule__keeps_the_hints_of_its_arguments(worker_class: Any) -> None:
     assert walk.arguments(body["args"], {}, body["dss_hints"])[0] == (REX,)
 
 
+LOSSY = {
+    "excluded": model_with(str, Field("", exclude=True))(a="hunter2"),
+    "masked": Masked(card="hunter2"),
+    "model in Any": model_with(Any)(a=REX),
+    "generic without arguments": Page(items=[REX]),
+    "validator": Doubled(a=1),
+}
+
+
+@pytest.mark.parametrize("value", LOSSY.values(), ids=LOSSY)
+def test_result_that_would_arrive_changed__is_stored_as_json_with_one_warning(
+    value: BaseModel, caplog
+) -> None:
+    _warn.cache_clear()
+    task = task_for(type(value))
+    for _ in range(2):
+        outcome = json.loads(bytes(outcome_of(task, value)))
+        assert outcome["value"] == value.model_dump(mode="json")
+        assert "hunter2" not in str(outcome)
+    assert len(caplog.records) == 1
+    assert "task 'work': its result arrives changed" in caplog.text
+
+
+def test_loaded_value_that_would_be_read_back_changed__is_returned_uncached(
+    tmp_path, caplog
+) -> None:
+    async def scenario(one, two) -> None:
+        for value in LOSSY.values():
+            _warn.cache_clear()
+            caplog.clear()
+
+            async def load(value=value):
+                return value
+
+            for key, client in enumerate((one, two)):
+                assert await client.cache.get_or_load(f"{key}", load, type=type(value)) is value
+                assert await client.cache.get(f"{key}") is None
+            assert caplog.text.count("is not cached") == 1
+
+    run_with_cache_clients(tmp_path, scenario)
+
+
 def test_cache__returns_values_unchanged_or_refuses_them(tmp_path) -> None:
     async def scenario(one, two) -> None:
         value = [REX, Pet(name="Tom")], HttpUrl("https://example.org")
@@ -563,8 +606,10 @@ def test_cache__returns_values_unchanged_or_refuses_them(tmp_path) -> None:
             loads.append(1)
             return value
 
-        async def double() -> Doubled:
-            return Doubled(a=1)
+        numbers = model_with(Iterable[int])
+
+        async def iterate() -> numbers:
+            return numbers(a=[1])
 
         await one.cache.set("set", (value[0][1:], value[1]))
         for client in (one, two):
@@ -572,7 +617,7 @@ def test_cache__returns_values_unchanged_or_refuses_them(tmp_path) -> None:
             read = await client.cache.get("set", type=kind)
             assert fingerprint(read) == fingerprint((value[0][1:], value[1]))
         assert loads == [1]
-        with pytest.raises(TypeError, match="another value"):
-            await one.cache.cached("double")(double)()
+        with pytest.raises(TypeError, match="iterator"):  # Encoding has used it up.
+            await one.cache.cached("iterate")(iterate)()
 
     run_with_cache_clients(tmp_path, scenario)
