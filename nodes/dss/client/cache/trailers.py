@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.limits import KIB
+from dss.base.limits import KIB, VALUE_BYTES_MAX
 
 HINTS_BYTES_MAX: Final = 64 * KIB * KIB
 """Bounds what a forged trailer can inflate to. Real hints are far shorter."""
@@ -23,13 +23,17 @@ _TO_BITS: Final = bytes.maketrans(b" \t", b"01")
 _ENDS: Final = (b" ", b"\t")
 
 
-def with_trailer(text: bytes, hints: Any) -> bytes:
-    """Append the hints, unless they are None."""
-    if hints is None:
+def with_trailer(text: bytes, hints: Any) -> bytes | None:
+    """Append any hints. Return None if the text fits in the cache only without them."""
+    if hints is None or len(text) > VALUE_BYTES_MAX:
         return text
-    packed = zlib.compress(msgspec.json.encode(hints), wbits=-zlib.MAX_WBITS)
+    encoded = msgspec.json.encode(hints)
+    if len(encoded) > HINTS_BYTES_MAX:
+        return None
+    packed = zlib.compress(encoded, wbits=-zlib.MAX_WBITS)
     bits = f"{int.from_bytes(packed):0{8 * len(packed)}b}"
-    return b"%b\n%b" % (text, bits.encode().translate(_TO_BLANKS))
+    data = b"%b\n%b" % (text, bits.encode().translate(_TO_BLANKS))
+    return data if len(data) <= VALUE_BYTES_MAX else None
 
 
 def hints_in(data: bytes) -> Any:

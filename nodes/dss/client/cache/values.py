@@ -91,12 +91,17 @@ def stored(value: Any, type: Any = None) -> tuple[bytes, str]:
     if is_plain(value) and (type is None or not needs_pydantic(type)):
         return unchecked_json(value), _JSON
     if type is None:
-        return with_trailer(*codec.encode_untyped(value)), _JSON
+        text, hints = codec.encode_untyped(value)
+        if (complete := with_trailer(text, hints)) is None:
+            codec.warn_once("a cached value is too large to record its models' unset fields")
+        return complete or text, _JSON
     try:
         data, hints = codec.encode(value, type)
     except codec.Mismatch as mismatch:
         raise TypeMismatch(str(mismatch)) from None
-    return with_trailer(unchecked_json(data), hints), _JSON
+    if (complete := with_trailer(unchecked_json(data), hints)) is None:
+        raise codec.Lossy("it is too large together with its type hints")
+    return complete, _JSON
 
 
 def value_of(data: bytes, content_type: str, type: Any = None) -> Any:

@@ -40,6 +40,7 @@ from pydantic import (
 from pydantic_core import core_schema
 from typed_round_trips import fingerprint, task_for
 
+from dss.base.limits import VALUE_BYTES_MAX
 from dss.client import Invalid, Worker, sync
 from dss.client.cache.trailers import hints_in
 from dss.client.cache.values import TypeMismatch, stored, value_of
@@ -621,3 +622,27 @@ def test_cache__returns_values_unchanged_or_refuses_them(tmp_path) -> None:
             await one.cache.cached("iterate")(iterate)()
 
     run_with_cache_clients(tmp_path, scenario)
+
+
+def test_long_list_of_similar_models__has_short_hints() -> None:
+    pets = [Pet(name="Tom")] * 500 + [Pet(name="Tom", age=1)] + [Pet(name="Tom")] * 500
+    assert len(json.dumps(body_of(task_for(list[Pet]), pets)["dss_hints"])) < 200
+    assert fingerprint(received(list[Pet], pets)) == fingerprint(pets)
+
+
+def test_value_that_fits_only_without_hints__is_still_stored_or_returned(tmp_path, caplog) -> None:
+    pet = Pet(name="x" * (VALUE_BYTES_MAX - 70))
+
+    async def load() -> Pet:
+        return pet
+
+    async def scenario(one, two) -> None:
+        for _ in range(2):
+            await one.cache.set("set", pet)
+            assert (await two.cache.get("set", type=Pet)).name == pet.name
+            assert await one.cache.get_or_load("loaded", load, type=Pet) is pet
+            await one.cache.set("outcome", outcome_of(task_for(Pet), pet))
+
+    _warn.cache_clear()
+    run_with_cache_clients(tmp_path, scenario)
+    assert len([line for line in caplog.messages if "too large" in line]) == 3
