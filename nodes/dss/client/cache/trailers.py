@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.limits import KIB, VALUE_BYTES_MAX
+from dss.base.limits import VALUE_BYTES_MAX
 
-HINTS_BYTES_MAX: Final = 64 * KIB * KIB
-"""Bounds what a forged trailer can inflate to. Real hints are far shorter."""
+HINTS_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX
+"""Bounds what a forged trailer can inflate to, and thus the time and memory of a read."""
 
 _TO_BLANKS: Final = bytes.maketrans(b"01", b" \t")
 _TO_BITS: Final = bytes.maketrans(b" \t", b"01")
@@ -47,5 +47,5 @@ def hints_in(data: bytes) -> Any:
     try:
         text = zlib.decompressobj(-zlib.MAX_WBITS).decompress(packed, HINTS_BYTES_MAX)
         return msgspec.json.decode(text, type=dict)
-    except (zlib.error, msgspec.DecodeError):
+    except (zlib.error, msgspec.DecodeError, RecursionError):
         return None

@@ -52,16 +52,16 @@ def decode(data: Any, hints: Any, kind: Any) -> Any:
     """Return the value that `encode` was given, or raise msgspec.ValidationError."""
     if hints is None:
         return convert(data, kind)
-    parsed = msgspec.convert(hints, _Hints)
-    if parsed.layout is None:
-        value = convert(data, kind)
-    else:
-        try:
+    try:
+        parsed = msgspec.convert(hints, _Hints)
+        if parsed.layout is None:
+            value = convert(data, kind)
+        else:
             value = rebuild(data, parsed.layout, kind)
-        except (TypeError, KeyError) as error:
-            raise msgspec.ValidationError(f"its type hints do not apply: {error}") from None
-    if parsed.unset is not None:
-        mark_unset(value, parsed.unset)
+        if parsed.unset is not None:
+            mark_unset(value, parsed.unset)
+    except (TypeError, KeyError, RecursionError) as error:
+        raise msgspec.ValidationError(f"its type hints do not apply: {error}") from None
     return value
 
 

@@ -16,7 +16,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 from uuid import UUID
 
 import msgspec
@@ -50,12 +50,15 @@ _STANDARD: Final = (
 """The classes that are restored although the annotation does not name them, as for `Any`."""
 _UNNAMED_PACKAGES: Final = ("pydantic.main", "pydantic.root_model", "typing", "abc")
 _ABSENT: Final = object()
+_LINEAGE_MAX: Final = 32
+_LOOKUPS_MAX: Final = 1_024
+"""Each lookup searches all subclasses, so a forged layout may name only this many classes."""
 
 
 class Layout(msgspec.Struct, omit_defaults=True):
     """How to build one part from the JSON at its position. An empty layout keeps that JSON."""
 
-    classes: list[str] = []
+    classes: Annotated[list[str], msgspec.Meta(max_length=_LINEAGE_MAX)] = []
     """The part's class and then its bases, each as `module:name`."""
     json: Any = msgspec.UNSET
     """The part's JSON, if the JSON at its position is different or missing."""
@@ -187,7 +190,7 @@ def _field_data(kind: type, data: Any) -> Mapping[str, Any]:
 @cached_by_type
 def _lineage(kind: type) -> list[str]:
     bases = (base for base in kind.__mro__[:-1] if base.__module__ not in _UNNAMED_PACKAGES)
-    return [_name(kind), *(_name(base) for base in bases if base is not kind)]
+    return [_name(kind), *(_name(base) for base in bases if base is not kind)][:_LINEAGE_MAX]
 
 
 def _name(kind: type) -> str:
@@ -197,7 +200,7 @@ def _name(kind: type) -> str:
 
 def rebuild(data: Any, layout: Layout, kind: Any) -> Any:
     """Return the value that a layout describes, or raise msgspec.ValidationError."""
-    scope = _Scope(kind, in_model=False)
+    scope = _Scope(kind, {}, in_model=False)
     value = scope.build(data, layout)
     # A reader of the cache may decode a model to an unrelated type, such as a dataclass.
     applies = any(scope.known_records) if scope.known_records else needs_pydantic(kind)
@@ -211,14 +214,17 @@ def rebuild(data: Any, layout: Layout, kind: Any) -> Any:
 class _Scope:
     """Builds the parts under one annotation: that of the whole value, or of a record's field."""
 
-    def __init__(self, annotation: Any, *, in_model: bool) -> None:
+    def __init__(
+        self, annotation: Any, found: dict[object, type | None], *, in_model: bool
+    ) -> None:
         declared = declared_by(annotation)
         self._declared = declared.classes
         # Outside a model, a part that is annotated with `Any` arrives as JSON.
         self._standard = _STANDARD if in_model or not declared.has_any else ()
         self.known_records: set[bool] = set()
         """For the records that were built, whether the annotation has their class."""
-        self._found: dict[tuple[str, ...], type | None] = {}
+        self._found = found
+        """The results of the lookups, which all scopes of one value share."""
 
     def build(self, data: Any, layout: Layout) -> Any:
         if layout.json is not msgspec.UNSET:
@@ -229,9 +235,10 @@ class _Scope:
         if layout.fields is not None:
             return self._build_record(kind, data, layout.fields)
         if layout.entries is not None:
-            parts = data if isinstance(data, dict) else {}
+            # Each part is used once, or a layout that repeats a key would multiply the work.
+            parts = dict(data) if isinstance(data, dict) else {}
             return {
-                self.build(text, key): self.build(parts.get(text), part)
+                self.build(text, key): self.build(parts.pop(text, None), part)
                 for text, key, part in layout.entries
             }
         if layout.items is not None:
@@ -247,7 +254,7 @@ class _Scope:
         parts = data if isinstance(data, dict) else {}
         types = field_types(kind)
         values = {
-            name: _Scope(types.get(name, Any), in_model=is_validated(kind)).build(
+            name: _Scope(types.get(name, Any), self._found, in_model=is_validated(kind)).build(
                 parts.get(name), field
             )
             for name, field in fields.items()
@@ -257,9 +264,14 @@ class _Scope:
         return pydantic_models.validate_objects(values, kind)
 
     def _class_named(self, names: tuple[str, ...]) -> type | None:
-        if names not in self._found:
-            self._found[names] = self._look_up(names) if names else None
-        return self._found[names]
+        if not names:
+            return None
+        key = (names, self._declared, bool(self._standard))
+        if key not in self._found:
+            if len(self._found) >= _LOOKUPS_MAX:
+                raise msgspec.ValidationError("its type hints name too many classes")
+            self._found[key] = self._look_up(names)
+        return self._found[key]
 
     def _look_up(self, names: tuple[str, ...]) -> type | None:
         """Return the named class. Return None if the annotation has to convert the part instead."""

@@ -3,9 +3,11 @@
 import json
 import logging
 import sys
+import zlib
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -460,6 +462,8 @@ def test_sender_is_a_script__its_subclass_is_found_by_name() -> None:
         ),
         ({"layout": {"classes": [f"{__name__}:Dog"], "json": {"name": 7}}}, "valid string"),
         ({"layout": {"entries": [["", {"json": []}, {}]]}}, "do not apply"),
+        ({"layout": {"classes": ["a"] * 1_000}}, "length <="),
+        ({"layout": {"items": [{"classes": [str(n)]} for n in range(2_000)]}}, "too many classes"),
         ({"unset": 7}, "Expected `object"),
     ],
 )
@@ -646,3 +650,26 @@ def test_value_that_fits_only_without_hints__is_still_stored_or_returned(tmp_pat
     _warn.cache_clear()
     run_with_cache_clients(tmp_path, scenario)
     assert len([line for line in caplog.messages if "too large" in line]) == 3
+
+
+def test_hints_that_repeat_a_key__do_not_multiply_the_work() -> None:
+    validated = []
+    kind = model_with(Annotated[int, AfterValidator(validated.append)])
+    entry = ["key", {}, {"classes": [f"{kind.__module__}:Model"]}]
+    hints = {"args.0": {"layout": {"entries": [entry] * 100}}}
+    with suppress(Invalid):
+        task_for(dict[str, kind]).arguments([{"key": {"a": 1}}], {}, hints)
+    assert len(validated) == 1
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [b'{"items":[' * 5_000 + b"]}" * 5_000, b'{"items":[%b{}]}' % (b"{}," * 1_500_000)],
+    ids=["deep", "long"],
+)
+def test_forged_trailer__is_ignored(layout: bytes) -> None:
+    deflated = zlib.compress(b'{"layout":%b}' % layout, wbits=-zlib.MAX_WBITS)
+    blanks = "".join(f"{byte:08b}" for byte in deflated).replace("0", " ").replace("1", "\t")
+    data = b'{"name":"Tom"}\n' + blanks.encode()
+    assert hints_in(data) is None
+    assert value_of(data, "application/json", Pet) == Pet(name="Tom")
