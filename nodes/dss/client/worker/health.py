@@ -58,6 +58,9 @@ class ProcessHealth:
     def count_ready_queue(self) -> None:
         self._shared[_READY_QUEUES] += 1
 
+    def reset_ready_queues(self) -> None:
+        self._shared[_READY_QUEUES] = 0
+
     def is_blocked(self, limit_s: float) -> bool:
         """Return True if the event loop has stalled for that long, while other threads ran."""
         return self._shared[_BLOCKED_S] >= limit_s
@@ -129,6 +132,11 @@ class WorkerHealth:
 
     def close(self) -> None:
         self._ended.set()
+
+    def reset(self) -> None:
+        """Become unready, because the worker has failed and may start again within this run."""
+        self.close()
+        self.process.reset_ready_queues()
 
     def check(self) -> Health:
         """Return the worker's health. Any thread of its main process may call this."""

@@ -138,6 +138,7 @@ async def _supervise(
         try:
             await run
         except Exception as error:
+            worker._health.reset()
             failures = 0 if clock_s() - started_s > RESTART_BACKOFF.max_s else failures
             delay_s = RESTART_BACKOFF.delay_s(failures)
             failures += 1
@@ -145,6 +146,7 @@ async def _supervise(
             with suppress(TimeoutError):
                 await asyncio.wait_for(ending.wait(), delay_s)
         except asyncio.CancelledError:
+            worker._health.reset()
             if not ending.is_set():
                 _log.error("the worker in this web process was cancelled, and runs no more tasks")
             raise

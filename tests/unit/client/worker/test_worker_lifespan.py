@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from dss.client import Invalid, Worker, connect, sync
 from helpers.clients.queue_stats import counts
 from helpers.in_process.queue_servers import Setting, run_with_queue_servers
+from helpers.processes.free_ports import free_port
 from helpers.waiting import until
 
 
@@ -161,5 +163,26 @@ def test_worker_without_a_client__uses_the_open_one_also_from_threads() -> None:
                     with pytest.raises(Invalid, match="different endpoints"):
                         await task.send()
         assert worker.client is None
+
+    with_urls(scenario)
+
+
+def test_worker_restarts__it_is_not_ready_meanwhile_and_keeps_one_watching_thread(caplog) -> None:
+    worker = Worker(health=free_port())
+    task = worker.task("mail")(lambda: None)
+
+    def watchers() -> int:
+        return sum(thread.name == "dss-loop-watch" for thread in threading.enumerate())
+
+    async def scenario(urls: list[str]) -> None:
+        async with worker.lifespan(urls, run=True) as client:
+            await task.send()
+            await counts(client.queue("tasks"), acked=1)
+            assert worker._health.check().is_ready
+            await client.queue("tasks").delete()
+            await until(lambda: "has failed" in caplog.text)
+            assert not worker._health.check().is_ready
+            await until(lambda: worker._health.check().is_ready)
+            await until(lambda: watchers() == 1)
 
     with_urls(scenario)
