@@ -41,7 +41,7 @@ from dss.client.checks import Duration, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.transport.older_nodes import OlderNode
-from dss.client.typed_values.codec import Lossy, warn_once
+from dss.client.typed_values.codec import Lossy, is_slow_to_encode, warn_once
 
 LOAD_S_MIN: Final = 0.1
 LOAD_S_MAX: Final = 600.0
@@ -366,8 +366,11 @@ class Loads:
             if value is None:
                 options = options._replace(ttl_ms=options.none_ttl_ms, type=None)
             try:
-                data, content_type = stored(value, options.type)
-                value = value_of(data, content_type, options.type)
+                if is_slow_to_encode(value, options.type):
+                    encoded = await asyncio.to_thread(_round_trip, value, options.type)
+                else:
+                    encoded = _round_trip(value, options.type)
+                data, content_type, value = encoded
             except Lossy as error:
                 warn_once(f"a loaded value of type {options.type} is not cached: {error}")
                 self.give_up(options.key, claim)
@@ -449,3 +452,9 @@ def _outcome_of(error: BaseException | None) -> _Outcome:
     another caller's attempt may well succeed.
     """
     return _Outcome.FAILED if isinstance(error, Exception | None) else _Outcome.ABANDONED
+
+
+def _round_trip(value: Any, type: Any) -> tuple[bytes, str, Any]:
+    """Return a value's bytes, its content type, and the copy that a reader decodes from them."""
+    data, content_type = stored(value, type)
+    return data, content_type, value_of(data, content_type, type)

@@ -7,7 +7,8 @@ import re
 import sys
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, NamedTuple
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -16,8 +17,11 @@ from dss.client.json_text import is_plain, json_text, unchecked_json
 from dss.client.typed_values.comparison import Altered, Comparison, UsedUp, is_equal
 from dss.client.typed_values.conversion import contains_model, convert, needs_pydantic
 from dss.client.typed_values.layouts import Layout, describe, rebuild
-from dss.client.typed_values.reflection import declared_by
+from dss.client.typed_values.reflection import declared_by, parts_of
 from dss.client.typed_values.unset_fields import Unset, find_unset, mark_unset
+
+_QUICK_PARTS_MAX: Final = 1_000
+"""Verifying this many models, lists and dates takes tens of milliseconds."""
 
 _log = logging.getLogger("dss.client")
 
@@ -93,6 +97,18 @@ def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
         # Only pydantic can follow a layout, and a program need not have it.
         warn_once(f"{subject} arrives changed: {error}")
         return Encoded(data)
+
+
+def is_slow_to_encode(value: Any, kind: Any) -> bool:
+    """Return True if `encode` would verify so many parts that it should not block an event loop."""
+    if kind is None or not contains_model(kind):
+        return False
+    parts = [value]
+    for part in parts:  # The list grows during the loop.
+        parts += (inner for _, inner in islice(parts_of(part), _QUICK_PARTS_MAX))
+        if len(parts) > _QUICK_PARTS_MAX:
+            return True
+    return False
 
 
 def _encode_by_type(value: Any, kind: Any, failure: Exception) -> Encoded:

@@ -3,6 +3,7 @@
 import json
 import logging
 import sys
+import threading
 import zlib
 from abc import ABC, abstractmethod
 from collections import OrderedDict
@@ -673,3 +674,26 @@ def test_forged_trailer__is_ignored(layout: bytes) -> None:
     data = b'{"name":"Tom"}\n' + blanks.encode()
     assert hints_in(data) is None
     assert value_of(data, "application/json", Pet) == Pet(name="Tom")
+
+
+def test_large_loaded_value__is_verified_outside_the_event_loop(tmp_path) -> None:
+    threads = set()
+
+    def note_thread(number: int) -> int:
+        threads.add(threading.current_thread())
+        return number
+
+    row = model_with(Annotated[int, AfterValidator(note_thread)])
+
+    async def scenario(one, two) -> None:
+        for count in (1, 2_000):
+            rows = [row(a=number) for number in range(count)]
+            threads.clear()
+
+            async def load(rows=rows):
+                return rows
+
+            assert await one.cache.get_or_load(f"{count}", load, type=list[row]) == rows
+            assert (threading.current_thread() in threads) == (count == 1)
+
+    run_with_cache_clients(tmp_path, scenario)
