@@ -15,7 +15,7 @@ import msgspec
 
 from dss.base.limits import VALUE_BYTES_MAX
 
-HINTS_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX
+HINTS_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX
 """Bounds what a forged trailer can inflate to, and thus the time and memory of a read."""
 
 _TO_BLANKS: Final = bytes.maketrans(b"01", b" \t")

@@ -20,7 +20,7 @@ from dss.client.json_text import is_plain, unchecked_json
 from dss.client.pydantic_models import mentions_model, validate_plain
 from dss.client.transport.http_codecs import BYTES_TYPE, TEXT_TYPE
 from dss.client.typed_values import codec
-from dss.client.typed_values.conversion import from_json, needs_pydantic
+from dss.client.typed_values.conversion import needs_pydantic
 from dss.client_common.charsets import decode_text
 
 if TYPE_CHECKING:  # With a default, a bare `Entry` is valid under strict checking.
@@ -122,9 +122,7 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         return plain
     try:
         if kind == _JSON:
-            if (hints := hints_in(data)) is None:
-                return from_json(data, type)
-            return codec.decode(msgspec.json.decode(data), hints, type)
+            return codec.decode_json(data, hints_in(data), type)
         # Not strict: a counter that `incr` created is text, and may be read as an int.
         strict = isinstance(plain, bytes)
         if needs_pydantic(type):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import re
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -15,7 +16,7 @@ import msgspec
 from dss.client import pydantic_models
 from dss.client.json_text import is_plain, json_text, unchecked_json
 from dss.client.typed_values.comparison import Altered, Comparison, UsedUp, is_equal
-from dss.client.typed_values.conversion import contains_model, convert, needs_pydantic
+from dss.client.typed_values.conversion import contains_model, convert, from_json, needs_pydantic
 from dss.client.typed_values.layouts import Layout, describe, rebuild
 from dss.client.typed_values.reflection import declared_by, parts_of
 from dss.client.typed_values.unset_fields import Unset, find_unset, mark_unset
@@ -56,16 +57,44 @@ def decode(data: Any, hints: Any, kind: Any) -> Any:
     """Return the value that `encode` was given, or raise msgspec.ValidationError."""
     if hints is None:
         return convert(data, kind)
+    parsed = _parse(hints)
+    value = convert(data, kind) if parsed.layout is None else _rebuild(data, parsed.layout, kind)
+    return _with_unset(value, parsed.unset)
+
+
+def decode_json(text: bytes, hints: Any, kind: Any) -> Any:
+    """Do as `decode` for JSON text, or raise msgspec.DecodeError."""
+    if hints is None:
+        return from_json(text, kind)
+    parsed = _parse(hints)
+    if parsed.layout is None:
+        return _with_unset(from_json(text, kind), parsed.unset)
+    return _with_unset(_rebuild(msgspec.json.decode(text), parsed.layout, kind), parsed.unset)
+
+
+@contextmanager
+def _following_hints() -> Iterator[None]:
+    """Report the errors that forged or outdated hints cause as a value that does not match."""
     try:
-        parsed = msgspec.convert(hints, _Hints)
-        if parsed.layout is None:
-            value = convert(data, kind)
-        else:
-            value = rebuild(data, parsed.layout, kind)
-        if parsed.unset is not None:
-            mark_unset(value, parsed.unset)
+        yield
     except (TypeError, KeyError, RecursionError) as error:
         raise msgspec.ValidationError(f"its type hints do not apply: {error}") from None
+
+
+@_following_hints()
+def _parse(hints: Any) -> _Hints:
+    return msgspec.convert(hints, _Hints)
+
+
+@_following_hints()
+def _rebuild(data: Any, layout: Layout, kind: Any) -> Any:
+    return rebuild(data, layout, kind)
+
+
+@_following_hints()
+def _with_unset(value: Any, unset: Unset | None) -> Any:
+    if unset is not None:
+        mark_unset(value, unset)
     return value
 
 

@@ -697,3 +697,8 @@ def test_large_loaded_value__is_verified_outside_the_event_loop(tmp_path) -> Non
             assert (threading.current_thread() in threads) == (count == 1)
 
     run_with_cache_clients(tmp_path, scenario)
+
+
+def test_model_with_unset_fields__is_read_to_other_types_as_plain_json_is() -> None:
+    stored_pet = stored(Pet(name="Tom"))
+    assert bytes(value_of(*stored_pet, dict[str, msgspec.Raw])["name"]) == b'"Tom"'
