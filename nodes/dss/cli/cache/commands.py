@@ -24,7 +24,8 @@ def get(args: argparse.Namespace) -> int:
     """Print a value's raw bytes, or the value and its metadata with --json. A miss exits with 1."""
     response = cache_request(http_client(args), "GET", _value_path(args.key))
     if not args.json:
-        Output(False).raw(response.body)
+        shown = _for_display(response.body, response.headers.get("content-type") or "")
+        Output(False).raw(shown if sys.stdout.isatty() else response.body)
         return 0
     version = response.headers.get("etag", "").strip('"')
     content_type, ttl_ms = response.headers.get("content-type"), response.headers.get("dss-ttl-ms")
@@ -69,8 +70,14 @@ def _cell(result: dict[str, Any]) -> str:
     """
     is_utf8 = "value" in result
     data = result["value"].encode() if is_utf8 else base64.b64decode(result["value_base64"])
-    text = decode_text(data, result.get("content_type", ""))
+    content_type = result.get("content_type", "")
+    text = decode_text(_for_display(data, content_type), content_type)
     return "(binary: use --json)" if text is None else text
+
+
+def _for_display(data: bytes, content_type: str) -> bytes:
+    """Remove the whitespace after JSON, in which the SDK stores hundreds of bytes of type hints."""
+    return data.rstrip(b" \t\n") if content_type.startswith("application/json") else data
 
 
 def set_many(args: argparse.Namespace) -> int:

@@ -68,6 +68,15 @@ def test_set_many__names_a_key_that_fails_or_has_no_value(
     assert '"a": it is full' in capsys.readouterr().err
 
 
+def test_get_many__does_not_show_the_whitespace_after_json(
+    serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
+) -> None:
+    found = {"ok": True, "key": "a", "version": 1, "content_type": "application/json"}
+    node = serve({"POST /v1/cache:get": (200, {"results": [found | {"value": "{}\n \t \t"}]})})
+    assert dss(node, "cache", "get-many", "a") == 0
+    assert capsys.readouterr().out.split() == ["key", "value", "a", "{}"]
+
+
 @pytest.mark.slow
 @pytest.mark.smoke
 @pytest.mark.parametrize("charset", ["iso-8859-1", "utf-16-be", "utf-8"])
