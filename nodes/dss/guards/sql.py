@@ -33,7 +33,16 @@ _NO_TRANSACTION: Final = (
 
 
 # The overloads try these protocols in this order. `Cursor` precedes `AsyncConnection`, because a
-# blocking `execute` that is declared to return Any would match that too.
+# blocking `execute` that is declared to return Any would match that too. `IterableCursor` is first,
+# because mypy gives a `functools.partial` the result of the first overload.
+
+
+class IterableCursor(Protocol):
+    """A cursor that is certainly a blocking one."""
+
+    def fetchone(self) -> Any: ...
+
+    def __next__(self) -> Any: ...
 
 
 class AsyncContext(Protocol):
@@ -111,6 +120,9 @@ class SqlGuard:
         self._shared = shared
 
     @overload
+    def create(self, cursor: IterableCursor) -> None: ...
+
+    @overload
     def create(self, cursor: AsyncContext) -> Coroutine[Any, Any, None]: ...  # type: ignore[overload-overlap]
 
     @overload
@@ -125,6 +137,11 @@ class SqlGuard:
     def create(self, cursor: Any) -> Coroutine[Any, Any, None] | None:
         """Create the SQL table for fencing tokens if it is missing. Concurrent calls are safe."""
         return self._run("create", self._create, cursor)
+
+    @overload
+    def check(
+        self, cursor: IterableCursor, name: str, token: int, mode: str = "exclusive"
+    ) -> None: ...
 
     @overload
     def check(  # type: ignore[overload-overlap]

@@ -4,6 +4,7 @@ import asyncio
 import sqlite3
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any, assert_type
 
 import msgspec
@@ -163,5 +164,6 @@ def blocking_guards(session: Session, connection: Connection, cursor: psycopg.Cu
     SqlGuard().create(connection)
     SqlGuard().check(session, "a", 1)
     SqlGuard().check(cursor, "a", 1)
+    partial(SqlGuard().check, cursor)("a", 1)
     SqlGuard().check(connection.connection.cursor(), "a", 1)
     SqlGuard().check(sqlite3.connect(":memory:").cursor(), "a", 1)
