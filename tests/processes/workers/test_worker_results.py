@@ -6,11 +6,10 @@ import asyncio
 import time
 from dataclasses import dataclass
 from datetime import date, timedelta
-from typing import Annotated
 from uuid import uuid4
 
 import pytest
-from pydantic import AfterValidator, BaseModel, PositiveInt
+from pydantic import BaseModel, Field, PositiveInt
 
 from dss.client import Invalid, TaskFailed, Unavailable, Worker, connect
 from dss.client.worker.schedules import Scheduler
@@ -49,19 +48,20 @@ class Customer(Contact):
     since: date
 
 
-class Hashed(BaseModel):
-    password: Annotated[str, AfterValidator(lambda text: f"hash of {text}")]
+class Account(BaseModel):
+    name: str
+    password: str = Field("", exclude=True)
 
 
-def test_models__arrive_as_arguments_and_results_unchanged_or_not_at_all(cluster):
+def test_models__arrive_as_arguments_and_results_unchanged_or_with_a_warning(cluster, caplog):
     async def scenario(worker, queue):
         @worker.task("echo", convert=True, result_ttl=HOUR)
         async def echo(contact: Contact) -> list[Contact]:
             return [contact]
 
-        @worker.task("hashed", convert=True, result_ttl=HOUR)
-        async def hashed() -> Hashed:
-            return Hashed(password="tea")
+        @worker.task("account", convert=True, result_ttl=HOUR)
+        async def account() -> Account:
+            return Account(name="Ann", password="tea")
 
         @worker.task("negative", convert=True, result_ttl=HOUR)
         async def negative() -> PositiveInt:
@@ -71,8 +71,8 @@ def test_models__arrive_as_arguments_and_results_unchanged_or_not_at_all(cluster
         sent = Customer(name="Ann", since=date(2030, 1, 2))
         (contact,) = await echo.result(await asyncio.to_thread(echo.send_blocking, sent))
         assert (contact, contact.model_fields_set) == (sent, {"name", "since"})
-        with pytest.raises(TaskFailed, match=r"not stored.*password` would arrive with another"):
-            await hashed.result(await hashed.send())
+        assert await account.result(await account.send()) == Account(name="Ann")
+        assert "its result arrives changed: `$.password` has exclude=True" in caplog.text
         with pytest.raises(Invalid, match="result: Input should be greater than 0"):
             await negative.result(await negative.send())
         worker.stop()
