@@ -212,7 +212,13 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
             return record_of(row)
         if row.message_id is None:
             return None
-        return self._records.load(result_id, [row.queue]) or record_of(row)
+        if (record := self._records.load(result_id, [row.queue])) is not None:
+            return record
+        # Either no worker has started the task, or its record and its result have expired.
+        seen, is_stored = self._sight(row.queue, row.message_id)
+        has_run = seen.status and seen.status.state in ("succeeded", "failed", "unknown")
+        is_young = row.age_ms() < 1_000 * (self.result_ttl_s or 0)
+        return record_of(row) if is_stored or is_young or not has_run else None
 
     def _locate(self, result_id: str) -> tuple[Record, Sighting]:
         """Return a task's record and sighting. Follow the task if it has a newer message."""

@@ -11,7 +11,7 @@ from sqlalchemy import Engine, Table
 from sqlalchemy.util import greenlet_spawn
 
 from dss.base.errors import Invalid
-from dss.client.worker.outbox.connection import Database, Dialect, Response, location_of
+from dss.client.worker.outbox.database import Database, Dialect, Response, location_of
 
 _DIALECTS: Final[dict[str, Dialect]] = {
     "postgresql": "postgresql",
@@ -25,9 +25,14 @@ class _Link:
     """A connection with the settings and `connect` events of an engine, but outside its pool."""
 
     def __init__(self, engine: Engine) -> None:
+        if getattr(engine.dialect, "default_isolation_level", None) is None:
+            # The first connection initializes the dialect, and only its own pool waits for that.
+            with engine.connect() as first:
+                first.invalidate()  # It may belong to another event loop than the pool's users.
         self._engine = Engine(engine.pool.recreate(), engine.dialect, engine.url)
         self._connection = self._engine.connect()
         try:
+            self._connection.connection.commit()  # A `connect` event may have begun a transaction.
             self._connection.execution_options(isolation_level="AUTOCOMMIT")
         except BaseException:
             self.close()
@@ -66,7 +71,7 @@ def database_of(engine: Engine, table: Table) -> Database:
     location = location_of(url.host or str(url.query.get("host", "")), url.port, name_of(engine))
     on_loop = greenlet_spawn if engine.dialect.is_async else None
     paramstyle = engine.dialect.paramstyle
-    return Database(dialect, paramstyle, name, location, partial(_Link, engine), on_loop)
+    return Database(dialect, paramstyle, name, location, engine, partial(_Link, engine), on_loop)
 
 
 def name_of(engine: Engine) -> str:

@@ -12,7 +12,7 @@ from dss.base.errors import Invalid
 from dss.client.checks import Duration
 from dss.client.worker.base import WorkerBase
 from dss.client.worker.outbox.base import KEEP_S, OutboxBase, check_task
-from dss.client.worker.outbox.connection import Database
+from dss.client.worker.outbox.database import Database
 from dss.client.worker.outbox.rows import NewRow
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask

@@ -91,6 +91,22 @@ with pytest.raises(exceptions.TaskResultDoesNotExist):
 """)
 
 
+@pytest.mark.parametrize("backend", ["sqlite"])
+def test_expired_result__does_not_exist_and_sqlite_gets_a_warning(execute):
+    execute("""
+from django.core import checks
+assert [warning.id for warning in checks.run_checks()] == ["dss_outbox.W001"]
+backend = tasks.default_task_backend
+backend.options["result_ttl"] = backend.result_ttl_s = 1
+results = [double.enqueue(1), double.enqueue(None)]
+run_until_empty(worker(), check=False)
+for result in results:
+    with pytest.raises(exceptions.TaskResultDoesNotExist):
+        while double.get_result(result.id):
+            time.sleep(0.1)
+""")
+
+
 @pytest.mark.parametrize("backend", ["postgresql"])
 def test_worker_with_processes__relays_and_a_test_transaction_is_reported(execute):
     execute("""

@@ -23,8 +23,10 @@ from outbox_lab import (
 )
 
 from dss.client import TaskFailed, TaskGone, Unavailable, Worker, connect
-from dss.client.worker.outbox import lookups, relay, table
-from dss.client.worker.outbox.connection import Connection, DatabaseError
+from dss.client.queues import task_lookups
+from dss.client.worker.outbox import base, lookups, relay, table
+from dss.client.worker.outbox.connection import Connection
+from dss.client.worker.outbox.database import DatabaseError
 from dss.testing import run_until_empty
 from helpers.processes.dss_up import request
 from helpers.waiting import run, until
@@ -330,6 +332,113 @@ def test_cancel__wins_against_a_relay_that_has_read_the_row(play, monkeypatch):
         assert site.ran == ["later"]
         with pytest.raises(TaskFailed, match="cancelled"):
             await site.echo.result(task_id)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("options", "due_s"),
+    [({}, 60), ({"delay": 3_600}, 3_600), ({"at": time.time() + 90_000}, None), ({"ttl": 50}, 50)],
+    ids=["plain", "delay", "at", "ttl"],
+)
+def test_cancel_fails_midway__the_task_is_neither_early_nor_late(play, monkeypatch, options, due_s):
+    async def fail(*_, **__):
+        raise Unavailable("lost")
+
+    async def scenario(site):
+        task_id = await site.commit(site.echo.with_options(**options), 1)
+        due_at_s = time.time() + due_s if due_s else options["at"]
+        monkeypatch.setattr(task_lookups, "cancel", fail)
+        with pytest.raises(Unavailable, match="lost"):
+            await site.echo.cancel(task_id)
+        assert (await site.echo.status(task_id)).due_at.timestamp() == pytest.approx(
+            due_at_s, abs=9
+        )
+
+    play(scenario)
+
+
+def test_row_expires_after_an_unrecorded_send__its_status_is_the_messages(play):
+    async def scenario(site):
+        await site.queue.create(history=600)
+        task_id = await site.commit(site.echo, 1)
+        await run_until_empty(site.worker)
+        query(site.url, "UPDATE dss_outbox SET state = 'expired', message_id = NULL")
+        assert await site.echo.result(task_id) == 1
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["mysql+pymysql"])
+def test_engine_reads_uncommitted_rows__the_relay_does_not(play):
+    async def scenario(site):
+        engine = site.sender.outbox.engine = engine_for(
+            site.url, isolation_level="READ UNCOMMITTED"
+        )
+        with engine.connect() as connection:
+            site.sender.outbox.send(connection, site.echo, "uncommitted")
+            await site.commit(site.echo, "committed")
+            await run_until_empty(site.worker)
+        engine.dispose()
+        assert site.ran == ["committed"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", DRIVERS[:4])
+def test_connect_event__also_sets_up_the_outboxs_connections(play):
+    async def scenario(site):
+        query(site.url, "CREATE SCHEMA shop; ALTER TABLE dss_outbox SET SCHEMA shop")
+        engine = getattr(site.sender.engine, "sync_engine", site.sender.engine)
+
+        @sa.event.listens_for(engine, "connect")
+        def use_schema(connection, _):
+            connection.cursor().execute("SET search_path = shop")
+
+        task_id = await site.commit(site.echo, 1)
+        async with running(site.worker):
+            assert await site.echo.result(task_id) == 1
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["postgresql+psycopg"])
+def test_replaced_engine__is_used_for_lookups_and_the_old_database_is_released(
+    play, new_database, driver
+):
+    other = new_database(driver)
+    create_tables(other)
+
+    async def scenario(site):
+        assert (await site.echo.status(await site.commit(site.echo, 1))).state == "waiting"
+        await site.sender.close()
+        site.sender.engine = site.sender.outbox.engine = engine_for(other)
+        assert (await site.echo.status(await site.commit(site.echo, 2))).state == "waiting"
+        users = "SELECT pid FROM pg_stat_activity WHERE datname = :name"
+        await until(lambda: not query(other, users, name=sa.make_url(site.url).database))
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", DRIVERS[:4])
+def test_locked_table__delays_no_lookup_or_shutdown_and_takes_few_connections(
+    open_site, play, url, monkeypatch
+):
+    monkeypatch.setattr(base, "LOOKUP_S", 0.2)
+    monkeypatch.setattr("dss.client.worker.outbox.connection.CLOSE_S", 0.1)
+    waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ 'id = '"
+
+    async def scenario(site):
+        task_id = await site.commit(site.echo, 1)
+        with engine_for(blocking_url(url), poolclass=sa.NullPool).begin() as migration:
+            migration.exec_driver_sql("LOCK TABLE dss_outbox")
+            async with running(site.worker):
+                for _ in range(8):
+                    with pytest.raises(Unavailable, match="does not respond"):
+                        await site.echo.status(task_id)
+                assert len(query(url, waiting)) <= 3
+        async with open_site(queue=site.worker.queue) as successor, running(successor.worker):
+            await until(lambda: successor.ran, 40)
 
     play(scenario)
 

@@ -55,6 +55,10 @@ def test_narrow_token__relays_without_an_election_and_keeps_forbidden_rows(url, 
         await sender.commit(task, "allowed")
         await until(lambda: ran == ["allowed"])
         assert (await task.status(forbidden)).reason == "outbox"
+        async with sender.transaction() as session:
+            calls = [task.with_options(queue=f"hr/{n}").prepare(n) for n in range(1_200)]
+            await sender.send_many(session, [*calls, task.prepare("behind them")])
+        await until(lambda: "behind them" in ran)
 
     cluster = Cluster(tmp_path / "data", (1, 1, 1), env)
     try:
@@ -91,7 +95,7 @@ def test_outage__delays_the_rows_and_keeps_their_order(url, serve):
 @pytest.mark.parametrize("released", ["9869a09"], indirect=True)
 def test_older_nodes__take_the_rows_and_still_get_heartbeats(url, serve, released):
     def frameworks():
-        workers = json.loads(request("GET", f"{serve.url}/v1/queues:workers").body)["items"]
+        workers = request("GET", f"{serve.url}/v1/queues:workers").body["items"]
         return [worker["framework"] for worker in workers]
 
     async def scenario(sender, task, ran):

@@ -5,6 +5,7 @@ from outbox_lab import SqlAlchemySender, create_tables, query
 
 from dss.client import Worker
 from dss.client.worker.outbox.rows import EXPIRED
+from dss.client.worker.outbox.connection import Connection
 from dss.client.worker.outbox.table import BATCH_ROWS, Table
 from helpers.waiting import run
 
@@ -53,7 +54,7 @@ def test_sudden_backlog__is_not_read_for_each_batch(new_database, driver, step, 
     query(url, "ANALYZE dss_outbox")
 
     async def main():
-        table = Table(SqlAlchemySender(Worker(), url).outbox._database())
+        table = Table(Connection(SqlAlchemySender(Worker(), url).outbox._database()))
         execute = table.connection.execute
         try:
             await table.connection.listen(lambda: None)

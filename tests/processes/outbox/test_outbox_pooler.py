@@ -9,6 +9,7 @@ import sqlalchemy as sa
 from outbox_lab import create_tables, engine_for, table
 
 from dss.client import Worker
+from dss.client.worker.outbox.connection import Connection
 from dss.client.worker.outbox.table import Table
 from dss.sqlalchemy import Outbox
 from helpers.processes.sql_servers import pgbouncer
@@ -47,7 +48,7 @@ def test_pooled_connection__works_and_leaves_no_state(new_database, driver, conn
         worker = Worker()
         task = worker.task("echo")(lambda value: None)
         outbox = Outbox(worker, engine, table)
-        rows = Table(outbox._database())
+        rows = Table(Connection(outbox._database()))
         try:
             for number in range(5):
                 async with engine.begin() as connection:

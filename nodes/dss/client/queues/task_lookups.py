@@ -160,6 +160,11 @@ async def cancel(
     return after
 
 
+async def check_may_cancel(queue: QueueRequests, absent_id: str) -> None:
+    """Raise as `cancel` would if the token or the nodes do not allow it. No message has the id."""
+    await _call(queue, "task.cancel", {"id": absent_id, "by": "message", "wait_ms": 0})
+
+
 async def rerun(queue: QueueRequests, task_id: str, outdating: Outdating) -> str:
     """Run an ended task again, and delete its earlier result. Return the id of its message."""
     args = {"id": _checked(task_id)}

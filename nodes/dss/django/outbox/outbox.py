@@ -14,7 +14,7 @@ from dss.base.errors import Invalid
 from dss.client.checks import Duration
 from dss.client.worker.base import WorkerBase
 from dss.client.worker.outbox.base import KEEP_S, OutboxBase, check_task
-from dss.client.worker.outbox.connection import Database, Response, location_of
+from dss.client.worker.outbox.database import Database, Response, location_of
 from dss.client.worker.outbox.rows import PENDING, NewRow, Row
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
@@ -122,7 +122,8 @@ class Outbox(OutboxBase):
         settings = wrapper.settings_dict
         host = settings["HOST"] or ""
         location = location_of(host, settings["PORT"], str(settings["NAME"]))
-        return Database(wrapper.vendor, "format", TABLE, location, partial(_Link, self._alias))
+        connect = partial(_Link, self._alias)
+        return Database(wrapper.vendor, "format", TABLE, location, location, connect)
 
     def _visible_rows(self) -> Any:
         """Return a query for the rows that this thread sees, including its uncommitted ones."""

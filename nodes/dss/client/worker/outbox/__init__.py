@@ -14,7 +14,9 @@ to spare the database.
 * `base.py`: what the outboxes of `dss.sqlalchemy` and `dss.django.outbox` share.
 * `rows.py`: a row's id and message, and their validation.
 * `table.py`: all SQL statements.
-* `connection.py`: the outbox's own database connection, and PostgreSQL's notifications.
+* `database.py`: what an integration provides.
+* `connection.py`: the outbox's own connection, with its time limits and reconnections.
+* `session.py`: one session of that connection, and PostgreSQL's notifications.
 * `forwarding.py`: sends the rows of one queue, and classifies the failures.
 * `relay.py`: the election, the polling loop, and the reports of a backlog.
 * `lookups.py`: finds a task by the id of its row.

@@ -11,8 +11,10 @@ from dss.base.errors import Invalid
 from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
 from dss.client.clock import clock_s
-from dss.client.worker.outbox.connection import CHANNEL, Database
+from dss.client.worker.outbox.connection import Connection
+from dss.client.worker.outbox.database import Database
 from dss.client.worker.outbox.rows import SENT, Call, NewRow, Row, new_id, new_row
+from dss.client.worker.outbox.session import CHANNEL
 from dss.client.worker.outbox.table import Statement, Table, insertions
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls
 
@@ -21,6 +23,9 @@ if TYPE_CHECKING:
 
 KEEP_S: Final = 86_400.0
 KEEP_S_MAX: Final = 3_660 * 86_400
+LOOKUP_S: Final = 5.0
+LOOKUP_IDLE_S: Final = 2.0
+"""The connection for lookups closes soon, because a test runner cannot drop a database in use."""
 SENT_ROWS_MAX: Final = 10_000
 """How many relayed rows a process remembers, so that polling a task's status needs no query."""
 NOTIFICATIONS_MAX: Final = 10
@@ -90,10 +95,12 @@ class OutboxBase:
 
     def _table_for(self, client: Client) -> Table:
         """Return the table for lookups. Its connection is closed with the client."""
-        if client not in self._tables:
-            table = self._tables[client] = Table(self._database())
-            client._stack.push_async_callback(table.connection.close)
-        return self._tables[client]
+        database, table = self._database(), self._tables.get(client)
+        if table is None:
+            client._stack.push_async_callback(lambda: self._tables.pop(client).connection.close())
+        if table is None or table.connection.database.source != database.source:
+            table = self._tables[client] = Table(Connection(database, LOOKUP_S, LOOKUP_IDLE_S))
+        return table
 
     async def _row(self, row_id: str, client: Client) -> Row | None:
         if (row := self._sent_rows.get(row_id)) is not None:

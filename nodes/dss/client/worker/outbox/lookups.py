@@ -27,7 +27,15 @@ from dss.client.queues.queue import requests_of
 from dss.client.queues.task_status import TaskStatus
 from dss.client.worker.outbox.base import OutboxBase
 from dss.client.worker.outbox.forwarding import Outcomes, forward, outgoing
-from dss.client.worker.outbox.rows import CANCELLED, PENDING, Row, decode_message, id_age_s
+from dss.client.worker.outbox.rows import (
+    CANCELLED,
+    EXPIRED,
+    PENDING,
+    Row,
+    decode_message,
+    id_age_s,
+    now_ms,
+)
 
 POLL_BACKOFF: Final = Backoff(0.01, 1.0, factor=1.5)
 WATCH_COMMIT_S: Final = 10.0
@@ -64,12 +72,19 @@ class Locator(NamedTuple):
             if (row := await outbox._row(self.row_id, self.client)) is not None:
                 if row.message_id is not None:
                     return Location(row.queue, row.message_id)
+                # A relay may have sent the row, and died before it could record that.
+                if row.state == EXPIRED and (sent := await self._search(row.queue)):
+                    return Location(row.queue, sent)
                 return Location(row.queue, None, _status_of(row), outbox, row)
         age_s = id_age_s(self.row_id)
         if self.outboxes and all(age_s < outbox._keep_s for outbox in self.outboxes):
             return Location(self.queue, None)  # Its row cannot have been deleted yet.
-        queue = requests_of(self.client.queue(self.queue))
-        return Location(self.queue, (await task_lookups.stored_status(queue, self.row_id)).id)
+        return Location(self.queue, await self._search(self.queue))
+
+    async def _search(self, queue: str) -> str | None:
+        """Return the id of the message that has the row's id in its header, if there is one."""
+        requests = requests_of(self.client.queue(queue))
+        return (await task_lookups.stored_status(requests, self.row_id)).id
 
     def may_be_uncommitted(self, found: Location, within_s: float) -> bool:
         is_absent = found.message_id is None and found.row is None
@@ -111,19 +126,27 @@ class Locator(NamedTuple):
         outbox, row = found.outbox, found.row
         if outbox is None or row is None or row.state != PENDING:
             return found
+        queue = self.client.queue(row.queue)
+        await task_lookups.check_may_cancel(requests_of(queue), row.id)
         table = outbox._table_for(self.client)
         outcomes = Outcomes(table, keep_messages=outbox._keeps_messages)
         items = list(outgoing([row._replace(error=row.error or "")], outcomes))
         for item in items:
-            item.arguments["delay_ms"] = HOLD_MS
-            item.arguments.pop("at_ms", None)
-            item.arguments.pop("ttl_ms", None)
-        await forward(self.client.queue(row.queue), items, outbox._worker, outcomes)
+            _delay(item.arguments)
+        await forward(queue, items, outbox._worker, outcomes)
         if outcomes.sent or outcomes.expired:
             await outcomes.save()
         else:  # The queue refuses the message, so no relay can have sent it.
             await table.mark_ended([row], CANCELLED)
         return await self.locate()
+
+
+def _delay(arguments: dict[str, Any]) -> None:
+    """Delay a message. If its cancellation fails, it still runs neither early nor after its TTL."""
+    hold_ms = min(HOLD_MS, arguments.get("ttl_ms", HOLD_MS + 1) - 1)
+    if arguments.get("at_ms", 0) < now_ms() + hold_ms:
+        arguments.pop("at_ms", None)
+        arguments["delay_ms"] = max(hold_ms, arguments.get("delay_ms", 0))
 
 
 def _status_of(row: Row) -> TaskStatus:

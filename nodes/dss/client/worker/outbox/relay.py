@@ -27,7 +27,8 @@ from dss.client.clock import clock_s
 from dss.client.errors import Closed, LockTimeout
 from dss.client.queues.consumer import reason_of
 from dss.client.worker.outbox.base import OutboxBase
-from dss.client.worker.outbox.connection import DatabaseError
+from dss.client.worker.outbox.connection import Connection
+from dss.client.worker.outbox.database import DatabaseError
 from dss.client.worker.outbox.forwarding import SEND_S, Outcomes, forward, outgoing
 from dss.client.worker.outbox.rows import Row, now_ms
 from dss.client.worker.outbox.table import Backlog, Table
@@ -35,7 +36,7 @@ from dss.client.worker.outbox.table import Backlog, Table
 LOCK_PREFIX: Final = "dss/outbox/"
 LOCK_TTL_S: Final = 5.0
 """How long a dead leader delays the rows."""
-CAMPAIGN_S: Final = 60.0
+CAMPAIGN_S: Final = 10.0
 """A candidate renews its request this often, so that it notices an outage of the lock nodes."""
 POLL_BACKOFF: Final = Backoff(0.005, 0.25)
 """The leader's intervals while it finds no rows."""
@@ -47,8 +48,10 @@ FAILURE_BACKOFF: Final = Backoff(0.1, 5.0, jitter=True)
 """The intervals after a failure of the database, the election or a queue."""
 SLOW_QUEUE_S: Final = 0.5
 """How long the next read waits for a queue. It then leaves out that queue's rows."""
-WAITING_QUEUES_MAX: Final = 700
+WAITING_QUEUES_MAX: Final = 30_000
 """Each waiting queue is a parameter of the next read."""
+WAITING_QUEUE_S: Final = 0.05
+"""What each waiting queue adds to the backoff of the others, so that retries delay no sends."""
 CLEANUP_S: Final = 60.0
 SURVEY_S: Final = 5.0
 """How often the backlog is counted while there may be one."""
@@ -69,7 +72,7 @@ class Relay:
     def __init__(self, outbox: OutboxBase, client: Client) -> None:
         self._outbox = outbox
         self._client = client
-        self._table = Table(outbox._database())
+        self._table = Table(Connection(outbox._database()))
         self._name = f"outbox {self._table.connection.database.table}"
         self._outcomes = Outcomes(self._table, keep_messages=outbox._keeps_messages)
         self._role: Role = "standby"
@@ -90,25 +93,32 @@ class Relay:
         """Relay until cancelled."""
         tasks = TaskSet()
         tasks.spawn(self._campaign(), "dss-outbox-election")
-        tasks.spawn(self._survey(), "dss-outbox-backlog")
+        survey = tasks.spawn(self._survey(), "dss-outbox-backlog")
         try:
             await self._poll()
         finally:
-            await self.close()
-            await tasks.stop()
+            survey.cancel()
+            try:
+                await self.close()
+            finally:
+                await tasks.stop()
 
     async def close(self) -> None:
         """Record the rows that were sent, and disconnect from the database."""
+
+        async def finish() -> None:
+            if self._sending():
+                await asyncio.wait(self._sending(), timeout=STOP_S / 2)
+            await self._outcomes.save()
+
+        finishing = asyncio.create_task(finish())
         try:
-            with suppress(DatabaseError, TimeoutError):
-                async with asyncio.timeout(STOP_S):
-                    if self._sending():
-                        await asyncio.wait(self._sending(), timeout=STOP_S / 2)
-                    await self._outcomes.save()
+            await asyncio.wait([finishing], timeout=STOP_S)
         finally:
-            for task in self._busy.values():
+            tasks = [finishing, *self._busy.values()]
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*self._busy.values(), return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
             await self._table.connection.close()
 
     def lag(self) -> OutboxLag:
@@ -124,7 +134,11 @@ class Relay:
 
     def _lock_name(self) -> str:
         database = self._table.connection.database
-        digest = hashlib.sha256(f"{database.location} {database.table}".encode()).hexdigest()
+        # The URL of an engine with a `creator` does not identify its database.
+        position = self._outbox._worker._outboxes.index(self._outbox)
+        digest = hashlib.sha256(
+            f"{database.location} {database.table} {position}".encode()
+        ).hexdigest()
         return fitting_key(f"{LOCK_PREFIX}{self._outbox._worker.queue}/{digest[:16]}")
 
     def _become(self, role: Role) -> None:
@@ -150,7 +164,7 @@ class Relay:
             except Closed:
                 return
             except Forbidden:
-                delay_s = CAMPAIGN_S
+                delay_s = STANDBY_POLL_S
                 if not has_warned:
                     has_warned = True
                     _log.warning(
@@ -263,7 +277,8 @@ class Relay:
             except Exception as error:
                 count = self._failures.get(queue, (0, ""))[0]
                 self._failures[queue] = count + 1, reason_of(error)
-                self._occupy(queue, asyncio.sleep(FAILURE_BACKOFF.delay_s(count)), "waiting")
+                delay_s = FAILURE_BACKOFF.delay_s(count) + WAITING_QUEUE_S * len(self._failures)
+                self._occupy(queue, asyncio.sleep(delay_s), "waiting")
             else:
                 self._failures.pop(queue, None)
 

@@ -15,7 +15,8 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from dss.base.limits import KIB, MIB
-from dss.client.worker.outbox.connection import Connection, Database
+from dss.client.worker.outbox.connection import Connection
+from dss.client.worker.outbox.database import Database
 from dss.client.worker.outbox.rows import (
     CANCELLED,
     EXPIRED,
@@ -100,9 +101,9 @@ def _unindexed(condition: str) -> str:
 class Table:
     """Reads and updates an outbox's rows. Each method raises DatabaseError if that fails."""
 
-    def __init__(self, database: Database) -> None:
-        self.connection = Connection(database)
-        self._database = database
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self._database = database = connection.database
         self._name = database.table
         # For a small table, MySQL prefers a scan. That would wait for the rows of open
         # transactions, and its gap locks would block the application's inserts.
