@@ -399,6 +399,42 @@ def test_notification__wakes_the_relay_also_after_a_lost_connection(play, monkey
     play(scenario)
 
 
+def test_small_batch__lets_rows_gather_before_the_next_read(play, monkeypatch):
+    monkeypatch.setattr(relay, "GATHER_S", 0.3)
+    reads, due = [], table.Table.due
+
+    async def recording(self, excluded):
+        started_s = time.monotonic()
+        rows = await due(self, excluded)
+        if rows or reads:
+            reads.append(started_s)
+        return rows
+
+    monkeypatch.setattr(table.Table, "due", recording)
+
+    async def scenario(site):
+        async with running(site.worker):
+            await site.commit(site.echo, 0)
+            await until(lambda: len(reads) >= 2)
+        assert reads[1] - reads[0] >= 0.29
+
+    play(scenario)
+
+
+def test_full_batch__is_followed_by_the_next_at_once(play, monkeypatch):
+    monkeypatch.setattr(relay, "GATHER_S", 3_600)
+    count = table.BATCH_ROWS + 1
+
+    async def scenario(site):
+        _, task = await site.other_queue()
+        async with site.sender.transaction() as session:
+            await site.sender.send_many(session, map(task.prepare, range(count)))
+        async with running(site.worker):
+            await until(lambda: site.states() == ["sent"] * count)
+
+    play(scenario)
+
+
 def test_standby__makes_no_queries_until_the_leader_stops(open_site, statements, caplog):
     caplog.set_level(logging.INFO, "dss.worker")
 

@@ -30,7 +30,7 @@ from dss.client.worker.outbox.base import OutboxBase
 from dss.client.worker.outbox.connection import DatabaseError
 from dss.client.worker.outbox.forwarding import SEND_S, Outcomes, forward, outgoing
 from dss.client.worker.outbox.rows import Row, now_ms
-from dss.client.worker.outbox.table import Backlog, Table
+from dss.client.worker.outbox.table import BATCH_ROWS, Backlog, Table
 
 LOCK_PREFIX: Final = "dss/outbox/"
 LOCK_TTL_S: Final = 5.0
@@ -39,6 +39,10 @@ CAMPAIGN_S: Final = 60.0
 """A candidate renews its request this often, so that it notices an outage of the lock nodes."""
 POLL_BACKOFF: Final = Backoff(0.005, 0.25)
 """The leader's intervals while it finds no rows."""
+GATHER_S: Final = 0.02
+"""The time from a read that finds less than a full batch to the next. Under load, this makes the
+batches larger, which saves commits in the database and on the queue nodes.
+"""
 LISTENING_POLL_S: Final = 2.0
 """The longest interval while the database notifies the leader."""
 UNELECTED_POLL_S: Final = 1.0
@@ -83,6 +87,7 @@ class Relay:
         self._may_have_backlog = True
         self._unreadable_since_s: float | None = None
         self._database_error = ""
+        self._read_at_s = 0.0
         self._cleanup_at_s = 0.0
         self._logged_s = -math.inf
 
@@ -182,6 +187,7 @@ class Relay:
         idle_polls = failures = 0
         await self._sleep(STANDBY_POLL_S)  # The election usually ends this at once.
         while True:
+            await asyncio.sleep(max(0.0, self._read_at_s - clock_s()))
             self._wake.clear()
             try:
                 if self._role == "leader":
@@ -237,9 +243,13 @@ class Relay:
         await self._outcomes.save()
         if len(excluded) > WAITING_QUEUES_MAX:
             return False
-        deadline_s = clock_s() + SEND_S
+        started_s = clock_s()
+        deadline_s = started_s + SEND_S
+        due = await self._table.due(excluded)
+        if 0 < len(due) < BATCH_ROWS:
+            self._read_at_s = started_s + GATHER_S
         by_queue: dict[str, list[Row]] = {}
-        for row in await self._table.due(excluded):
+        for row in due:
             by_queue.setdefault(row.queue, []).append(row)
         if not by_queue:
             self._failures = {
