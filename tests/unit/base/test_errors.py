@@ -30,7 +30,7 @@ VALUES = {
 def every_error() -> Iterator[type[DssError]]:
     """Import every module, and yield DssError and all its subclasses."""
     for module in pkgutil.walk_packages(dss.__path__, "dss."):
-        if not module.name.endswith("__main__"):
+        if not module.name.endswith(("__main__", ".models")):  # Models need a Django project.
             importlib.import_module(module.name)
     kinds: list[type[DssError]] = [DssError]
     while kinds:

@@ -27,6 +27,7 @@ SHOWN_BY_DSS_ERROR = {kind.__name__ for kind in DssError.__subclasses__()} - {"C
 ASYNC_ONLY = {
     "Client": {"aclose"},  # sync: close
     "Task": {"send_blocking"},  # sync: send
+    "Worker": {"lifespan", "send_many_blocking"},  # sync: send_many
     "Held": {
         "became",
         "give_back",

@@ -7,6 +7,7 @@ import asyncio
 from dss.client import Worker
 from dss.client.queues.leases import Leases
 from dss.client.queues.queue import requests_of
+from dss.client.worker.outbox.relay import Relays
 from dss.client.worker.runner import run_queues
 from helpers.clients.queue_stats import counts
 from helpers.in_process.worker_scenarios import with_worker
@@ -26,7 +27,7 @@ def test_message_arrives_while_the_process_is_being_replaced__it_is_requeued_uns
             stats = await queue.stats()
             return stats["ready"] == 1 or stats["acked"] == 2
 
-        shared = worker._context(worker.client, reasons.append)
+        shared = worker._context(worker.client, reasons.append, Relays(worker.client, []))
         working = asyncio.create_task(
             run_queues([Leases(requests_of(queue))], shared, stopping, asyncio.Event())
         )
