@@ -189,7 +189,9 @@ def is_async(target: Any) -> bool:
             "SqlGuard takes the cursor, session or connection that your transaction runs on, not "
             f"{type(target).__name__}"
         )
-    return inspect.iscoroutinefunction(target.execute) or not _ASYNC_DRIVERS.isdisjoint(packages)
+    # SQLModel's session hides its `async def` behind a decorator.
+    is_awaited = inspect.iscoroutinefunction(target.execute) or hasattr(target, "run_sync")
+    return is_awaited or not _ASYNC_DRIVERS.isdisjoint(packages)
 
 
 def run(algorithm: Algorithm, target: Any, paramstyle: str) -> None:

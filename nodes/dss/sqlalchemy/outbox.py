@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import warnings
+import weakref
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar, overload
 
-from sqlalchemy import Connection, Engine, Table, TwoPhaseTransaction
+from sqlalchemy import Connection, Engine, Table, Transaction, TwoPhaseTransaction
 from sqlalchemy.orm import Session, scoped_session
 
 from dss.base.errors import Invalid
 from dss.client.checks import Duration
 from dss.client.worker.base import WorkerBase
-from dss.client.worker.outbox.base import KEEP_S, OutboxBase, check_task
+from dss.client.worker.outbox.base import KEEP_S, UNCOMMITTED, OutboxBase, check_task
 from dss.client.worker.outbox.database import Database
 from dss.client.worker.outbox.rows import NewRow
 from dss.client.worker.prepared_calls import PreparedCall
 from dss.client.worker.sending import SendableTask
 from dss.sqlalchemy.databases import database_of, name_of
+from dss.sqlalchemy.unawaited import UnawaitedSends
 
 if TYPE_CHECKING:  # Importing these needs greenlet.
     from sqlalchemy.ext.asyncio import (
@@ -74,6 +77,8 @@ class Outbox(OutboxBase):
             raise Invalid(f"table is the result of outbox_table(metadata), not {table!r:.60}")
         self.engine = engine
         self._table = table
+        self._unawaited = UnawaitedSends()
+        self._last_transaction: Callable[[], Transaction | None] = lambda: None
         if engine is not None:
             self._engine()
         super().__init__(worker, keep)
@@ -96,8 +101,8 @@ class Outbox(OutboxBase):
     def send(self, session: Any, task: SendableTask[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Write a call of `task` in the current transaction, and return the task's id.
 
-        With an `AsyncSession` or `AsyncConnection`, await the result. The send does not contact
-        DSS, and does not commit. For options, pass `task.with_options(…)`.
+        With an `AsyncSession` or `AsyncConnection`, await the result, or the commit fails. The send
+        does not contact DSS, and does not commit. For options, pass `task.with_options(…)`.
 
         Raises:
             Invalid: the arguments or options are invalid. Nothing has been written.
@@ -129,7 +134,7 @@ class Outbox(OutboxBase):
         if hasattr(session, "registry") and callable(session):  # an async_scoped_session
             session = session()
         if hasattr(session, "run_sync"):
-            return session.run_sync(insert)
+            return self._unawaited.expect(session, insert)
         raise Invalid(
             "an outbox sends in the transaction of a Session or Connection, blocking or asyncio, "
             f"which comes first; not {type(session).__name__}"
@@ -144,11 +149,17 @@ class Outbox(OutboxBase):
         database = database_of(engine, self._table)
         if connection.engine is not engine:
             self._check_same_database(connection.engine, engine)
-            database = database._replace(paramstyle=connection.dialect.paramstyle)
+            database = database_of(connection.engine, self._table)._replace(table=database.table)
         # PostgreSQL cannot prepare a transaction that has sent a notification.
         may_notify = not isinstance(connection.get_transaction(), TwoPhaseTransaction)
         for sql, parameters in self._statements(database, rows, may_notify=may_notify):
             connection.exec_driver_sql(sql, tuple(parameters))
+        if (transaction := connection.get_transaction()) is not None:
+            self._last_transaction = weakref.ref(transaction)
+
+    def _check_committed(self) -> None:
+        if (transaction := self._last_transaction()) is not None and transaction.is_active:
+            warnings.warn(UNCOMMITTED, RuntimeWarning, stacklevel=5)
 
     def _check_same_database(self, used: Engine, relayed: Engine) -> None:
         """Refuse rows that no relay would read. Hosts may differ, as with a connection pooler."""

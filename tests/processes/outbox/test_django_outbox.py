@@ -117,10 +117,14 @@ outbox = Outbox(made)
 def count_down(number):
     return outbox.send(count_down, number - 1) if number else "done"
 
-with transaction.atomic():
-    [task_id] = outbox.send_many([count_down.prepare(5)])
-    with pytest.raises(Invalid, match="TransactionTestCase"):
-        run_until_empty(made)
+from django.test import TestCase
+
+atomics = TestCase._enter_atomics()
+outbox.send(count_down, 9)
+with pytest.raises(Invalid, match="TransactionTestCase"):
+    run_until_empty(made)
+TestCase._rollback_atomics(atomics)
+[task_id] = outbox.send_many([count_down.prepare(5)])
 run_until_empty(made, timeout=90)
 for _ in range(6):
     task_id = count_down.result(task_id, wait=0)

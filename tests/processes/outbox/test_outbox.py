@@ -22,7 +22,7 @@ from outbox_lab import (
     running,
 )
 
-from dss.client import TaskFailed, TaskGone, Unavailable, Worker, connect
+from dss.client import Invalid, TaskFailed, TaskGone, Unavailable, Worker, connect
 from dss.client.queues import task_lookups
 from dss.client.worker.outbox import base, lookups, relay, table
 from dss.client.worker.outbox.connection import Connection
@@ -376,9 +376,11 @@ def test_engine_reads_uncommitted_rows__the_relay_does_not(play):
             site.url, isolation_level="READ UNCOMMITTED"
         )
         with engine.connect() as connection:
-            site.sender.outbox.send(connection, site.echo, "uncommitted")
             await site.commit(site.echo, "committed")
-            await run_until_empty(site.worker)
+            site.sender.outbox.send(connection, site.echo, "uncommitted")
+            with pytest.warns(RuntimeWarning, match="still open") as caught:
+                await run_until_empty(site.worker)
+        assert caught[0].filename == __file__
         engine.dispose()
         assert site.ran == ["committed"]
 
@@ -439,6 +441,41 @@ def test_locked_table__delays_no_lookup_or_shutdown_and_takes_few_connections(
                 assert len(query(url, waiting)) <= 3
         async with open_site(queue=site.worker.queue) as successor, running(successor.worker):
             await until(lambda: successor.ran, 40)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", DRIVERS[:4])
+def test_transaction_has_a_tenants_search_path__its_task_is_still_relayed(play):
+    async def scenario(site):
+        query(site.url, "CREATE SCHEMA tenant; CREATE TABLE tenant.dss_outbox (LIKE dss_outbox)")
+        async with site.sender.transaction() as session:
+            await site.sender._done(session.execute(sa.text("SET LOCAL search_path = tenant")))
+            await site.sender.send(session, site.echo, 1)
+        await run_until_empty(site.worker)
+        assert site.ran == [1]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("driver", ["postgresql+asyncpg", "sqlite+aiosqlite"])
+@pytest.mark.parametrize("kind", ["session", "connection"])
+def test_send_is_not_awaited__its_transaction_does_not_commit(play, kind):
+    async def scenario(site):
+        sender = site.sender
+        begin = sender.transaction if kind == "session" else sender.engine.begin
+
+        async def forget_await():
+            async with begin() as session:
+                await sender.add_order(session, "lost")
+                sender.outbox.send(session, site.echo, 0).close()
+
+        with pytest.raises(Invalid, match="was not awaited"):
+            await forget_await()
+        async with begin() as session:
+            for send in [sender.outbox.send(session, site.echo, number) for number in (1, 2)]:
+                await send
+        assert (site.states(), query(site.url, "SELECT id FROM orders")) == (["pending"] * 2, [])
 
     play(scenario)
 

@@ -4,8 +4,8 @@ import pytest
 from outbox_lab import SqlAlchemySender, create_tables, query
 
 from dss.client import Worker
-from dss.client.worker.outbox.rows import EXPIRED
 from dss.client.worker.outbox.connection import Connection
+from dss.client.worker.outbox.rows import EXPIRED
 from dss.client.worker.outbox.table import BATCH_ROWS, Table
 from helpers.waiting import run
 

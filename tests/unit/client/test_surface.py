@@ -27,7 +27,6 @@ SHOWN_BY_DSS_ERROR = {kind.__name__ for kind in DssError.__subclasses__()} - {"C
 ASYNC_ONLY = {
     "Client": {"aclose"},  # sync: close
     "Task": {"send_blocking"},  # sync: send
-    "Worker": {"lifespan", "send_many_blocking"},  # sync: send_many
     "Held": {
         "became",
         "give_back",
@@ -38,7 +37,7 @@ ASYNC_ONLY = {
     },  # internal, except until_lost (sync: guard(on_lost=…))
     "LockHandle": {"acquire_as", "release_as"},
     "Session": {"do", "end", "follow", "hurry", "lose", "skip"},
-    "Worker": {"main"},  # sync: run
+    "Worker": {"lifespan", "send_many_blocking", "main"},  # sync: run
 }
 SYNC_ONLY = {"Client": {"close", "run"}}
 PUBLIC = [

@@ -265,3 +265,22 @@ def test_wrapper_hides_that_a_cursor_is_async__the_check_is_refused() -> None:
 
     with pytest.raises(TypeError, match="nothing was checked"):
         SqlGuard().check(Wrapper(), "a", 5)
+
+
+def test_decorator_hides_a_sessions_async_def__the_check_still_runs(tmp_path) -> None:
+    from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+    class Session(AsyncSession):
+        def execute(self, *args, **kwargs):  # as in SQLModel
+            return super().execute(*args, **kwargs)
+
+    async def main():
+        engine, guard = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/db"), SqlGuard()
+        async with Session(engine) as session:
+            await guard.create(session)
+            await guard.check(session, "orders", 2)
+            with pytest.raises(StaleToken):
+                await guard.check(session, "orders", 1)
+        await engine.dispose()
+
+    asyncio.run(main())

@@ -198,6 +198,7 @@ class Cached(Generic[P, R]):
             # Django, Starlette and unittest.mock use it to decide whether to await a call.
             for name in _FUNCTION_ATTRIBUTES:
                 vars(self).setdefault(name, getattr(_coroutine_function, name))
+            vars(self)["forget"] = partial(_forget_async, self)
         elif inspect.iscoroutinefunction(function):
             # Not an error: `key` and `forget` work, and so does a call that finds a cached value.
             warnings.warn(
@@ -224,6 +225,8 @@ class Cached(Generic[P, R]):
             return self
         method = object.__new__(type(self))
         vars(method).update(vars(self), _receiver=(instance,), __signature__=self._bound_signature)
+        if "forget" in vars(self):
+            vars(method)["forget"] = partial(_forget_async, method)
         return method
 
     def __reduce__(self) -> str | tuple[Any, ...]:
@@ -313,6 +316,11 @@ class Cached(Generic[P, R]):
         if message not in self._logged:
             self._logged.add(message)
             _log.warning("%s: %s", self._name, message)
+
+
+async def _forget_async(function: Cached[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Stand in for `forget`, because Starlette's `BackgroundTasks` awaits only an `async def`."""
+    return await Cached.forget(function, *args, **kwargs)
 
 
 async def _coroutine_function(*args: Any, **kwargs: Any) -> Any:

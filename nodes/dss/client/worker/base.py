@@ -53,6 +53,8 @@ s, which leaves 5 s for requeueing unfinished tasks.
 STOP_POLL_S: Final = 0.1
 """How often a worker checks for `stop` while it waits to apply its `queue_settings`."""
 
+_log = logging.getLogger("dss.worker")
+
 C = TypeVar("C")
 H = TypeVar("H", bound=Hook)
 RunOnClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
@@ -181,6 +183,8 @@ class WorkerBase(Generic[C]):
             raise Invalid(
                 f"schedule takes a function that @worker.task has decorated: {task!r:.60}"
             )
+        if self._is_running:
+            _log.warning("a schedule that is added to a running worker starts with its next run")
         name = task.name if name is None else name
         if not isinstance(name, str) or not name:
             raise Invalid(f"a schedule's name is a string, not {name!r:.60}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Final, ParamSpec
@@ -13,7 +14,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from dss.base.errors import Invalid
 from dss.client.checks import Duration
 from dss.client.worker.base import WorkerBase
-from dss.client.worker.outbox.base import KEEP_S, OutboxBase, check_task
+from dss.client.worker.outbox.base import KEEP_S, UNCOMMITTED, OutboxBase, check_task
 from dss.client.worker.outbox.database import Database, Response, location_of
 from dss.client.worker.outbox.rows import PENDING, NewRow, Row
 from dss.client.worker.prepared_calls import PreparedCall
@@ -135,9 +136,10 @@ class Outbox(OutboxBase):
 
     def _check_committed(self) -> None:
         wrapper = connections[self._alias]
-        if wrapper.in_atomic_block and self._visible_rows().filter(state=PENDING).exists():
+        if not (wrapper.in_atomic_block and self._visible_rows().filter(state=PENDING).exists()):
+            return
+        if any(block._from_testcase for block in wrapper.atomic_blocks):  # It never commits.
             raise Invalid(
-                "the outbox has tasks in a transaction that is still open, so no worker can see "
-                "them. Leave the atomic block first. In tests, use TransactionTestCase, or "
-                "pytest.mark.django_db(transaction=True)"
+                f"{UNCOMMITTED}: use TransactionTestCase, or django_db(transaction=True) in pytest"
             )
+        warnings.warn(UNCOMMITTED, RuntimeWarning, stacklevel=5)

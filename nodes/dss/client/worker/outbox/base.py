@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
@@ -15,7 +15,7 @@ from dss.client.worker.outbox.connection import Connection
 from dss.client.worker.outbox.database import Database
 from dss.client.worker.outbox.rows import SENT, Call, NewRow, Row, new_id, new_row
 from dss.client.worker.outbox.session import CHANNEL
-from dss.client.worker.outbox.table import Statement, Table, insertions
+from dss.client.worker.outbox.table import Statement, Table, insertions, qualified_name
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls
 
 if TYPE_CHECKING:
@@ -33,6 +33,10 @@ NOTIFICATIONS_S: Final = 0.5
 """A process notifies the relay at most that often within this time. PostgreSQL commits notifying
 transactions one at a time, and a busy relay polls often anyway.
 """
+UNCOMMITTED: Final = (
+    "the outbox has tasks in a transaction that is still open, so no worker can see them. A test "
+    "must commit, instead of rolling its transaction back"
+)
 
 
 class OutboxBase:
@@ -51,6 +55,7 @@ class OutboxBase:
         self._worker = worker
         self._tables = WeakKeyDictionary[Client, Table]()
         self._sent_rows = OrderedDict[str, Row]()
+        self._relayed_table: tuple[Hashable, str] | None = None
         self._notifications = 0
         self._notifications_until_s = 0.0
         worker._outboxes.append(self)
@@ -60,7 +65,8 @@ class OutboxBase:
         raise NotImplementedError
 
     def _check_committed(self) -> None:
-        """Raise Invalid if this thread has rows in a test's transaction, which never commits."""
+        """Warn, or raise Invalid, if a test runs a worker while its rows are uncommitted."""
+        raise NotImplementedError
 
     # --- sending ----------------------------------------------------------------------------
 
@@ -82,7 +88,7 @@ class OutboxBase:
         self, database: Database, rows: Sequence[NewRow], *, may_notify: bool = True
     ) -> Iterator[Statement]:
         """Yield the statements that a send executes in the caller's transaction."""
-        yield from insertions(database, rows)
+        yield from insertions(self._qualified(database), rows)
         if rows and may_notify and database.dialect == "postgresql":
             if clock_s() >= self._notifications_until_s:
                 self._notifications = 0
@@ -90,6 +96,20 @@ class OutboxBase:
             self._notifications += 1
             if self._notifications <= NOTIFICATIONS_MAX:
                 yield f"NOTIFY {CHANNEL}", ()
+
+    def _qualified(self, database: Database) -> Database:
+        """Name the table with the schema in which a relay finds it.
+
+        The caller's transaction may have a tenant's `search_path`, with another table of that name.
+        """
+        if database.dialect != "postgresql" or "." in database.table:
+            return database
+        if self._relayed_table is None or self._relayed_table[0] != database.source:
+            try:
+                self._relayed_table = database.source, qualified_name(database)
+            except Exception:  # The caller's own connection may still work.
+                return database
+        return database._replace(table=self._relayed_table[1])
 
     # --- lookups ----------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ One index, on (state, due_ms, seq), serves the relay. Another one finds an `id`.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -73,6 +74,16 @@ def insertions(database: Database, rows: Sequence[NewRow]) -> Iterator[Statement
         ]
         sql = start + ", ".join([marks] * len(part))
         yield _in_style(database, sql), tuple(chain.from_iterable(values))
+
+
+def qualified_name(database: Database) -> str:
+    """Return a PostgreSQL table's name with the schema in which a new connection finds it."""
+    sql = "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass(?)"
+    with closing(database.connect()) as link:
+        found = link.execute(_in_style(database, sql), [database.table]).rows
+    schema = found[0][0] if found else ""
+    is_plain = schema and "%" not in schema and "?" not in schema
+    return f"{schema}.{database.table}" if is_plain else database.table
 
 
 def _in_style(database: Database, sql: str) -> str:
