@@ -91,6 +91,22 @@ with pytest.raises(exceptions.TaskResultDoesNotExist):
 """)
 
 
+@pytest.mark.parametrize("backend", ["sqlite"])
+def test_expired_result__does_not_exist_and_sqlite_gets_a_warning(execute):
+    execute("""
+from django.core import checks
+assert [warning.id for warning in checks.run_checks()] == ["dss_outbox.W001"]
+backend = tasks.default_task_backend
+backend.options["result_ttl"] = backend.result_ttl_s = 1
+results = [double.enqueue(1), double.enqueue(None)]
+run_until_empty(worker(), check=False)
+for result in results:
+    with pytest.raises(exceptions.TaskResultDoesNotExist):
+        while double.get_result(result.id):
+            time.sleep(0.1)
+""")
+
+
 @pytest.mark.parametrize("backend", ["postgresql"])
 def test_worker_with_processes__relays_and_a_test_transaction_is_reported(execute):
     execute("""
@@ -101,10 +117,14 @@ outbox = Outbox(made)
 def count_down(number):
     return outbox.send(count_down, number - 1) if number else "done"
 
-with transaction.atomic():
-    [task_id] = outbox.send_many([count_down.prepare(5)])
-    with pytest.raises(Invalid, match="TransactionTestCase"):
-        run_until_empty(made)
+from django.test import TestCase
+
+atomics = TestCase._enter_atomics()
+outbox.send(count_down, 9)
+with pytest.raises(Invalid, match="TransactionTestCase"):
+    run_until_empty(made)
+TestCase._rollback_atomics(atomics)
+[task_id] = outbox.send_many([count_down.prepare(5)])
 run_until_empty(made, timeout=90)
 for _ in range(6):
     task_id = count_down.result(task_id, wait=0)

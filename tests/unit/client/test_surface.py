@@ -37,7 +37,7 @@ ASYNC_ONLY = {
     },  # internal, except until_lost (sync: guard(on_lost=…))
     "LockHandle": {"acquire_as", "release_as"},
     "Session": {"do", "end", "follow", "hurry", "lose", "skip"},
-    "Worker": {"main"},  # sync: run
+    "Worker": {"lifespan", "send_many_blocking", "main"},  # sync: run
 }
 SYNC_ONLY = {"Client": {"close", "run"}}
 PUBLIC = [

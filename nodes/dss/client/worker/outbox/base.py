@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
@@ -11,9 +11,11 @@ from dss.base.errors import Invalid
 from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
 from dss.client.clock import clock_s
-from dss.client.worker.outbox.connection import CHANNEL, Database
+from dss.client.worker.outbox.connection import Connection
+from dss.client.worker.outbox.database import Database
 from dss.client.worker.outbox.rows import SENT, Call, NewRow, Row, new_id, new_row
-from dss.client.worker.outbox.table import Statement, Table, insertions
+from dss.client.worker.outbox.session import CHANNEL
+from dss.client.worker.outbox.table import Statement, Table, insertions, qualified_name
 from dss.client.worker.prepared_calls import PreparedCall, listed_calls
 
 if TYPE_CHECKING:
@@ -21,6 +23,9 @@ if TYPE_CHECKING:
 
 KEEP_S: Final = 86_400.0
 KEEP_S_MAX: Final = 3_660 * 86_400
+LOOKUP_S: Final = 5.0
+LOOKUP_IDLE_S: Final = 2.0
+"""The connection for lookups closes soon, because a test runner cannot drop a database in use."""
 SENT_ROWS_MAX: Final = 10_000
 """How many relayed rows a process remembers, so that polling a task's status needs no query."""
 NOTIFICATIONS_MAX: Final = 10
@@ -28,6 +33,10 @@ NOTIFICATIONS_S: Final = 0.5
 """A process notifies the relay at most that often within this time. PostgreSQL commits notifying
 transactions one at a time, and a busy relay polls often anyway.
 """
+UNCOMMITTED: Final = (
+    "the outbox has tasks in a transaction that is still open, so no worker can see them. A test "
+    "must commit, instead of rolling its transaction back"
+)
 
 
 class OutboxBase:
@@ -46,6 +55,7 @@ class OutboxBase:
         self._worker = worker
         self._tables = WeakKeyDictionary[Client, Table]()
         self._sent_rows = OrderedDict[str, Row]()
+        self._relayed_table: tuple[Hashable, str] | None = None
         self._notifications = 0
         self._notifications_until_s = 0.0
         worker._outboxes.append(self)
@@ -55,7 +65,8 @@ class OutboxBase:
         raise NotImplementedError
 
     def _check_committed(self) -> None:
-        """Raise Invalid if this thread has rows in a test's transaction, which never commits."""
+        """Warn, or raise Invalid, if a test runs a worker while its rows are uncommitted."""
+        raise NotImplementedError
 
     # --- sending ----------------------------------------------------------------------------
 
@@ -77,7 +88,7 @@ class OutboxBase:
         self, database: Database, rows: Sequence[NewRow], *, may_notify: bool = True
     ) -> Iterator[Statement]:
         """Yield the statements that a send executes in the caller's transaction."""
-        yield from insertions(database, rows)
+        yield from insertions(self._qualified(database), rows)
         if rows and may_notify and database.dialect == "postgresql":
             if clock_s() >= self._notifications_until_s:
                 self._notifications = 0
@@ -86,14 +97,30 @@ class OutboxBase:
             if self._notifications <= NOTIFICATIONS_MAX:
                 yield f"NOTIFY {CHANNEL}", ()
 
+    def _qualified(self, database: Database) -> Database:
+        """Name the table with the schema in which a relay finds it.
+
+        The caller's transaction may have a tenant's `search_path`, with another table of that name.
+        """
+        if database.dialect != "postgresql" or "." in database.table:
+            return database
+        if self._relayed_table is None or self._relayed_table[0] != database.source:
+            try:
+                self._relayed_table = database.source, qualified_name(database)
+            except Exception:  # The caller's own connection may still work.
+                return database
+        return database._replace(table=self._relayed_table[1])
+
     # --- lookups ----------------------------------------------------------------------------
 
     def _table_for(self, client: Client) -> Table:
         """Return the table for lookups. Its connection is closed with the client."""
-        if client not in self._tables:
-            table = self._tables[client] = Table(self._database())
-            client._stack.push_async_callback(table.connection.close)
-        return self._tables[client]
+        database, table = self._database(), self._tables.get(client)
+        if table is None:
+            client._stack.push_async_callback(lambda: self._tables.pop(client).connection.close())
+        if table is None or table.connection.database.source != database.source:
+            table = self._tables[client] = Table(Connection(database, LOOKUP_S, LOOKUP_IDLE_S))
+        return table
 
     async def _row(self, row_id: str, client: Client) -> Row | None:
         if (row := self._sent_rows.get(row_id)) is not None:

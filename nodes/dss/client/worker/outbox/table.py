@@ -11,11 +11,13 @@ One index, on (state, due_ms, seq), serves the relay. Another one finds an `id`.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from dss.base.limits import KIB, MIB
-from dss.client.worker.outbox.connection import Connection, Database
+from dss.client.worker.outbox.connection import Connection
+from dss.client.worker.outbox.database import Database
 from dss.client.worker.outbox.rows import (
     CANCELLED,
     EXPIRED,
@@ -74,6 +76,16 @@ def insertions(database: Database, rows: Sequence[NewRow]) -> Iterator[Statement
         yield _in_style(database, sql), tuple(chain.from_iterable(values))
 
 
+def qualified_name(database: Database) -> str:
+    """Return a PostgreSQL table's name with the schema in which a new connection finds it."""
+    sql = "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass(?)"
+    with closing(database.connect()) as link:
+        found = link.execute(_in_style(database, sql), [database.table]).rows
+    schema = found[0][0] if found else ""
+    is_plain = schema and "%" not in schema and "?" not in schema
+    return f"{schema}.{database.table}" if is_plain else database.table
+
+
 def _in_style(database: Database, sql: str) -> str:
     """Replace each `?` with the driver's placeholder."""
     if database.paramstyle == "qmark":
@@ -100,9 +112,9 @@ def _unindexed(condition: str) -> str:
 class Table:
     """Reads and updates an outbox's rows. Each method raises DatabaseError if that fails."""
 
-    def __init__(self, database: Database) -> None:
-        self.connection = Connection(database)
-        self._database = database
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self._database = database = connection.database
         self._name = database.table
         # For a small table, MySQL prefers a scan. That would wait for the rows of open
         # transactions, and its gap locks would block the application's inserts.
