@@ -15,9 +15,10 @@ import msgspec
 
 from dss.client import pydantic_models
 from dss.client.json_text import is_plain, json_text, unchecked_json
-from dss.client.typed_values.comparison import Altered, Comparison, UsedUp, is_equal
+from dss.client.typed_values.comparison import Altered, Comparison, Incomplete, UsedUp, is_equal
 from dss.client.typed_values.conversion import contains_model, convert, from_json, needs_pydantic
 from dss.client.typed_values.layouts import Layout, describe, rebuild
+from dss.client.typed_values.losses import conversion_losses, dropped_fields
 from dss.client.typed_values.reflection import declared_by, parts_of
 from dss.client.typed_values.unset_fields import Unset, find_unset, mark_unset
 
@@ -51,6 +52,7 @@ class Lossy(Altered):
 class _Verified(NamedTuple):
     encoded: Encoded
     comparison: Comparison
+    losses: set[str]
 
 
 def decode(data: Any, hints: Any, kind: Any) -> Any:
@@ -60,6 +62,12 @@ def decode(data: Any, hints: Any, kind: Any) -> Any:
     parsed = _parse(hints)
     value = convert(data, kind) if parsed.layout is None else _rebuild(data, parsed.layout, kind)
     return _with_unset(value, parsed.unset)
+
+
+def ignored_fields(data: Any, hints: Any, kind: Any, value: Any) -> set[str]:
+    """Describe the set fields that `decode` has ignored when it returned `value`."""
+    unset = None if hints is None else _parse(hints).unset
+    return set(dropped_fields(data, value, kind, unset))
 
 
 def decode_json(text: bytes, hints: Any, kind: Any) -> Any:
@@ -154,6 +162,8 @@ def _encode_by_type(value: Any, kind: Any, failure: Exception) -> Encoded:
         raise failure from None
     try:
         return _with_hints(value, data, kind, is_final=True)
+    except Incomplete as error:
+        raise Lossy(str(error)) from None
     except Mismatch:
         if needs_pydantic(kind):
             raise
@@ -166,6 +176,8 @@ def _with_hints(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> 
     if not uses_pydantic:
         received = _or_mismatch(convert, data, kind)
         if is_plain(value) or is_equal(value, received):
+            for loss in set(conversion_losses(value, received, kind, None)):
+                warn_once(loss)
             return Encoded(data)
     unset = find_unset(value) if uses_pydantic else None
     simple: _Verified | Altered | Mismatch
@@ -198,7 +210,10 @@ def _verify(value: Any, data: Any, hints: _Hints, kind: Any, is_final: bool) -> 
     is_empty = hints.unset is None and hints.layout is None
     encoded = Encoded(data, None if is_empty else _as_json(hints))
     received = _or_mismatch(decode, *encoded, kind)
-    return _Verified(encoded, Comparison(value, received, kind, is_final=is_final))
+    comparison = Comparison(value, received, kind, is_final=is_final)
+    return _Verified(
+        encoded, comparison, set(conversion_losses(value, received, kind, hints.unset))
+    )
 
 
 def _as_json(hints: _Hints) -> Any:
@@ -208,6 +223,8 @@ def _as_json(hints: _Hints) -> Any:
 def _accept(verified: _Verified) -> Encoded:
     for name in verified.comparison.lost_private:
         warn_once(f"{name} is a private attribute, so its value is not sent or cached")
+    for loss in verified.losses:
+        warn_once(loss)
     return verified.encoded
 
 

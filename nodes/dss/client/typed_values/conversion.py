@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -50,7 +51,7 @@ def needs_pydantic(kind: Any) -> bool:
     """Return True if msgspec would refuse the type or ignore its constraints, unlike pydantic."""
     if mentions_model(kind):
         return True
-    parts = list(_nested(kind, set()))
+    parts = list(nested_declarations(kind, set()))
     if any(isinstance(item, msgspec.Meta) for part in parts for item in part.metadata):
         return False  # pydantic would ignore those constraints.
     if not any(map(_is_beyond_msgspec, parts)) and _msgspec_accepts(kind):
@@ -61,10 +62,12 @@ def needs_pydantic(kind: Any) -> bool:
 @cached_by_type
 def contains_model(kind: Any) -> bool:
     """Return True if the type has a model anywhere, even in a field of a dataclass."""
-    return any(is_model(cls) for declared in _nested(kind, set()) for cls in declared.classes)
+    return any(
+        is_model(cls) for declared in nested_declarations(kind, set()) for cls in declared.classes
+    )
 
 
-def _nested(annotation: Any, seen: set[type]) -> Iterator[Declared]:
+def nested_declarations(annotation: Any, seen: set[type]) -> Iterator[Declared]:
     """Yield what an annotation declares, and what the fields of its dataclasses declare."""
     declared = declared_by(annotation)
     yield declared
@@ -72,7 +75,7 @@ def _nested(annotation: Any, seen: set[type]) -> Iterator[Declared]:
         if is_record(cls) and not is_validated(cls) and cls not in seen:
             seen.add(cls)
             for field_type in field_types(cls).values():
-                yield from _nested(field_type, seen)
+                yield from nested_declarations(field_type, seen)
 
 
 def _is_beyond_msgspec(declared: Declared) -> bool:
@@ -84,7 +87,7 @@ def _is_beyond_msgspec(declared: Declared) -> bool:
 
 
 def _needs_validator(cls: type) -> bool:
-    if is_validated(cls) or _has_schema(cls):
+    if is_validated(cls) or _has_schema(cls) or cls in (Counter, OrderedDict, defaultdict):
         return True
     # For an abstract class such as `Iterable`, msgspec passes on a JSON value that is an instance.
     if is_record(cls) or inspect.isabstract(cls) or issubclass(cls, dict | tuple):
@@ -111,6 +114,6 @@ def _decode_model(kind: Any, data: Any) -> Any:
 
 
 def _model_schema(kind: type) -> dict[str, Any]:
-    if not needs_pydantic(kind):
+    if kind is not object and not needs_pydantic(kind):
         raise NotImplementedError
     return {"type": "object"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from hashlib import blake2b
@@ -25,6 +26,8 @@ SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 SEQUENCES: Final = (list, tuple, deque)
 SETS: Final = (set, frozenset)
 _SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer")
+_BOOKKEEPING_PREFIXES: Final = ("__", "_sa_", "_AssociationProxy_")
+"""The attributes that Python and SQLAlchemy keep in an instance for their own use."""
 
 
 class Declared(NamedTuple):
@@ -163,6 +166,29 @@ def fields_of(record: Any) -> dict[str, Any]:
         names = [field.name for field in kind.__attrs_attrs__]
     public = (name for name in names if not name.startswith("_"))
     return {name: getattr(record, name) for name in public if hasattr(record, name)}
+
+
+def state_outside_fields(record: Any) -> dict[str, Any]:
+    """Return a record's other attributes, such as loaded relationships, without loading any.
+
+    Attributes that are empty, or that their class computes again, are omitted.
+    """
+    kind = type(record)
+    infos = field_infos(kind)
+    return {
+        name: part
+        for name, part in getattr(record, "__dict__", {}).items()
+        if name not in infos
+        and not name.startswith(_BOOKKEEPING_PREFIXES)
+        and not (part is None or (isinstance(part, list | set | dict) and not part))
+        and not _is_computed(inspect.getattr_static(kind, name, None))
+    }
+
+
+def _is_computed(attribute: Any) -> bool:
+    """Return True for a descriptor such as `cached_property`. An ORM's descriptor has `__set__`."""
+    kind = type(attribute)
+    return issubclass(kind, property) or (hasattr(kind, "__get__") and not hasattr(kind, "__set__"))
 
 
 def parts_of(value: Any) -> Iterator[tuple[str, Any]]:

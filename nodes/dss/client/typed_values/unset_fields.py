@@ -6,6 +6,7 @@ counts every field as set.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -57,15 +58,21 @@ def mark_unset(value: Any, unset: Unset) -> None:
         value.model_fields_set.difference_update(unset.fields)
     if not unset.parts:
         return
+    for _, part, run in parts_with_unset(value, unset):
+        if run is not None:
+            mark_unset(part, run)
+
+
+def parts_with_unset(value: Any, unset: Unset | None) -> Iterator[tuple[str, Any, Unset | None]]:
+    """Yield the name, the value and the unset fields of each part that `parts_of` yields."""
     run = None
     repeats = 0
     for name, part in parts_of(value):
-        if name in unset.parts:
+        if unset is not None and name in unset.parts:
             run = unset.parts[name]
             repeats = run.repeats
         elif repeats > 0:
             repeats -= 1
         else:
             run = None
-        if run is not None:
-            mark_unset(part, run)
+        yield name, part, run

@@ -96,9 +96,16 @@ class ArgumentConverter:
         for key, parameter, data in self._arguments(args, kwargs):
             wanted = self._types.get(parameter, Any)
             try:
-                values.append(codec.decode(data, hints.get(key), wanted))
+                value = codec.decode(data, hints.get(key), wanted)
             except Exception as error:  # a dataclass's `__post_init__` may raise anything
                 raise self._invalid(f"argument {parameter!r}", error) from None
+            values.append(value)
+            # Not an error: a field that this release has removed looks the same as a new one.
+            for loss in codec.ignored_fields(data, hints.get(key), wanted, value):
+                codec.warn_once(
+                    f"task {self._name!r}, argument {parameter!r}: {loss}. To leave such a call "
+                    'for a newer worker, use a model with extra="forbid"'
+                )
         keywords = dict(zip(kwargs, values[len(args) :], strict=True))
         bound = self._signature.bind(*values[: len(args)], **keywords)
         return bound.args, bound.kwargs
