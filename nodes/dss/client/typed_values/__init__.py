@@ -8,7 +8,7 @@ will, and compares the result with the original.
 * `unset_fields.py`: the hints that list the models' unset fields.
 * `layouts.py`: the hints that name classes, for values that the annotation alone does not restore.
 * `comparison.py`: decides whether a value has arrived as it was sent.
-* `losses.py`: finds what a valid conversion loses, for warnings.
+* `losses.py`: finds what a valid conversion loses, such as unknown keys and relationships.
 * `conversion.py`: converts JSON to a type, with msgspec or pydantic.
 * `reflection.py`: lists the classes in an annotation, and the parts of a value.
 """

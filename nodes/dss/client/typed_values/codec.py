@@ -15,10 +15,10 @@ import msgspec
 
 from dss.client import pydantic_models
 from dss.client.json_text import is_plain, json_text, unchecked_json
-from dss.client.typed_values.comparison import Altered, Comparison, Incomplete, UsedUp, is_equal
+from dss.client.typed_values.comparison import Altered, Comparison, UsedUp, is_equal
 from dss.client.typed_values.conversion import contains_model, convert, from_json, needs_pydantic
 from dss.client.typed_values.layouts import Layout, describe, rebuild
-from dss.client.typed_values.losses import conversion_losses, dropped_fields
+from dss.client.typed_values.losses import Incomplete, conversion_losses, dropped_fields
 from dss.client.typed_values.reflection import declared_by, parts_of
 from dss.client.typed_values.unset_fields import Unset, find_unset, mark_unset
 
@@ -67,7 +67,10 @@ def decode(data: Any, hints: Any, kind: Any) -> Any:
 def ignored_fields(data: Any, hints: Any, kind: Any, value: Any) -> set[str]:
     """Describe the set fields that `decode` has ignored when it returned `value`."""
     unset = None if hints is None else _parse(hints).unset
-    return set(dropped_fields(data, value, kind, unset))
+    try:
+        return set(dropped_fields(data, value, kind, unset))
+    except RecursionError:  # The search for a warning must not fail a task.
+        return set()
 
 
 def decode_json(text: bytes, hints: Any, kind: Any) -> Any:

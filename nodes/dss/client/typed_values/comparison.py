@@ -25,7 +25,6 @@ from dss.client.typed_values.reflection import (
     is_excluded,
     is_record,
     is_validated,
-    state_outside_fields,
 )
 
 _JSON_TYPES: Final = SCALARS | {list, dict}
@@ -41,10 +40,6 @@ class Altered(TypeError):
 
 class UsedUp(Altered):
     """Encoding has consumed an iterator, so even the sender's value has changed."""
-
-
-class Incomplete(Altered):
-    """A model has state outside its fields, such as a loaded relationship."""
 
 
 class _Place(NamedTuple):
@@ -85,11 +80,6 @@ class Comparison:
         if kind is not type(received) and not _is_same_generic(kind, type(received)):
             self._check_conversion(sent, received, place)
             self.conversions += 1
-            if is_validated(kind) and is_record(type(received)):
-                # The other class may have a field for a relationship, which would get its default.
-                names = state_outside_fields(sent).keys() & fields_of(received).keys()
-                if names:
-                    raise _incomplete(place, min(names))
             if is_record(kind) or is_record(type(received)):
                 return
         if is_record(kind):
@@ -157,15 +147,6 @@ class Comparison:
             self._compare(part, copies[name], inner)
         if is_model(kind):
             self._compare_model_state(sent, received, place)
-        if is_validated(kind):
-            self._compare_other_state(sent, received, place)
-
-    def _compare_other_state(self, sent: Any, received: Any, place: _Place) -> None:
-        lost = state_outside_fields(sent).keys() - state_outside_fields(received).keys()
-        for name in sorted(lost):
-            if not name.startswith("_"):
-                raise _incomplete(place, name)
-            self.lost_private.add(f"{type(sent).__name__}.{name}")
 
     def _compare_model_state(self, sent: Any, received: Any, place: _Place) -> None:
         kind = type(sent)
@@ -221,14 +202,6 @@ def _aligned(sent: Any, received: Any) -> tuple[list[Any], list[Any]]:
 def _masked(place: _Place) -> Altered:
     return Altered(
         f"`{place.path}` is a secret, which would arrive as asterisks: pass a reference to it"
-    )
-
-
-def _incomplete(place: _Place, name: str) -> Altered:
-    return Incomplete(
-        f"`{place.path}.{name}` is not a field, so its value would be lost, as a loaded "
-        "relationship is: convert the object to a model with the fields that you need, or pass "
-        "its ID"
     )
 
 

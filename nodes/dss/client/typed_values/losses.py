@@ -1,23 +1,28 @@
 """Finds what a valid conversion loses or reinterprets, such as a key for which there is no field.
 
-A caller may intend each of these, so they are warnings and not errors.
+A caller may intend most of these, so they are warnings. Only lost public state is an error.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dss.client.pydantic_models import cached_by_type, is_model
+from dss.client.typed_values.comparison import Altered
 from dss.client.typed_values.conversion import nested_declarations
 from dss.client.typed_values.reflection import (
     SEQUENCES,
+    SETS,
     declared_by,
     field_infos,
     fields_of,
+    generic_origin,
     is_record,
     is_validated,
+    parts_of,
+    state_outside_fields,
 )
 from dss.client.typed_values.unset_fields import Unset, parts_with_unset
 
@@ -26,12 +31,26 @@ _SETTINGS: Final = {defaultdict: "default_factory", deque: "maxlen"}
 _BYTES: Final = (bytes, bytearray)
 
 
+class Incomplete(Altered):
+    """A model has state outside its fields, such as a loaded relationship."""
+
+
+class _Pair(NamedTuple):
+    """A part of a value, before and after its conversion."""
+
+    path: str
+    sent: Any
+    received: Any
+    unset: Unset | None
+
+
 def conversion_losses(value: Any, received: Any, kind: Any, unset: Unset | None) -> Iterator[str]:
-    """Describe what a sender's value loses on its way to `received`."""
+    """Describe what a sender's value loses on its way to `received`, or raise Incomplete."""
     if not _can_lose(kind):
         return
     expects_base64 = any(hasattr(item, "encoder") for item in declared_by(kind).metadata)
-    for part, copy, part_unset in _pairs(value, received, unset):
+    for path, part, copy, part_unset in _pairs("$", value, received, unset):
+        yield from _lost_state(path, part, copy)
         yield from _dropped(part, copy, part_unset)
         is_decoded = isinstance(part, str) and isinstance(copy, _BYTES) and copy != part.encode()
         if is_decoded and not expects_base64:
@@ -49,7 +68,7 @@ def conversion_losses(value: Any, received: Any, kind: Any, unset: Unset | None)
 def dropped_fields(data: Any, received: Any, kind: Any, unset: Unset | None) -> Iterator[str]:
     """Describe the set fields in a message's JSON that the receiver's classes have ignored."""
     if _can_lose(kind):
-        for part, copy, part_unset in _pairs(data, received, unset):
+        for _, part, copy, part_unset in _pairs("$", data, received, unset):
             # A model's serializer may add keys that no field has.
             if not (is_validated(type(copy)) and copy.__pydantic_decorators__.model_serializers):
                 yield from _dropped(part, copy, part_unset)
@@ -68,17 +87,18 @@ def _name(kind: Any) -> str:
     return f"`{kind.__name__ if isinstance(kind, type) else kind}`"
 
 
-def _pairs(sent: Any, received: Any, unset: Unset | None) -> Iterator[tuple[Any, Any, Any]]:
+def _pairs(path: str, sent: Any, received: Any, unset: Unset | None) -> Iterator[_Pair]:
     """Yield the value and each of its parts as sent and as received, with its unset fields."""
     if _is_root_model(received) and not _is_root_model(sent):
         sent = {"root": sent}
-    yield sent, received, unset
+    yield _Pair(path, sent, received, unset)
     sources = _by_name(sent)
-    for name, copy, part_unset in parts_with_unset(received, unset):
+    for index, (name, copy, part_unset) in enumerate(parts_with_unset(received, unset)):
         keys = _keys_by_field(type(received)).get(name, (name,))
         key = next((key for key in keys if key in sources), None)
         if key is not None:
-            yield from _pairs(sources[key], copy, part_unset)
+            step = f".{name}" if is_record(type(received)) else f"[{index}]"
+            yield from _pairs(path + step, sources[key], copy, part_unset)
 
 
 def _is_root_model(value: Any) -> bool:
@@ -92,7 +112,24 @@ def _by_name(value: Any) -> Mapping[str, Any]:
         return {str(key): part for key, part in value.items()}
     if isinstance(value, SEQUENCES):
         return {str(index): part for index, part in enumerate(value)}
-    return {}
+    return dict(parts_of(value)) if isinstance(value, SETS) else {}
+
+
+def _lost_state(path: str, sent: Any, received: Any) -> Iterator[str]:
+    """Describe the private attributes that the copy lacks. Raise Incomplete for a public one."""
+    if not is_validated(type(sent)) or not is_record(type(received)):
+        return
+    names = state_outside_fields(sent).keys() - state_outside_fields(received).keys()
+    if not issubclass(generic_origin(type(received)), generic_origin(type(sent))):
+        # Another class misses a relationship only if it has that field, which gets its default.
+        names &= fields_of(received).keys()
+    for name in sorted(names):
+        if not name.startswith("_"):
+            raise Incomplete(
+                f"`{path}.{name}` is not a field, so its value would be lost: convert the object "
+                "to a model that has such a field, or send a row without loaded relationships"
+            )
+        yield f"{type(sent).__name__}.{name} is not a field, so its value is not sent or cached"
 
 
 def _dropped(sent: Any, received: Any, unset: Unset | None) -> Iterator[str]:

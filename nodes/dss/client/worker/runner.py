@@ -413,10 +413,15 @@ class QueueRunner:
         except Invalid as error:
             self._subscription.undo_start(message)
             problem = unknown_task_reason(call.name)
+            remedy = "Start a worker that runs it"
             if call.name in self._tasks:
                 problem = f"wrong arguments: {error!s:.500}"
+                remedy = (
+                    "If the arguments are invalid or out of date, send the task again with "
+                    "others. If other code accepts them, start a worker with that code"
+                )
             if not await defer(self._leases, message, problem, self._unknown_retries):
-                advice = f"Start a worker that runs it, then: dss queue redrive {self._queue.name}"
+                advice = f"{remedy}, then: dss queue redrive {self._queue.name}"
                 await self._dead_letter(message, f"{error!s:.500}. {advice}")
             return
         if self._subscription.is_exhausted(message):

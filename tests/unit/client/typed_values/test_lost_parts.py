@@ -106,6 +106,7 @@ def holder(annotation: Any) -> Any:
         (list[Bill], [bill(), bill(lines=[500])]),
         (tuple[Bill, bytes], (bill(lines=[500]), b"a")),
         (Nested := holder(Bill), Nested(part=bill(lines=[500]))),
+        (Nested, {"part": bill(lines=[500])}),
         (BillWithLines, bill(lines=[500])),
     ],
 )
