@@ -27,7 +27,7 @@ from dss.client.typed_values.reflection import (
 from dss.client.typed_values.unset_fields import Unset, parts_with_unset
 
 _NAMES_SHOWN_MAX: Final = 10
-_SETTINGS: Final = {defaultdict: "default_factory", deque: "maxlen"}
+_SETTINGS: Final[Mapping[type, str]] = {defaultdict: "default_factory", deque: "maxlen"}
 _BYTES: Final = (bytes, bytearray)
 
 

@@ -110,7 +110,9 @@ def test_convert__arguments_arrive_with_their_annotated_types() -> None:
         async with running(worker):
             await counts(queue, acked=1, dead=1)
         assert received == [(line, [1], (line.due,), {1: 2}, {"vat": Decimal("0.2")})]
-        assert "argument 'line'" in (await dead_letter_reasons(queue))["bill"]
+        reason = (await dead_letter_reasons(queue))["bill"]
+        assert "argument 'line'" in reason
+        assert "invalid or out of date, send the task again" in reason
 
     with_worker(scenario, unknown_retries=0)
 
