@@ -54,7 +54,11 @@ def _folder() -> Iterator[tuple[str, str | None]]:
 
 @contextmanager
 def _running(
-    command: list[str], folder: str, user: str | None, probe: Callable[[], Any]
+    command: list[str],
+    folder: str,
+    user: str | None,
+    probe: Callable[[], Any],
+    stop: signal.Signals = signal.SIGQUIT,
 ) -> Iterator[None]:
     """Run a server for the duration of the block, which starts once `probe` succeeds."""
     log = Path(folder, "log")
@@ -70,7 +74,7 @@ def _running(
         with external_server():
             yield
     finally:
-        process.send_signal(signal.SIGQUIT)  # immediate shutdown: the data is disposable
+        process.send_signal(stop)  # immediate shutdown: the data is disposable
         process.wait(60)
 
 
@@ -103,7 +107,10 @@ def pgbouncer(server_folder: str) -> Iterator[str]:
             "auth_file = users\npool_mode = transaction\nserver_round_robin = 1\n"
         )
         dsn = f"host={folder} user=postgres dbname=postgres"
-        with _running([program, "ini"], folder, user, lambda: psycopg.connect(dsn).close()):
+        # It has no handler for SIGQUIT, which a shell's background job ignores.
+        with _running(
+            [program, "ini"], folder, user, lambda: psycopg.connect(dsn).close(), signal.SIGKILL
+        ):
             yield folder
 
 

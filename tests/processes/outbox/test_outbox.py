@@ -254,6 +254,7 @@ def test_send_and_status__work_while_dss_is_down(open_site):
 @each_database
 def test_bad_rows__block_no_others_and_are_visible(play, cluster, caplog, monkeypatch):
     monkeypatch.setattr(relay, "SURVEY_S", 0.05)
+    monkeypatch.setattr(relay, "LOG_S", 0.1)
 
     def refused_rows(queue):
         name = f'dss_queue_outbox_refused_rows{{queue="{queue}"}} '
@@ -276,7 +277,7 @@ def test_bad_rows__block_no_others_and_are_visible(play, cluster, caplog, monkey
                 assert status.state == "waiting"
                 assert text in status.detail
                 assert caplog.text.count(f"{task_id} stays in the outbox") == 1
-            assert "of which 3 were refused" in caplog.text
+            await until(lambda: "of which 3 were refused" in caplog.text)
             await queue.create(max_bytes=50_000)
             assert values_of(await receive_all(queue, 1)) == ["x" * 6_000]
             for task_id in (damaged, urgent):
