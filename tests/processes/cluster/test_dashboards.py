@@ -51,12 +51,14 @@ ABSENT_SERIES = {
     "dss_operator_machine_unresponsive": "The operator has this series only during the problem.",
     'result=~"api-error|defect"': "The operator has this series only after a failed reconcile.",
     "dss_cache_store_pair_state": "A node has these series only with a Redis pair.",
+    "dss_queue_outbox_": "A node has these series only while a worker has an outbox.",
     "dss_tls_": "A node has these series only with TLS.",
     "dss_auth_tokens": "A node has these series only with a file of tokens.",
 }
 """The parts of selectors that may select nothing, with the reason."""
 EMPTY = {
     "Redis pair": "The backing store is SQLite.",
+    "DssOutboxBehind": "No worker has an outbox.",
     "Errors": "The cluster is healthy, so it sends no 429 or 5xx responses.",
     **dict.fromkeys(("DssSharedMachine", "DssMachineUnresponsive"), "The machines are healthy."),
     **dict.fromkeys(("DssCertificateExpiring", "DssCertificateNotLoaded"), "TLS is off."),

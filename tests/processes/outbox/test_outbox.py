@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import re
 import time
 from contextlib import asynccontextmanager, suppress
 from uuid import uuid4
@@ -133,6 +134,13 @@ async def receive_all(queue, count):
     return messages
 
 
+def gauge(cluster, name, site):
+    """Return the largest value of one of the outbox's metrics on any queue node."""
+    pages = [request("GET", f"{url}/metrics").body.decode() for url in cluster.urls("queue")]
+    pattern = rf'dss_queue_outbox_{name}{{queue="{site.worker.queue}"}} (\S+)'
+    return max(map(float, re.findall(pattern, "".join(pages))), default=0)
+
+
 def values_of(messages):
     return [message.body["args"][0] for message in messages]
 
@@ -256,11 +264,6 @@ def test_bad_rows__block_no_others_and_are_visible(play, cluster, caplog, monkey
     monkeypatch.setattr(relay, "SURVEY_S", 0.05)
     monkeypatch.setattr(relay, "LOG_S", 0.1)
 
-    def refused_rows(queue):
-        name = f'dss_queue_outbox_refused_rows{{queue="{queue}"}} '
-        pages = [request("GET", f"{url}/metrics").body.decode() for url in cluster.urls("queue")]
-        return any(f"{name}3" in page for page in pages)
-
     async def scenario(site):
         queue, task = await site.other_queue(ordered=True, max_bytes=5_000)
         await site.commit(task, 0)
@@ -271,7 +274,7 @@ def test_bad_rows__block_no_others_and_are_visible(play, cluster, caplog, monkey
         query(site.url, "UPDATE dss_outbox SET message = :m WHERE id = :id", m=b"\xff", id=damaged)
         async with running(site.worker):
             assert values_of(await receive_all(queue, 2)) == [0, 1]
-            await until(lambda: asyncio.to_thread(refused_rows, site.worker.queue))
+            await until(lambda: gauge(cluster, "refused_rows", site) == 3)
             for task_id, text in ((damaged, "be read"), (urgent, "ordered"), (large, "max_bytes")):
                 status = await site.echo.status(task_id)
                 assert status.state == "waiting"
@@ -288,7 +291,7 @@ def test_bad_rows__block_no_others_and_are_visible(play, cluster, caplog, monkey
     play(scenario)
 
 
-def test_full_queue__keeps_its_order_and_delays_no_other(play, caplog, monkeypatch):
+def test_full_queue__keeps_its_order_and_delays_no_other(play, cluster, caplog, monkeypatch):
     monkeypatch.setattr(relay, "SURVEY_S", 0.05)
     monkeypatch.setattr(relay, "BEHIND_S", 0.1)
     monkeypatch.setattr(relay, "LOG_S", 0.1)
@@ -307,8 +310,10 @@ def test_full_queue__keeps_its_order_and_delays_no_other(play, caplog, monkeypat
                     in caplog.text
                 )
             )
+            await until(lambda: gauge(cluster, "lag_seconds", site) > 0)
             assert values_of(await receive_all(queue, 600)) == list(range(600))
             await until(lambda: "has caught up" in caplog.text)
+            await until(lambda: gauge(cluster, "lag_seconds", site) == 0)
 
     play(scenario)
 
