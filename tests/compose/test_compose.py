@@ -332,8 +332,11 @@ def test_prometheus__eight_targets_up_and_every_dashboard_metric_exists(stack: S
     assert [group["name"] for group in rules] == ["dss"]
     texts = " ".join([*dashboard_queries(), json.dumps(rules)])
     used = set(re.findall(r"\b(?:dss|process)_[a-z0-9_]+", texts))
-    # Nodes export these metrics only with TLS, tokens or a Redis pair, which this stack lacks.
-    optional = ("dss_tls_", "dss_auth_token", "dss_cache_store_pair", "dss_cache_store_server")
+    # Nodes export these metrics only with TLS, tokens, a Redis pair or a worker's outbox.
+    optional = (
+        "dss_tls_", "dss_auth_token", "dss_cache_store_pair", "dss_cache_store_server",
+        "dss_queue_outbox_",
+    )  # fmt: skip
     used = {name for name in used if not name.startswith(optional)}
 
     def missing() -> list[str]:
