@@ -33,6 +33,10 @@ OUTBOX_HEADER: Final = "dss-outbox-id"
 """The message header with the id that an outbox has returned to the task's sender."""
 LARGE_VALUE_START: Final = b"\0dss-large "
 """Begins a reference to data in the cache, such as the stub of a large Celery message."""
+TASK_TEXT_CHARS_MAX: Final = 1_024
+"""A listing shows and searches this much of a task's name, id, `args` and `kwargs`. Celery cuts its
+own description of the arguments at the same length.
+"""
 CANCELLED_REASON: Final = "it was cancelled"
 CANCELLED_TTL_MS: Final = 86_400_000
 """How long a cancelled task's result is kept. Only its worker knows the task's `result_ttl`."""
@@ -102,6 +106,11 @@ class Notifications(msgspec.Struct, frozen=True):
     """The messages to send."""
     ends_workflow: bool = False
     """True if the task has later steps in a Celery workflow, which do not run."""
+
+
+def cut_task_text(text: str) -> str:
+    """Shorten a task's name or arguments for a listing or a status."""
+    return text if len(text) <= TASK_TEXT_CHARS_MAX else f"{text[: TASK_TEXT_CHARS_MAX - 1]}…"
 
 
 def scoped_unique_id(task: str, unique_id: str) -> str:

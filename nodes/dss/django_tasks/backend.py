@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
@@ -28,7 +27,7 @@ from dss.client.worker import sending
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.outbox.base import KEEP_S
-from dss.client.worker.outbox.rows import PENDING, Call, new_id, new_row
+from dss.client.worker.outbox.rows import PENDING, Call, is_row_id, new_id, new_row
 from dss.client.worker.results import Outcome
 from dss.client.worker.tasks import RetryPolicy
 from dss.client.worker.waiting import Sighting, current_end
@@ -52,7 +51,6 @@ _OPTIONS: Final = (
 _TASK_DEFAULTS: Final = {"retries": 0, "result_ttl": 86_400.0}
 """Django's own backends do not retry a task, and its API expects results to be stored."""
 _SEND_OPTIONS: Final = ("key", "unique_id")
-_RESULT_ID: Final = re.compile(r"[0-9a-f]{32}")
 
 _stores: Final[dict[str, RecordStore]] = {}
 """One client for each set of connection options, because Django creates a backend per thread."""
@@ -192,14 +190,15 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
             TaskResultDoesNotExist: the id is wrong, or the result has expired.
             Unavailable: the task is still in the outbox after ten seconds.
         """
-        if self._outbox is not None and _is_result_id(result_id):
-            self._outbox.relayed_row(result_id)
+        if self._outbox is not None and is_row_id(result_id):
+            self._outbox.wait_for_relay(result_id)
         return self._locate(result_id)[0].message_id
 
     def _record(self, result_id: str) -> Record:
         if not self.supports_get_result:
             raise NotImplementedError('this backend stores no results: its "result_ttl" is None')
-        record = self._load(result_id) if _is_result_id(result_id) else None
+        # A result's id has the form of a row's, with or without an outbox.
+        record = self._load(result_id) if is_row_id(result_id) else None
         if record is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
         return record
@@ -289,10 +288,6 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
                 f"{result_id} belongs to the task {record.path!r:.200}, which this program lacks"
             )
         return record.to_result(task, self.alias, outcome)
-
-
-def _is_result_id(text: object) -> bool:
-    return isinstance(text, str) and _RESULT_ID.fullmatch(text) is not None
 
 
 def send_options(task: Any) -> dict[str, Any]:

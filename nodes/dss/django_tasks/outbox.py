@@ -26,8 +26,8 @@ class TaskOutbox(Outbox):
 
     _keeps_messages = True
 
-    def relayed_row(self, result_id: str) -> Row | None:
-        """Return a task's row once it has left the state `pending`, or raise Unavailable."""
+    def wait_for_relay(self, result_id: str) -> None:
+        """Wait until a task's row has left the state `pending`, or raise Unavailable."""
         deadline_s = time.monotonic() + RELAY_WAIT_S
         polls = 0
         while (row := self._visible_row(result_id)) is not None and row.state == PENDING:
@@ -38,7 +38,6 @@ class TaskOutbox(Outbox):
                 )
             time.sleep(POLL_BACKOFF.delay_s(polls))
             polls += 1
-        return row
 
 
 def record_of(row: Row) -> Record | None:

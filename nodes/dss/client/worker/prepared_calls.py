@@ -20,7 +20,6 @@ from dss.client.queues.batches import Result, in_order, slices
 from dss.client.queues.new_messages import NewMessage, in_batches, message_arguments
 from dss.client.queues.queue import Queue, requests_of
 from dss.client.queues.settings import create_queue
-from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
 
 if TYPE_CHECKING:
     from dss.client.worker.sending import SendableTask
@@ -60,7 +59,7 @@ def prepare_call(task: SendableTask[..., Any], body: dict[str, Any]) -> Prepared
             f"{', '.join(sorted(_OPTIONS))}"
         )
     check_priority(task._options.get("priority") or 0)
-    text = json_text(with_plain_ids(body, ID_DEPTH_MAX + 1))
+    text = json_text(body)
     if len(text) > BODY_BYTES_MAX:
         raise TooLarge(
             f"task {task.name!r}: its arguments have {len(text):,} bytes, and a message has at "

@@ -27,7 +27,7 @@ from dss.client.worker.outbox.lookups import Location, Locator
 from dss.client.worker.outbox.rows import is_row_id
 from dss.client.worker.prepared_calls import PreparedCall, prepare_call, send_options
 from dss.client.worker.tasks import P, R, RetryPolicy, TaskBase
-from dss.client.worker.thread_sends import with_plain_ids
+from dss.client.worker.thread_sends import ID_DEPTH_MAX, with_plain_ids
 from dss.client.worker.waiting import gone_reason, wait_for_end, with_stored_outcome
 
 RESULT_WAIT_S: Final = 60.0
@@ -97,7 +97,7 @@ class SendableTask(TaskBase[P, R]):
             )
         from django.db import transaction
 
-        text = prepare_call(self, body).body
+        text = prepare_call(self, with_plain_ids(body, ID_DEPTH_MAX + 1)).body
         transaction.on_commit(lambda: send(msgspec.json.decode(text)))
 
     def _locator(self, row_id: str, client: Client) -> Locator:

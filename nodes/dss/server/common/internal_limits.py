@@ -154,10 +154,6 @@ is unknown.
 """
 
 # --- queues ---
-TASK_TEXT_CHARS_MAX: Final = 1_024
-"""A listing shows and searches this much of a task's name, id, `args` and `kwargs`. Celery cuts its
-own description of the arguments at the same length.
-"""
 SWEEP_ITEMS_MAX: Final = 1_000
 """How many messages one log entry purges, redrives or drops, so that it applies within a few
 milliseconds.

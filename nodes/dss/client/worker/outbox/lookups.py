@@ -19,6 +19,7 @@ import msgspec
 
 from dss.base.backoff import Backoff
 from dss.base.errors import Indeterminate
+from dss.base.task_formats import cut_task_text
 from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
@@ -43,7 +44,6 @@ RESULT_COMMIT_S: Final = 3_600.0
 """For how long after its send an absent row may still be committed, for a watcher and for a caller
 that waits for the result. A web framework can send the response with the id before it commits.
 """
-TASK_TEXT_CHARS_MAX: Final = 1_024
 HOLD_MS: Final = 60_000
 """The delay with which a row is sent in order to be cancelled."""
 
@@ -171,5 +171,4 @@ def _status_of(row: Row) -> TaskStatus:
 
 
 def _text(value: object) -> str:
-    text = json.dumps(value, ensure_ascii=False)
-    return text if len(text) <= TASK_TEXT_CHARS_MAX else f"{text[: TASK_TEXT_CHARS_MAX - 1]}…"
+    return cut_task_text(json.dumps(value, ensure_ascii=False))

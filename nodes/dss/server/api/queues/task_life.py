@@ -8,6 +8,7 @@ import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.limits import LIST_ITEMS_DEFAULT, WAIT_MS_MAX
+from dss.base.task_formats import TASK_TEXT_CHARS_MAX
 from dss.server.api.common.audit import TASK_CANCELLED
 from dss.server.api.common.callers import Caller
 from dss.server.api.common.routes import Route
@@ -34,7 +35,6 @@ from dss.server.api.queues.task_status import (
     outdated_result_key,
     without_contents,
 )
-from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 from dss.server.config.scopes import QUEUE_DESCRIBE, QUEUE_MANAGE, QUEUE_PEEK
 from dss.server.core.machine import Result
 from dss.server.core.queues.commands import DedupId, Key

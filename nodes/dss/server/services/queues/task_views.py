@@ -14,8 +14,14 @@ import msgspec
 from msgspec import Raw
 
 from dss.base.limits import KIB
-from dss.base.task_formats import DJANGO_HEADER, LARGE_VALUE_START, OUTBOX_HEADER, RERUN_HEADER
-from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
+from dss.base.task_formats import (
+    DJANGO_HEADER,
+    LARGE_VALUE_START,
+    OUTBOX_HEADER,
+    RERUN_HEADER,
+    TASK_TEXT_CHARS_MAX,
+    cut_task_text,
+)
 
 TASK_DECODE_BYTES_MAX: Final = 64 * KIB
 """A listing decompresses or parses this much of a task's arguments, which takes about 1 ms."""
@@ -171,7 +177,7 @@ def _retried(view: TaskView, retries: object, traceback: object = None) -> TaskV
         return view
     lines = traceback.rstrip() if isinstance(traceback, str) else ""
     return msgspec.structs.replace(
-        view, retries=retries, error=_cut(lines.rpartition("\n")[2]) or None
+        view, retries=retries, error=cut_task_text(lines.rpartition("\n")[2]) or None
     )
 
 
@@ -204,20 +210,16 @@ def _view(
     args: Raw | str | None = None,
     kwargs: Raw | str | None = None,
 ) -> TaskView:
-    return TaskView(framework, _cut(name), _text(task_id), _text(args), _text(kwargs))
+    return TaskView(framework, cut_task_text(name), _text(task_id), _text(args), _text(kwargs))
 
 
 def _text(value: Raw | str | None) -> str | None:
     """Format a text or a JSON value for display."""
     if isinstance(value, str):
-        return _cut(value)
+        return cut_task_text(value)
     if value is None or value == _ABSENT:
         return None
     if len(value) <= TASK_DECODE_BYTES_MAX:
         with suppress(*_MALFORMED):  # Producers differ in spaces, and some escape all but ASCII.
-            return _cut(json.dumps(msgspec.json.decode(value), ensure_ascii=False))
-    return _cut(str(memoryview(value)[: 4 * TASK_TEXT_CHARS_MAX + 4], errors="replace"))
-
-
-def _cut(text: str) -> str:
-    return text if len(text) <= TASK_TEXT_CHARS_MAX else f"{text[: TASK_TEXT_CHARS_MAX - 1]}…"
+            return cut_task_text(json.dumps(msgspec.json.decode(value), ensure_ascii=False))
+    return cut_task_text(str(memoryview(value)[: 4 * TASK_TEXT_CHARS_MAX + 4], errors="replace"))

@@ -11,9 +11,9 @@ import dramatiq
 import pydantic
 import pytest
 
+from dss.base.task_formats import TASK_TEXT_CHARS_MAX
 from dss.celery.envelope import Envelope, encode
 from dss.client import Worker
-from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
 from dss.server.services.queues.task_views import TaskView, task_of
 
 JSON, PICKLE = "application/json", "application/x-python-serialize"

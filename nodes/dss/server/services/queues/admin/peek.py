@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from dss.base.errors import Unavailable
 from dss.base.limits import MIB, RECEIVE_BYTES_MAX
-from dss.server.common.internal_limits import TASK_TEXT_CHARS_MAX
+from dss.base.task_formats import TASK_TEXT_CHARS_MAX
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.records import (
     Record,
