@@ -10,6 +10,7 @@ from unittest import mock
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.leadership import Leadership
+from dss.server.core.raft.progress import Progress
 from dss.server.core.raft.raft import Raft
 from dss.server.engine.engine import Engine
 from dss.server.engine.group import Group
@@ -115,7 +116,7 @@ def old_terms_count_as_committed() -> Iterator[None]:
     """Planted bug: commit entries of earlier terms by counting replicas (Raft paper, fig. 8)."""
 
     def broken(self: Leadership) -> None:
-        self._commit_dirty = False
+        self.commit_dirty = False
         raft = self._raft
         index = self._quorum_value(raft.synced_index, lambda peer: peer.match)
         raft.commit_index = max(raft.commit_index, index)
@@ -133,7 +134,7 @@ def deferred_entries_count_as_acknowledged() -> Iterator[None]:
     """
 
     def broken(self: Leadership) -> None:
-        self._commit_dirty = False
+        self.commit_dirty = False
         raft, thrift = self._raft, self.thrift
         index = self._quorum_value(
             raft.synced_index,
@@ -153,9 +154,9 @@ def stale_response_confirms_a_read() -> Iterator[None]:
     """Planted bug: let a response to an older heartbeat confirm the latest ReadIndex request."""
     original = Leadership.on_heartbeat_response
 
-    def broken(self: Leadership, peer: str, response: msg.HeartbeatResponse) -> None:
+    def broken(self: Leadership, progress: Progress, response: msg.HeartbeatResponse) -> None:
         newest = msg.HeartbeatResponse(response.group, response.term, self.reads.context)
-        original(self, peer, newest)
+        original(self, progress, newest)
 
     with mock.patch.object(Leadership, "on_heartbeat_response", broken):
         yield

@@ -287,7 +287,10 @@ class CommandCodec:
     def decode(self, payload: bytes) -> list[Any]:
         """Decode all commands in the payload of a log entry."""
         decoders = self._decoders
-        return [decoders[op].decode(args) for _, op, args in self._items.decode(payload)]
+        commands = []
+        for _, op, args in self._items.decode(payload):
+            commands.append(decoders[op].decode(args))
+        return commands
 
     def encode_item(self, request_id: int, command: msgspec.Struct) -> bytes:
         """Encode one `[request_id, op, args]` item, ready for `join_items`."""

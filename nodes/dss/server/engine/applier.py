@@ -81,12 +81,13 @@ class Applier:
         applied = False
         pause_at = self.commands_applied + limits.BATCH_ITEMS_MAX
         pause_at_bytes = group.applied_bytes + APPLY_STEP_BYTES
-        pause_at_effort = effort_of(machine) + APPLY_STEP_EFFORT if len(entries) > 1 else 0
+        checks_effort = len(entries) > 1 and hasattr(machine, "effort")
+        pause_at_effort = effort_of(machine) + APPLY_STEP_EFFORT if checks_effort else 0
         for entry in entries:
             if applied and (
                 self.commands_applied >= pause_at
                 or group.applied_bytes >= pause_at_bytes
-                or effort_of(machine) >= pause_at_effort
+                or (checks_effort and effort_of(machine) >= pause_at_effort)
             ):
                 group.to_apply = entries[entries.index(entry) :]
                 self._engine.hooks.soon(partial(self._resume_applying, group))
@@ -126,7 +127,7 @@ class Applier:
         self._engine.hooks.applied(group.gid)
         if self.sinks:
             self.flush()  # Respond first, because a snapshot may follow.
-        group.defer(fx.Applied(group.applied_index))
+        group.inbox.append(fx.Applied(group.applied_index))
         self._engine.ticker.changed_groups[group] = None
         if group.raft.commit_index > group.applied_index or group.raft.quiescent:
             # Step the core now. It emits a bounded number of entries at a time, and a quiescent

@@ -558,8 +558,13 @@ class Engine:
         appended, self._appended = self._appended, []
         for group in appended:
             upto, group.synced_upto = group.synced_upto, None
-            if upto is not None:
-                self._report_synced(group, fx.Synced(upto[0], upto[1]))
+            if upto is None:
+                continue
+            if group.raft.membership.quorum > 1:
+                # A commit needs a follower's response too, so the event can wait for that step.
+                group.inbox.append(upto)
+            else:
+                self._commit_alone(group, upto)
         to_apply, self._to_apply = self._to_apply, []
         for group in to_apply:
             self.applier.apply(group)
@@ -569,21 +574,15 @@ class Engine:
             self.wal.prepare_write()
         self.log_budget.enforce_if_due()
         self.cycles_finished = self.cycles
-        at_end, self._at_end = self._at_end, []
-        for action in at_end:
-            action()
+        if self._at_end:
+            at_end, self._at_end = self._at_end, []
+            for action in at_end:
+                action()
         if self.unsynced or self._dirty:
             self.hooks.wake()
 
-    def _report_synced(self, group: Group, event: fx.Synced) -> None:
-        """Notify the group's Raft core that its appended entries are on disk.
-
-        If a commit needs other nodes too, the notification is not urgent. It is then delivered with
-        the core's next event, usually a follower's response, which saves one call into the core.
-        """
-        if group.raft.membership.quorum > 1:
-            group.defer(event)
-            return
+    def _commit_alone(self, group: Group, event: fx.Synced) -> None:
+        """Notify the Raft core of a group with one voter that its entries are on disk."""
         now_ms = self.hooks.now_ms()
         self._execute_effects(group, group.raft.step([event], now_ms), now_ms)
         self.hooks.flush()
@@ -625,7 +624,7 @@ class Engine:
                 self.unsynced = True
                 if group.synced_upto is None:
                     self._appended.append(group)
-                group.synced_upto = (entries[-1].index, entries[-1].term)
+                group.synced_upto = fx.Synced(entries[-1].index, entries[-1].term)
             elif type(effect) is fx.Apply:
                 if not group.to_apply:
                     self._to_apply.append(group)

@@ -195,6 +195,7 @@ class Group:
         self.changes_by_ref: dict[int, ChangeDone] = {}
         self.changes: dict[int, tuple[int, ChangeDone]] = {}
         self.inbox: list[fx.Event] = []
+        """The events for the Raft core's next step. `Engine.push` also schedules that step."""
         self.dirty = False
         self.pending: list[Proposal] = []
         self.proposals_by_ref: dict[int, Proposal] = {}
@@ -203,7 +204,7 @@ class Group:
         self.reads: dict[int, Callable[[str | None, bool], None]] = {}
         self.read_waiters: list[tuple[int, Callable[[str | None, bool], None]]] = []
         self.to_apply: list[Entry] = []
-        self.synced_upto: tuple[int, int] | None = None
+        self.synced_upto: fx.Synced | None = None  # Reported once the running sync has ended.
         self.applied_index = 0
         self.applied_log_ms = 0
         self.bootstrapped_ms: int | None = None  # None unless this process bootstrapped the group.
@@ -219,13 +220,6 @@ class Group:
         self.install: SnapshotChunk | None = None
         self.incoming: IncomingSnapshot | None = None  # A received snapshot being prepared.
         self.stall: Stall | None = None
-
-    def defer(self, event: fx.Event) -> None:
-        """Queue an event that the Raft core handles whenever it next runs for another reason.
-
-        Use `Engine.push` for events that the core must handle promptly.
-        """
-        self.inbox.append(event)
 
 
 def refuse(

@@ -61,11 +61,6 @@ def frame(seed: int, kind: int, payload: bytes) -> tuple[bytes, int]:
     return _HEAD.pack(len(payload) + 1, crc, kind), crc
 
 
-def framed_bytes(payload: bytes) -> int:
-    """Return the size on disk of a record with `payload`, including its header."""
-    return HEAD_BYTES + len(payload)
-
-
 class Reader:
     """Iterates over the records of a WAL segment that has been read into memory.
 

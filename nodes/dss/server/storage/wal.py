@@ -26,7 +26,7 @@ from dss.server.storage import synced_records
 from dss.server.storage.durable_mark import DurableMark, Position
 from dss.server.storage.files import File, Files
 from dss.server.storage.group_logs import GroupLog, GroupState
-from dss.server.storage.records import TERMINATOR, frame, framed_bytes, warn_if_slow
+from dss.server.storage.records import HEAD_BYTES, TERMINATOR, frame, warn_if_slow
 from dss.server.storage.recovery import recover
 
 WAL_SPARES_MAX: Final = SNAPSHOT_EVERY_BYTES // WAL_SEGMENT_BYTES + 1
@@ -34,6 +34,7 @@ WAL_SPARES_MAX: Final = SNAPSHOT_EVERY_BYTES // WAL_SEGMENT_BYTES + 1
 
 __all__ = ["GroupState", "Wal"]
 
+_SYNCED_BYTES: Final = HEAD_BYTES + synced_records.PAYLOAD_BYTES
 _CHECK_DISK: Final = "check the disk (space, health), then restart the node"
 
 
@@ -47,6 +48,7 @@ class Wal:
         torn_bytes: the length of the torn tail that `open` truncated; 0 after a clean shutdown.
         syncs: the number of fsyncs of log data so far.
         bytes_written: the number of bytes written to segments so far.
+        remaining_bytes: the space that is left in the current segment.
         last_sync_ns: the duration of the latest `sync`.
         sync_started_ns: the `perf_counter_ns` at which the running `sync` began, or 0.
     """
@@ -67,7 +69,7 @@ class Wal:
         self._number = 0
         self._file: File | None = None
         self._offset = 0
-        self._usable_end = 0
+        self.remaining_bytes = 0
         self._seed = 0
         self._key = 0
         """The key for the checksums of this segment's SYNCED (fsync progress) records."""
@@ -140,7 +142,7 @@ class Wal:
         wal._key, wal._allows_synced_records = found.key, found.version >= fmt.FORMAT_VERSION
         wal._version = max(found.version, fmt.FORMAT_VERSION)
         wal._allows_resets = found.version >= fmt.FORMAT_WITH_RESETS
-        wal._usable_end = found.sizes[found.number] - len(TERMINATOR)
+        wal.remaining_bytes = found.sizes[found.number] - len(TERMINATOR) - found.offset
         wal._snapshots_durable = {group: log.snapshot_index for group, log in wal._logs.items()}
         mark.write_synced(Position(found.number, found.offset))
         return wal, found.states()
@@ -161,8 +163,10 @@ class Wal:
         Any stored entries at or after the index of `entries[0]` are replaced. The caller must not
         change `entries` before `write`, which encodes them.
         """
+        if self._poison:
+            raise self._unusable()
         if entries:
-            self._buffer(fmt.APPEND, (group, entries))
+            self._pending.append((fmt.APPEND, (group, entries)))
 
     def snapshot(
         self, group: int, index: int, term: int, log_ms: int, configuration: Configuration
@@ -185,40 +189,46 @@ class Wal:
         self._buffer(fmt.RESET, (group, left_at))
 
     def _buffer(self, kind: int, fields: tuple[Any, ...]) -> None:
-        self._check_usable()
+        if self._poison:
+            raise self._unusable()
         self._pending.append((kind, fields))
 
     # --- writing ------------------------------------------------------------------------------
 
     def write(self) -> None:
         """Write all buffered records with one pwrite per segment, without syncing them."""
-        self._check_usable()
+        if self._poison:
+            raise self._unusable()
         pending, self._pending = self._pending, []
         if not pending:
             return
-        self.prepare_write()
+        if not self._synced_record:
+            self.prepare_write()
         parts, self._synced_record = [self._synced_record], b""
-        start = self._offset
-        end = start + len(parts[0])
+        used = len(parts[0])
         try:
             for kind, fields in pending:
                 if kind == fmt.SNAPSHOT:
                     group, index, term, *_ = fields
                     fields = (*fields, self._logs[group].last_after_snapshot(index, term))
                 payload = self._encode(fields)
-                size = framed_bytes(payload)
+                size = HEAD_BYTES + len(payload)
                 if kind == fmt.RESET:
                     self._version = fmt.FORMAT_WITH_RESETS
-                if end + size > self._usable_end or (kind == fmt.RESET and not self._allows_resets):
-                    self._write_parts(parts, start, end)
-                    parts = []
+                fits = used + size <= self.remaining_bytes
+                if not fits or (kind == fmt.RESET and not self._allows_resets):
+                    self._write_parts(parts, used)
+                    parts, used = [], 0
                     self._roll(size)
-                    start = end = self._offset
-                self._update_group_log(kind, fields)
+                if kind == fmt.APPEND:
+                    group, entries = fields
+                    self._logs[group].append(entries, self._number)
+                else:
+                    self._update_group_log(kind, fields)
                 head, self._seed = frame(self._seed, kind, payload)
                 parts += (head, payload)
-                end += size
-            self._write_parts(parts, start, end)
+                used += size
+            self._write_parts(parts, used)
         except (OSError, ValueError, KeyError) as error:
             self._fail("write", error)
 
@@ -228,20 +238,16 @@ class Wal:
         The record states how much of this segment is durable. It is omitted if the segment is full,
         or if its format is too old. This call is optional.
         """
-        if self._durable_offset > self._announced_offset and self._allows_synced_records:
+        is_allowed = self._allows_synced_records and self.remaining_bytes >= _SYNCED_BYTES
+        if is_allowed and self._durable_offset > self._announced_offset:
+            assert not self._synced_record, "the durable offset has advanced without a write"
+            self._announced_offset = self._durable_offset
             payload = synced_records.encode(self._key, self._durable_offset)
-            if self._offset + framed_bytes(payload) <= self._usable_end:
-                assert not self._synced_record, "the durable offset has advanced without a write"
-                self._announced_offset = self._durable_offset
-                head, self._seed = frame(self._seed, fmt.SYNCED, payload)
-                self._synced_record = head + payload
+            head, self._seed = frame(self._seed, fmt.SYNCED, payload)
+            self._synced_record = head + payload
 
     def _update_group_log(self, kind: int, fields: tuple[Any, ...]) -> None:
-        """Update the group's in-memory metadata for a record that is being written."""
-        if kind == fmt.APPEND:
-            group, entries = fields
-            self._logs[group].append(entries, self._number)
-            return
+        """Update the group's in-memory metadata for a record, other than an APPEND record."""
         group, *args = fields
         if kind == fmt.STATE:
             self._logs[group].save_state(*args)
@@ -256,15 +262,16 @@ class Wal:
         else:
             self._logs[group] = GroupLog(group, args[0])
 
-    def _write_parts(self, parts: list[bytes], start: int, end: int) -> None:
-        if start == end:
+    def _write_parts(self, parts: list[bytes], size: int) -> None:
+        if not size:
             return
         assert self._file is not None
         parts.append(TERMINATOR)
-        self._file.pwrite(b"".join(parts), start)
-        self._offset = end
+        self._file.pwrite(b"".join(parts), self._offset)
+        self._offset += size
+        self.remaining_bytes -= size
         self._unsynced = True
-        self.bytes_written += end - start
+        self.bytes_written += size
 
     def _roll(self, record_bytes: int) -> None:
         """Start the next segment, large enough for a record of `record_bytes`.
@@ -296,14 +303,15 @@ class Wal:
         self._key, self._allows_synced_records = self._seed, True
         self._allows_resets = version >= fmt.FORMAT_WITH_RESETS
         self._durable_offset = self._announced_offset = length
-        self._usable_end = size - len(TERMINATOR)
+        self.remaining_bytes = size - len(TERMINATOR) - length
         self._sizes[number] = size
         self.bytes_written += length
         self._mark.write_synced(Position(number, length))
 
     def sync(self) -> None:
         """Make everything written so far durable, with one fdatasync."""
-        self._check_usable()
+        if self._poison:
+            raise self._unusable()
         if not self._unsynced:
             return
         assert self._file is not None
@@ -334,7 +342,8 @@ class Wal:
         Return True if a spare is ready. A failure, such as a full disk, is stored in
         `prepare_error`. Unlike a failed write, it leaves the WAL usable.
         """
-        self._check_usable()
+        if self._poison:
+            raise self._unusable()
         try:
             self._spares.prepare()
         except OSError as error:
@@ -357,11 +366,6 @@ class Wal:
         """Return the space of one spare segment file, if there is any, to the file system."""
         self._spares.release()
 
-    @property
-    def remaining_bytes(self) -> int:
-        """The space that is left in the current segment."""
-        return self._usable_end - self._offset
-
     # --- reclaiming ---------------------------------------------------------------------------
 
     def reclaim(self) -> int:
@@ -370,7 +374,8 @@ class Wal:
         Pending writes are synced first: the records that make a segment obsolete must be durable
         before the segment is removed.
         """
-        self._check_usable()
+        if self._poison:
+            raise self._unusable()
         needed = min(self._oldest(log) for log in self._logs.values()) if self._logs else 0
         freed = 0
         try:
@@ -426,9 +431,8 @@ class Wal:
             self._mark.close()
         self._poison = self._poison or "it is closed"
 
-    def _check_usable(self) -> None:
-        if self._poison:
-            raise StorageFailed(f"the WAL in {self._files.where} cannot be used: {self._poison}")
+    def _unusable(self) -> StorageFailed:
+        return StorageFailed(f"the WAL in {self._files.where} cannot be used: {self._poison}")
 
     def _fail(self, operation: str, error: Exception) -> NoReturn:
         if isinstance(error, OSError):

@@ -10,7 +10,7 @@ from wal_model import ABC, SEGMENT_BYTES, State, entries, entry, plain
 from dss.base.errors import CorruptData
 from dss.server.core.raft.messages import COMMAND, Entry
 from dss.server.storage import durable_mark, segments, synced_records
-from dss.server.storage.records import framed_bytes
+from dss.server.storage.records import HEAD_BYTES
 from dss.server.storage.segments import segment_name
 from dss.server.storage.synced_records import PAYLOAD_BYTES
 from dss.server.storage.wal import Wal
@@ -50,7 +50,7 @@ def test_torn_at_every_byte__is_truncated_and_overwritten(rest: int) -> None:
     files, start, end, before, after = wal_with_unsynced_record()
     assert before != after
     # The write starts with a SYNCED record.
-    clean_ends = (start, start + framed_bytes(bytes(PAYLOAD_BYTES)))
+    clean_ends = (start, start + HEAD_BYTES + PAYLOAD_BYTES)
     for cut in range(start, end):
         torn = files.copy()
         overwrite(torn, FIRST, cut, bytes([rest]) * (end - cut))
@@ -351,7 +351,7 @@ def test_bound_lost_in_a_power_loss__damage_before_the_newest_write_is_refused()
         try:
             found = open_wal(damaged)[1]
         except CorruptData:
-            assert offset < newest + framed_bytes(bytes(PAYLOAD_BYTES))
+            assert offset < newest + HEAD_BYTES + PAYLOAD_BYTES
         else:
             # Damage that only the latest write could reveal is undetectable
             # (docs/internals/disk-format.md).

@@ -261,8 +261,10 @@ class StreamConnection:
 
     def flush(self) -> None:
         """Send all queued responses as one message, or as several if they exceed the size limit."""
-        if self._responses:
-            self._send_responses()
+        responses = self._responses
+        if responses:
+            self._responses = []
+            self._send(responses)
             if self.draining:
                 self._close_if_idle()
 

@@ -380,10 +380,17 @@ class LockMachine(LockRevocations):
         The time is on the leader's clock as recorded in the Raft log. It is never later than the
         next expiry, but may be earlier, for example after a session was renewed.
         """
+        self._drop_ended_deadlines()
+        return self.due_bound_ms()
+
+    def due_bound_ms(self) -> int | None:
+        """Return a lower bound of `next_due_ms`. See core.machine.due_bound_of."""
+        return self._due[0][0] if self._due else None
+
+    def _drop_ended_deadlines(self) -> None:
         heap = self._due
         while heap and self._deadline_of(heap[0][2]) is None:
             heappop(heap)
-        return heap[0][0] if heap else None
 
     def due(self, log_ms: int) -> list[Any]:
         """Return the expiry commands that the leader should propose at `log_ms`.
@@ -422,6 +429,8 @@ class LockMachine(LockRevocations):
         for at_ms, item in retries:
             self._push_due(at_ms, item)
             self._postponed[self._due_serial] = item
+        # Otherwise the leader would wake up once for each wait that has already ended.
+        self._drop_ended_deadlines()
         if len(self._postponed) > 2 * EXPIRY_BATCH_MAX:
             self._postponed = {
                 number: item

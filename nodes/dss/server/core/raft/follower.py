@@ -5,14 +5,11 @@ Source: Raft thesis (Ongaro 2014) §3.5, §3.6, §5.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import messages as msg
 from dss.server.core.raft.base import PRE_CANDIDATE
 from dss.server.core.raft.elections import Elections
 from dss.server.core.raft.log import SnapshotMeta
-from dss.server.core.raft.messages import Entry
 
 
 class EntriesLost(AssertionError):
@@ -46,23 +43,25 @@ class Follower(Elections):
         elif log.term_at(prev) != request.prev_term:
             self._reject(peer, request)
             return
+        if entries and prev < log.last_index:
+            # Truncate only at a real conflict, never at the end of a request. Suppose that the
+            # leader resends entries 5 and 6 after a broken link, while this node has entries up to
+            # 9. The acknowledgement of 7 to 9 may already be in flight, so those entries must stay.
+            entries = entries[log.first_conflict(entries) :]
+            if entries and entries[0].index <= log.last_index:
+                self._truncate_from(entries[0].index)
         if entries:
-            if prev < log.last_index:
-                # Truncate only at a real conflict, never at the end of a request. Suppose that the
-                # leader resends entries 5 and 6 after a broken link, while this node has entries up
-                # to 9. The acknowledgement of 7 to 9 may already be in flight, so those entries
-                # must stay.
-                matching = log.first_conflict(entries)
-                entries = entries[matching:]
-            if entries:
-                if entries[0].index <= log.last_index:
-                    self._truncate_from(entries[0].index)
-                self._append_received(entries)
+            log.extend(entries)
+            self.unwritten += entries
+            if self.membership.append(entries):
+                self._members_changed()
         if last > self._ack_index:
             self._ack_index = last
         # Commit no further than this request has verified. An empty request with prev_index 4 and
         # commit 6 says nothing about local entries 5 and 6, which may come from a deposed leader.
-        self._follow_commit(request.commit if request.commit < last else last)
+        commit = request.commit if request.commit < last else last
+        if commit > self.commit_index:
+            self.commit_index = commit
 
     def _reject(self, peer: str, request: msg.AppendRequest) -> None:
         hint = self.log.last_with_term_at_most(request.prev_index, request.prev_term)
@@ -72,12 +71,6 @@ class Follower(Elections):
             peer,
             msg.AppendResponse(self.group, self.term, False, request.prev_index, hint, term),
         )
-
-    def _append_received(self, entries: Sequence[Entry]) -> None:
-        self.log.extend(entries)
-        self.unwritten.extend(entries)
-        if self.membership.append(entries):
-            self._members_changed()
 
     def _truncate_from(self, index: int) -> None:
         assert index > self.commit_index, f"conflict at committed entry {index}"
@@ -100,7 +93,7 @@ class Follower(Elections):
         index, self._ack_index = self._ack_index, -1
         if self.leader is not None and self.leader != self.node_id:
             response = msg.AppendResponse(self.group, self.term, True, index)
-            self._send_after_sync(self.leader, response)
+            self._out.append(fx.SendAfterSync(self.leader, response))
 
     def _on_heartbeat(self, peer: str, heartbeat: msg.Heartbeat) -> None:
         self._follow(peer)

@@ -7,7 +7,8 @@ one term into the next. Source: Raft thesis §3.5-3.6, §3.10, §4.1-4.2, §6.2 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft import membership as members
@@ -20,11 +21,16 @@ from dss.server.core.raft.replication import Replication
 if TYPE_CHECKING:
     from dss.server.core.raft.base import RaftBase
 
+_MATCH: Final = attrgetter("match")
+_READ_CONTEXT: Final = attrgetter("read_context")
+_CONTACT_MS: Final = attrgetter("contact_ms")
+
 
 class Leadership(Replication):
     """The leader's state for one term.
 
-    The `on_*` methods handle events, and `finish` is called after each batch of events.
+    The `on_*` methods handle events, and `finish` is called after a batch of events that has set
+    `commit_dirty`, or left reads waiting.
     """
 
     __slots__ = (
@@ -67,9 +73,10 @@ class Leadership(Replication):
 
     def finish(self) -> None:
         """After a batch of events, advance the commit index and send any ReadIndex heartbeats."""
-        if self._commit_dirty:
+        if self.commit_dirty:
             self._advance_commit()
-            self._promote_learners()
+            if self._raft.membership.learners and self._settings.promote_learners:
+                self._promote_learners()
         # Reads wait until this term's no-op is committed. The previous leader may have committed
         # and acknowledged entry 9 while this node only knows of a commit index of 7, so a read now
         # would miss entry 9. Committing the no-op commits everything before it.
@@ -82,34 +89,29 @@ class Leadership(Replication):
         raft, log = self._raft, self._log
         index = log.last_index + 1
         entry = Entry(index, raft.term, kind, log_ms, payload)
-        log.append(entry)
+        log.extend((entry,))
         raft.unwritten.append(entry)
         self._send_dirty = True
         if kind in (msg.CONFIGURATION, msg.LEVEL):
             raft.reconfigure(entry)
         return index
 
-    def on_propose(self, event: fx.Propose) -> None:
+    def on_propose(self, event: fx.Propose) -> fx.Proposed | fx.Refused:
         raft, log = self._raft, self._log
         if self.transfer_target is not None:
-            raft.emit(fx.Refused(event.ref, "transferring", raft.leader))
-        elif (
-            log.bytes_between(raft.commit_index, log.last_index)
-            > self._settings.max_uncommitted_bytes
-        ):
-            raft.emit(fx.Refused(event.ref, "overloaded", raft.leader))
-        else:
-            index = self._append(msg.COMMAND, event.payload, self.log_ms(raft.now_ms))
-            raft.emit(fx.Proposed(event.ref, index))
+            return fx.Refused(event.ref, "transferring", raft.leader)
+        if raft.commit_index < log.last_index:
+            uncommitted_bytes = log.bytes_between(raft.commit_index, log.last_index)
+            if uncommitted_bytes > self._settings.max_uncommitted_bytes:
+                return fx.Refused(event.ref, "overloaded", raft.leader)
+        index = self._append(msg.COMMAND, event.payload, self.log_ms(raft.now_ms))
+        return fx.Proposed(event.ref, index)
 
-    def on_applied(self, applied_index: int) -> None:
-        if self._log_clock_ms is None and applied_index >= self.noop_index:
-            self._log_clock_ms = self._raft.now_ms
+    def start_clock(self) -> None:
+        """Let the log time run, because this term's no-op entry has been applied."""
+        self._log_clock_ms = self._raft.now_ms
 
     # --- commit ----------------------------------------------------------------------------
-
-    def on_synced(self) -> None:
-        self._commit_dirty = True
 
     def _quorum_value(self, own: int, value_of: Callable[[Progress], int]) -> int:
         """Return the highest value that a quorum of voters has reached or exceeded.
@@ -117,25 +119,22 @@ class Leadership(Replication):
         Each voter has one value, such as its last acknowledged log index. `own` is the leader's,
         and `value_of` returns a follower's.
         """
-        raft = self._raft
-        reached = []
-        for voter in raft.membership.voters:
-            reached.append(own if voter == raft.node_id else value_of(self.peers[voter]))
+        reached = [own, *map(value_of, self._other_voters)]
         reached.sort()
-        return reached[-raft.membership.quorum]
+        return reached[-self._raft.membership.quorum]
 
     def _advance_commit(self) -> None:
         """Commit the newest entry of this term that is durable on a quorum (§3.6.2)."""
-        self._commit_dirty = False
+        self.commit_dirty = False
         raft = self._raft
-        index = self._quorum_value(raft.synced_index, lambda peer: peer.match)
+        index = self._quorum_value(raft.synced_index, _MATCH)
         # Entries of earlier terms are never committed by counting replicas (thesis fig. 3.7). With
         # five voters: S1 leads term 2, replicates entry 2 to S2 and crashes. S5 leads term 3,
         # appends a different entry 2 and crashes. S1 leads term 4 and replicates its old entry to
         # S3. Three nodes now have that entry, yet S5 can still win term 5 and overwrite it, because
         # its last term is newer. That becomes impossible once an entry of term 4 is on three disks,
-        # which also commits all entries before it.
-        if index > raft.commit_index and self._log.term_at(index) == raft.term:
+        # which also commits all entries before it. This term's entries begin with its no-op.
+        if index > raft.commit_index and index >= self.noop_index:
             raft.commit_index = index
             if not self.thrift.eager and self.transfer_target is None:
                 self.thrift.choose(raft, self.peers)
@@ -228,8 +227,6 @@ class Leadership(Replication):
         tries again with the current end of the log as its target.
         """
         raft = self._raft
-        if not raft.membership.learners or not self._settings.promote_learners:
-            return
         for node_id in raft.membership.learners:
             progress = self.peers[node_id]
             if progress.state != REPLICATE or progress.match < progress.round_target:
@@ -258,7 +255,7 @@ class Leadership(Replication):
 
     def _confirm_reads(self) -> None:
         """Emit ReadReady for every read whose ReadIndex heartbeat a quorum has acknowledged."""
-        context = self._quorum_value(self.reads.context, lambda peer: peer.read_context)
+        context = self._quorum_value(self.reads.context, _READ_CONTEXT)
         for index, refs in self.reads.confirmed(context):
             for ref in refs:
                 self._raft.emit(fx.ReadReady(ref, index))
@@ -280,7 +277,7 @@ class Leadership(Replication):
         """
         raft = self._raft
         now = raft.now_ms
-        quorum_contact_ms = self._quorum_value(now, lambda peer: peer.contact_ms)
+        quorum_contact_ms = self._quorum_value(now, _CONTACT_MS)
         # If the leader's messages arrive but the responses do not, the followers never campaign,
         # and nothing can be committed until this leader steps down.
         if now - quorum_contact_ms > self._settings.election_max_ms:
@@ -340,14 +337,10 @@ class Leadership(Replication):
             heartbeat = msg.Heartbeat(raft.group, raft.term, commit, context, quiesce)
             raft.send(peer, heartbeat)
 
-    def on_heartbeat_response(self, peer: str, response: msg.HeartbeatResponse) -> None:
-        progress = self.peers.get(peer)
-        if progress is None:
-            return
+    def on_heartbeat_response(self, progress: Progress, response: msg.HeartbeatResponse) -> None:
         now = self._raft.now_ms
-        progress.record_contact(now)
-        if peer in self._raft.membership.learners:
-            self._commit_dirty = True  # Check again whether the learner can be promoted.
+        if progress.node_id in self._raft.membership.learners:
+            self.commit_dirty = True  # Check again whether the learner can be promoted.
         if response.context > progress.read_context:
             progress.read_context = response.context
             self._confirm_reads()

@@ -38,6 +38,9 @@ class RaftLog:
 
     `_bytes[i]` is the cumulative size of the entries up to and including `_entries[i]`, so byte
     limits can be found by binary search.
+
+    Attributes:
+        last_term, last_log_ms: the term and timestamp of the entry at `last_index`.
     """
 
     __slots__ = (
@@ -48,6 +51,8 @@ class RaftLog:
         "base_log_ms",
         "base_term",
         "last_index",
+        "last_log_ms",
+        "last_term",
         "snapshot",
     )
 
@@ -67,12 +72,19 @@ class RaftLog:
         assert not held or held[0].index == self.base_index + 1, (
             f"recovered log starts at {held[0].index}, after base {self.base_index}"
         )
-        self.last_index = self.base_index
+        self._update_end()
         if held:
             self.extend(held)
 
     def _set_base(self, index: int, term: int, log_ms: int) -> None:
         self.base_index, self.base_term, self.base_log_ms = index, term, log_ms
+
+    def _update_end(self) -> None:
+        """Update the attributes that describe the last entry, after `_entries` has changed."""
+        entries = self._entries
+        self.last_index = self.base_index + len(entries)
+        self.last_term = entries[-1].term if entries else self.base_term
+        self.last_log_ms = entries[-1].log_ms if entries else self.base_log_ms
 
     def _reconcile_with_snapshot(self, held: list[Entry], snapshot: SnapshotMeta) -> list[Entry]:
         """Return the entries in `held` that agree with `snapshot`, and set `base_index`.
@@ -99,14 +111,6 @@ class RaftLog:
         return held[1:]
 
     # --- reading ---------------------------------------------------------------------------
-
-    @property
-    def last_term(self) -> int:
-        return self._entries[-1].term if self._entries else self.base_term
-
-    @property
-    def last_log_ms(self) -> int:
-        return self._entries[-1].log_ms if self._entries else self.base_log_ms
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if it is compacted or beyond the end."""
@@ -135,23 +139,22 @@ class RaftLog:
         before = totals[after - first] if after >= first else self._base_bytes
         return (totals[last - first] if last >= first else self._base_bytes) - before
 
-    def _bytes_to(self, index: int) -> int:
-        offset = index - self.base_index
-        return self._bytes[offset - 1] if offset > 0 else self._base_bytes
-
-    def last_within(self, first: int, bytes_max: int) -> int:
-        """Return the last index of a batch that starts at `first` and fits in `bytes_max`.
+    def batch_from(self, first: int, bytes_max: int) -> tuple[int, int]:
+        """Return the last index and size of a batch that starts at `first` and fits in `bytes_max`.
 
         The batch always includes `first`, even if that entry alone is too large.
         """
-        limit = self._bytes_to(first - 1) + bytes_max
-        if self._bytes[-1] <= limit:
-            return self.last_index
-        return max(first, self.base_index + bisect_right(self._bytes, limit))
+        totals, start = self._bytes, first - self.base_index - 1
+        before = totals[start - 1] if start else self._base_bytes
+        end = len(totals)
+        if totals[-1] - before > bytes_max:
+            end = max(start + 1, bisect_right(totals, before + bytes_max))
+        return self.base_index + end, totals[end - 1] - before
 
     def count_within(self, last: int, bytes_max: int) -> int:
         """Return how many entries, counting backwards from `last`, fit in `bytes_max`."""
-        held, before = last - self.base_index, self._bytes_to(last) - bytes_max
+        held = last - self.base_index
+        before = (self._bytes[held - 1] if held > 0 else self._base_bytes) - bytes_max
         return held if before <= self._base_bytes else held - bisect_left(self._bytes, before) - 1
 
     def last_with_term_at_most(self, index: int, term: int) -> int:
@@ -191,19 +194,19 @@ class RaftLog:
 
     # --- writing ---------------------------------------------------------------------------
 
-    def append(self, entry: Entry) -> None:
-        """Append one entry, whose index must be `last_index + 1`."""
-        costs = self._bytes
-        before = costs[-1] if costs else self._base_bytes
-        costs.append(before + len(entry.payload) + ENTRY_OVERHEAD_BYTES)
-        self._entries.append(entry)
-        self.last_index = entry.index
-
     def extend(self, entries: Sequence[Entry]) -> None:
         """Append consecutive entries, the first of which must have index `last_index + 1`."""
         assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
+        totals = self._bytes
+        total = totals[-1] if totals else self._base_bytes
         for entry in entries:
-            self.append(entry)
+            total += len(entry.payload) + ENTRY_OVERHEAD_BYTES
+            totals.append(total)
+        self._entries += entries
+        last = entries[-1]
+        self.last_index = last.index
+        self.last_term = last.term
+        self.last_log_ms = last.log_ms
 
     def truncate_from(self, index: int) -> None:
         """Delete the entry at `index` and all later entries."""
@@ -211,7 +214,7 @@ class RaftLog:
         assert keep >= 0, f"cannot truncate compacted entry {index}"
         del self._entries[keep:]
         del self._bytes[keep:]
-        self.last_index = self.base_index + len(self._entries)
+        self._update_end()
 
     def compact(
         self, snapshot: SnapshotMeta, tail_entries: int, keep_after: int | None = None
@@ -242,7 +245,7 @@ class RaftLog:
         self._entries.clear()
         self._bytes.clear()
         self._set_base(snapshot.index, snapshot.term, snapshot.log_ms)
-        self.last_index = snapshot.index
+        self._update_end()
 
     def check_invariants(self) -> None:
         """Assert that indexes are consecutive, and that terms and timestamps never decrease.
@@ -262,3 +265,4 @@ class RaftLog:
             assert entry.term >= term, f"term decreases at {entry.index}"
             assert entry.log_ms >= log_ms, f"log time decreases at {entry.index}"
             term, log_ms, index = entry.term, entry.log_ms, entry.index
+        assert (term, log_ms) == (self.last_term, self.last_log_ms), "the log's end is out of date"

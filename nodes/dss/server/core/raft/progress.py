@@ -76,11 +76,6 @@ class Progress:
         self.snapshot_offset = 0
         self.snapshot_sent_ms = self.snapshot_progress_ms = 0
 
-    def record_contact(self, now_ms: int) -> None:
-        """Record that the follower has responded, whether with success or a rejection."""
-        self.contact_ms = now_ms
-        self.has_responded = True
-
     def begin_round(self, target: int, now_ms: int) -> None:
         """Start timing how long a learner takes to replicate the log up to index `target`.
 

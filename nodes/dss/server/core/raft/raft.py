@@ -212,37 +212,34 @@ class Raft(Follower):
             AssertionError: an invariant is violated, and the node must stop. The message ends with
                 the trace of recent events.
         """
-        try:
-            return self._step(events, now_ms)
-        except AssertionError as error:
-            raise self._with_trace(error) from error
-
-    def _step(self, events: Sequence[fx.Event], now_ms: int) -> list[fx.Effect]:
         out: list[fx.Effect] = []
         self._out = out
         self.now_ms = now_ms
         self._state_saved = self._apply_paused = False
         handlers = self._event_handlers
-        for event in events:
-            handlers[type(event)](event)
-        if self._tick_due:
-            self._tick_due = False
-            self._fire_due()
-        leading = self._leading
-        if leading is not None:
-            leading.finish()
-        unwritten = self.unwritten
-        written: tuple[Entry, ...] = ()
-        if unwritten:
-            written = tuple(unwritten)
-            unwritten.clear()
-            out.append(fx.Append(written))
-        if leading is not None:
-            leading.replicate(written)
-        if self._ack_index >= 0:
-            self._send_ack()
-        if self.commit_index > self._applying_index and not (written and self._defers_apply()):
-            self._emit_apply()
+        try:
+            for event in events:
+                handlers[type(event)](event)
+            if self._tick_due:
+                self._tick_due = False
+                self._fire_due()
+            leading = self._leading
+            if leading is not None and (leading.commit_dirty or leading.reads.waiting):
+                leading.finish()
+            unwritten = self.unwritten
+            written: tuple[Entry, ...] = ()
+            if unwritten:
+                written = tuple(unwritten)
+                unwritten.clear()
+                out.append(fx.Append(written))
+            if leading is not None:
+                leading.replicate(written)
+            if self._ack_index >= 0:
+                self._send_ack()
+            if self.commit_index > self._applying_index and not (written and self._defers_apply()):
+                self._emit_apply()
+        except AssertionError as error:
+            raise self._with_trace(error) from error
         return out
 
     def _defers_apply(self) -> bool:
@@ -342,14 +339,16 @@ class Raft(Follower):
         if event.index > self.synced_index and self.log.term_at(event.index) == event.term:
             self.synced_index = event.index
             if self._leading is not None:
-                self._leading.on_synced()
+                self._leading.commit_dirty = True
 
     def _on_applied(self, event: fx.Applied) -> None:
-        if event.index > self.applied_index:
-            assert event.index <= self._applying_index, f"entry {event.index} was never emitted"
-            self.applied_index = event.index
-        if self._leading is not None:
-            self._leading.on_applied(self.applied_index)
+        if event.index <= self.applied_index:
+            return
+        assert event.index <= self._applying_index, f"entry {event.index} was never emitted"
+        leading = self._leading
+        if leading is not None and self.applied_index < leading.noop_index <= event.index:
+            leading.start_clock()
+        self.applied_index = event.index
 
     def _on_snapshot_taken(self, event: fx.SnapshotTaken) -> None:
         assert event.index <= self.applied_index, "snapshot of unapplied entries"
@@ -381,9 +380,10 @@ class Raft(Follower):
     # --- events that only a leader can serve -----------------------------------------------
 
     def _on_propose(self, event: fx.Propose) -> None:
-        self._unquiesce()
+        if self.quiescent:
+            self._unquiesce()
         if self._leading is not None:
-            self._leading.on_propose(event)
+            self._out.append(self._leading.on_propose(event))
         else:
             self._out.append(fx.Refused(event.ref, "not_leader", self.leader))
 
@@ -439,14 +439,17 @@ class Raft(Follower):
 
     def _on_response(self, peer: str, message: Any) -> None:
         leading = self._leading
-        if leading is None:
+        if leading is None or (progress := leading.peers.get(peer)) is None:
             return
-        if isinstance(message, msg.AppendResponse):
-            leading.on_append_response(peer, message)
-        elif isinstance(message, msg.HeartbeatResponse):
-            leading.on_heartbeat_response(peer, message)
+        # A rejection also shows that the follower is alive.
+        progress.contact_ms = self.now_ms
+        progress.has_responded = True
+        if type(message) is msg.AppendResponse:
+            leading.on_append_response(progress, message)
+        elif type(message) is msg.HeartbeatResponse:
+            leading.on_heartbeat_response(progress, message)
         else:
-            leading.on_snapshot_response(peer, message)
+            leading.on_snapshot_response(progress, message)
 
     def _on_link_changed(self, event: fx.LinkChanged) -> None:
         """Handle a link change. A follower campaigns early if its link to the leader breaks."""

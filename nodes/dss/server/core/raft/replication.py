@@ -23,12 +23,13 @@ class Replication:
     """Brings each follower's log up to date with the leader's. The base class of `Leadership`."""
 
     __slots__ = (
-        "_commit_dirty",
         "_log",
+        "_other_voters",
         "_raft",
         "_removed",
         "_send_dirty",
         "_settings",
+        "commit_dirty",
         "peers",
         "thrift",
         "transfer_target",
@@ -40,7 +41,10 @@ class Replication:
         self._settings = raft.settings
         self.peers: dict[str, Progress] = {}
         self._removed: list[Progress] = []
-        self._commit_dirty = self._send_dirty = False
+        self._other_voters: list[Progress] = []
+        self.commit_dirty = False
+        """True if a voter, which may be the leader, has stored more entries in this step."""
+        self._send_dirty = False
         self.transfer_target: str | None = None
         self.thrift = ThriftyPolicy(raft.settings)
         self.sync_peers()
@@ -54,8 +58,10 @@ class Replication:
             if peer != raft.node_id
         }
         self._removed += [old[peer] for peer in old if peer not in self.peers]
+        voters = raft.membership.voters
+        self._other_voters = [self.peers[voter] for voter in voters if voter != raft.node_id]
         self.thrift.reset()
-        self._commit_dirty = self._send_dirty = True
+        self.commit_dirty = self._send_dirty = True
 
     def replicate(self, written: tuple[Entry, ...]) -> None:
         """Send each follower the entries that flow control allows.
@@ -107,9 +113,9 @@ class Replication:
             settings.max_inflight, settings.max_inflight_bytes
         ):
             first = progress.next
-            last = log.last_within(first, settings.max_append_bytes)
+            last, size = log.batch_from(first, settings.max_append_bytes)
             self._raft.send(progress.node_id, self._request(first, last, shared, written))
-            progress.sent(last, log.bytes_between(first - 1, last))
+            progress.sent(last, size)
 
     def _probe(
         self, progress: Progress, shared: SharedRequests, written: tuple[Entry, ...]
@@ -121,7 +127,7 @@ class Replication:
         last = first - 1
         # A retry has no entries, because the first probe may still be crossing a slow link.
         if first <= log.last_index and not progress.has_probed:
-            last = log.last_within(first, self._settings.max_append_bytes)
+            last, _ = log.batch_from(first, self._settings.max_append_bytes)
         progress.probe_sent = progress.has_probed = True
         self._raft.send(progress.node_id, self._request(first, last, shared, written))
 
@@ -151,11 +157,7 @@ class Replication:
             )
         return request
 
-    def on_append_response(self, peer: str, response: msg.AppendResponse) -> None:
-        progress = self.peers.get(peer)
-        if progress is None:
-            return
-        progress.record_contact(self._raft.now_ms)
+    def on_append_response(self, progress: Progress, response: msg.AppendResponse) -> None:
         if not response.ok:
             self._backtrack(progress, response)
             return
@@ -163,7 +165,7 @@ class Replication:
         if response.index > last_index:
             return  # A correct follower cannot acknowledge entries that the leader lacks.
         if progress.acknowledged(response.index):
-            self._commit_dirty = True
+            self.commit_dirty = True
         if progress.state == PROBE:
             if response.index == progress.match:
                 progress.become_replicate()
@@ -174,8 +176,8 @@ class Replication:
                 self._begin_snapshot(progress)  # The log was compacted again during the transfer.
         if progress.next <= last_index:
             self._send_dirty = True
-        if peer == self.transfer_target and progress.match == last_index:
-            self._raft.send(peer, msg.TimeoutNow(self._raft.group, self._raft.term))
+        if progress.node_id == self.transfer_target and progress.match == last_index:
+            self._raft.send(progress.node_id, msg.TimeoutNow(self._raft.group, self._raft.term))
 
     def _backtrack(self, progress: Progress, response: msg.AppendResponse) -> None:
         """Handle a rejected append request by retrying from an earlier index (Raft thesis §3.5).
@@ -235,11 +237,7 @@ class Replication:
         index = progress.snapshot_index
         raft.emit(fx.SendSnapshot(progress.node_id, raft.term, index, offset, is_retry))
 
-    def on_snapshot_response(self, peer: str, response: msg.SnapshotResponse) -> None:
-        progress = self.peers.get(peer)
-        if progress is None:
-            return
-        progress.record_contact(self._raft.now_ms)
+    def on_snapshot_response(self, progress: Progress, response: msg.SnapshotResponse) -> None:
         if (
             progress.state == SNAPSHOT
             and response.index == progress.snapshot_index

@@ -101,9 +101,7 @@ class LockEvents:
 
     def applied(self) -> None:
         """Notify clients of new lock events. Runs after Raft log entries have been applied."""
-        machine = lock_machine(self._consensus)
-        if machine is None:
-            return
+        machine: LockMachine = self._consensus.machine(LOCK_GROUP)
         journal = machine.journal
         touched: dict[Watcher, None] = {}
         if journal.resets != self._resets:
