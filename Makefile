@@ -19,7 +19,7 @@ DURATIONS = --record-durations=build/durations/$@.tsv
 OWN_TARGET := sim or fuzz or faults or chaos or compose or kube or ui or lowest or celery_suites or limits_suite or apps
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak bench bench-apps bench-locks bench-queues bench-cache bench-load e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-celery test-limits test-apps test-all lint generate docs lock-files version dist images sbom sim sim-long zoo fuzz faults soak counts bench bench-apps bench-locks bench-queues bench-cache bench-load e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "First steps:"
@@ -57,12 +57,14 @@ help:
 	@echo "make e2e-kube-full e2e-kube plus the long tests, which kill the operator at every API call"
 	@echo
 	@echo "Benchmarks:"
+	@echo "make counts        check the Python calls and loop iterations per operation; needs Linux"
+	@echo "                   (to record new budgets: make counts ARGS=--record)"
 	@echo "make bench         benchmark DSS against etcd"
 	@echo "make bench-apps    benchmark Django, locks, Dramatiq and Celery on DSS against Redis"
 	@echo "make bench-locks   benchmark the locks against etcd and PySyncObj"
 	@echo "make bench-queues  benchmark the queues against NATS, RabbitMQ and Redis"
 	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
-	@echo "make bench-load    benchmark overload, scale-out and slow links, and compare with 0.2.0"
+	@echo "make bench-load    benchmark overload, scale-out and slow links, and compare with a baseline"
 	@echo
 	@echo "Generated files and cleanup:"
 	@echo "make generate      regenerate the Compose files, manifests, Helm chart and reference pages"
@@ -197,6 +199,10 @@ zoo: $(VENV)/.installed-dev
 mutants:
 	$(INSTALL) load dev mutants
 	$(BIN)/python -m tools.mutants $(ARGS)
+
+# ARGS='--baseline REVISION' compares with a Git revision instead of the budgets.
+counts: $(VENV)/.installed-dev
+	$(BIN)/python -m benchmarks.counts $(ARGS)
 
 bench: $(VENV)/.installed-bench
 	$(BIN)/python -m benchmarks $(ARGS)

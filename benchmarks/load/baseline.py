@@ -19,7 +19,7 @@ from pathlib import Path
 
 import uvloop
 
-from benchmarks import caches, queues, report
+from benchmarks import caches, queues, report, revisions
 from benchmarks.app_workloads import APPLICATIONS, AppWorkload, Servers
 from benchmarks.cluster import Http, HttpLocks, SdkLocks
 from benchmarks.load.testbed import Testbed
@@ -50,7 +50,7 @@ async def compare(
     ratios: dict[str, list[float]] = {}
     async with AsyncExitStack() as stack:
         folder = _folder(stack)
-        _extract(revision, folder)
+        revisions.extract(revision, folder)
         old, new = [await _start_worker(checkout, stack) for checkout in (folder, ROOT)]
         while title := (await asyncio.gather(old.request("next"), new.request("next")))[0]:
             ratios[title] = []
@@ -64,14 +64,6 @@ async def compare(
 
 def _folder(stack: AsyncExitStack) -> Path:
     return Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dss-bench-")))
-
-
-def _extract(revision: str, folder: Path) -> None:
-    command = ["git", "archive", "--end-of-options", revision, "nodes"]
-    archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=False)
-    if archive.returncode:
-        sys.exit(f"cannot read revision {revision}: fetch it, or name another with --baseline")
-    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
 
 
 async def _start_worker(checkout: Path, stack: AsyncExitStack) -> queues.ClientProcess:

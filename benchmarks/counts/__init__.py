@@ -1,0 +1,1 @@
+"""Deterministic counts of Python calls and event loop iterations per operation."""
