@@ -3,6 +3,8 @@
 Call `install` before importing asyncio or DSS, which keep references to the original functions.
 """
 
+# ruff: noqa: SLF001
+
 from __future__ import annotations
 
 import _socket
@@ -16,10 +18,12 @@ import select
 import selectors
 import shutil
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
 from functools import cache, partial
+from pathlib import Path
 from typing import Any
 
 from benchmarks.counts.scheduler import Scheduler
@@ -27,16 +31,21 @@ from benchmarks.counts.scheduler import Scheduler
 EPOCH_NS = 1_800_000_000 * 10**9
 HOST = "127.0.0.1"
 DISK_BYTES = 2**40
+MEMORY_PAGES = 2**21
+PROC_FILES = {"/proc/self/statm": "0 16384 0", "/proc/self/cgroup": ""}
+"""The process has a constant size, and no container limits it."""
 
 
 def install(scheduler: Scheduler, seed: int) -> None:
     gc.disable()  # A collection would run finalizers in whichever thread triggers it.
+    sys.modules["gevent"] = None  # Dramatiq would import it, and it cannot extend these sockets.
     _patch_clocks(scheduler)
     _patch_randomness(scheduler, seed)
     _patch_threads(scheduler)
     _patch_polling(scheduler)
     _patch_sockets(scheduler)
     _patch_disk()
+    _patch_memory()
     _patch_event_loops(scheduler)
 
 
@@ -190,6 +199,17 @@ def _patch_disk() -> None:
     os.fsync = os.fdatasync = lambda descriptor: None
     usage = type(shutil.disk_usage("."))(DISK_BYTES, 0, DISK_BYTES)
     shutil.disk_usage = lambda path: usage
+
+
+def _patch_memory() -> None:
+    read_text, sysconf = Path.read_text, os.sysconf
+
+    def read_fixed(path: Path, *arguments: Any, **options: Any) -> str:
+        fixed = PROC_FILES.get(str(path))
+        return read_text(path, *arguments, **options) if fixed is None else fixed
+
+    Path.read_text = read_fixed
+    os.sysconf = lambda name: MEMORY_PAGES if name == "SC_PHYS_PAGES" else sysconf(name)
 
 
 def _patch_event_loops(scheduler: Scheduler) -> None:

@@ -10,25 +10,30 @@ import json
 import os
 import sys
 import threading
+import time
 import traceback
 from collections import Counter, defaultdict
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from benchmarks.counts import patches
-from benchmarks.counts.scheduler import Scheduler
 from benchmarks.counts.results import ITERATIONS, SUITES, Counts
+from benchmarks.counts.scheduler import Scheduler
 
 if TYPE_CHECKING:
     from benchmarks.counts.workloads import Urls, Workload
 
-STARTUP_S = 10
+STARTUP_S = 17
 """The time in which a new cluster raises its feature level and balances its leaders."""
 WINDOW_S = 2
 """The length of a measurement. The steps take at most half of it. The rest covers the work that
 timers do for them later, such as a follower's catch-up and the heartbeats before quiescence.
 """
-IDLE_S = 10
+PERIOD_S = 5
+"""The period of the nodes' slowest frequent timers. The idle window starts one period before the
+busy window, so that such a timer fires in both or in neither.
+"""
 STEP_S = 0.002
 """The pause after each step, so that timers fire between steps as they do on a real clock."""
 INLINED = ("<listcomp>", "<dictcomp>", "<setcomp>")
@@ -67,8 +72,8 @@ class Probe:
 
     async def count_idle(self) -> Counts:
         """Return the nodes' counts per second."""
-        totals = await self._record(IDLE_S)
-        return {"nodes": {name: count / IDLE_S for name, count in totals["nodes"].items()}}
+        totals = await self._record(PERIOD_S)
+        return {"nodes": {name: count / PERIOD_S for name, count in totals["nodes"].items()}}
 
     async def count(self, workload: Workload) -> Counts:
         """Return the counts per operation, less those of an idle period of the same length."""
@@ -76,10 +81,11 @@ class Probe:
             await workload.prepare()
         warm_up = workload._replace(steps=min(workload.steps, 64) // 2 + 1)
         await self._run(WINDOW_S, warm_up)
+        busy_at_s = time.monotonic() + PERIOD_S
         idle = await self._record(WINDOW_S)
         if workload.prepare:
             await workload.prepare()
-            await self._run(WINDOW_S)
+        await self._run(busy_at_s - time.monotonic())
         busy = await self._record(WINDOW_S, workload)
         operations = workload.steps * workload.per_step
         for side, totals in busy.items():
@@ -100,7 +106,7 @@ class Probe:
         for _ in range(workload.steps if workload else 0):
             await workload.step()
             self._scheduler.sleep(STEP_S)  # Unlike asyncio.sleep, this adds no loop iteration.
-        if loop.time() > end_s - seconds / 2:
+        if workload and loop.time() > end_s - seconds / 2:
             raise RuntimeError(f"{workload.name} takes more than half of its {seconds} s window")
         await asyncio.sleep(end_s - loop.time())
 
@@ -121,17 +127,14 @@ class Probe:
         return totals
 
 
-async def _count_suite(probe: Probe, suite: str, urls: Urls, output: Path) -> NoReturn:
-    from benchmarks.counts import workloads
+async def _count_suite(probe: Probe, suite: str, urls: Urls) -> dict[str, Counts]:
+    from benchmarks.counts.workloads import GROUPS
 
     if suite == "idle":
-        found = {"idle": await probe.count_idle()}
-    else:
-        found = {
-            each.name: await probe.count(each) async for each in getattr(workloads, suite)(urls)
-        }
-    output.write_text(json.dumps(found))
-    os._exit(0)  # A graceful shutdown would only take time.
+        return {"idle": await probe.count_idle()}
+    return {
+        each.name: await probe.count(each) for group in GROUPS[suite] async for each in group(urls)
+    }
 
 
 def _abort(error: BaseException) -> NoReturn:
@@ -142,6 +145,9 @@ def _abort(error: BaseException) -> NoReturn:
 
 def main() -> None:
     suite, seed, output = sys.argv[1:]
+    # A woken thread then does not preempt the thread that is about to wait, which saves CPU time.
+    with suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     scheduler = Scheduler()
     threading.excepthook = lambda failure: _abort(failure.exc_value)
     sys.excepthook = lambda kind, error, trace: _abort(error)
@@ -149,8 +155,9 @@ def main() -> None:
     import asyncio
 
     probe = Probe(scheduler, SUITES[suite])
-    counting = _count_suite(probe, suite, probe.start_cluster(), Path(output))
-    asyncio.new_event_loop().run_until_complete(counting)
+    counting = _count_suite(probe, suite, probe.start_cluster())
+    Path(output).write_text(json.dumps(asyncio.new_event_loop().run_until_complete(counting)))
+    os._exit(0)  # A graceful shutdown would only take time.
 
 
 if __name__ == "__main__":

@@ -9,10 +9,7 @@ SUITES = {
     "locks": ("lock",),
     "queues": ("queue",),
     "cache": ("cache",),
-    "django": ("cache",),
-    "worker": ("queue", "cache"),
-    "dramatiq": ("queue",),
-    "celery": ("queue",),
+    "tasks": ("queue",),
     "idle": ("lock", "queue", "cache"),
 }
 """The roles whose nodes each suite counts. The other nodes would add only their timers."""

@@ -47,6 +47,8 @@ class _Thread:
         self.owner = owner
         self.is_ready: Callable[[], object] = lambda: True
         self.deadline_ns: float = math.inf
+        self.outcome: Any = None
+        """The last result of `is_ready`."""
         self.resume = allocate_lock()
         self.resume.acquire()
 
@@ -89,9 +91,8 @@ class Scheduler:
         if successor is not thread:
             self._switch_to(successor)
             thread.resume.acquire()
-        result = is_ready()
         self._trace_current()
-        return result
+        return thread.outcome
 
     def sleep(self, seconds: float) -> None:
         self.wait(bool, seconds)
@@ -100,7 +101,7 @@ class Scheduler:
         """Schedule a thread that is about to start."""
         scheduled = _Thread(self.owner)
         self._threads.append(scheduled)
-        bootstrap = thread._bootstrap
+        bootstrap = thread._bootstrap  # noqa: SLF001
 
         def run() -> None:
             scheduled.resume.acquire()
@@ -115,7 +116,7 @@ class Scheduler:
                 self._switch_to(self._next_after(position - 1))
 
         thread.has_ended = False
-        thread._bootstrap = run
+        thread._bootstrap = run  # noqa: SLF001
 
     def _switch_to(self, thread: _Thread) -> None:
         self._current = thread
@@ -124,7 +125,8 @@ class Scheduler:
     def _next_after(self, position: int) -> _Thread:
         order = self._threads[position + 1 :] + self._threads[: position + 1]
         for thread in order:
-            if thread.deadline_ns <= self.now_ns or thread.is_ready():
+            thread.outcome = thread.is_ready()
+            if thread.outcome or thread.deadline_ns <= self.now_ns:
                 return thread
         earliest = min(order, key=lambda thread: thread.deadline_ns)
         if earliest.deadline_ns > LIMIT_NS:

@@ -1,4 +1,4 @@
-"""The counted operations. They use only public interfaces, so they also run on other revisions."""
+"""The counted operations. They use the SDK and HTTP, so they also run on other revisions."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import aiohttp
 
+from dss.base.ids import LOCK_GROUP
 from dss.client import Worker, connect, sync
 
 VALUE = "x" * 400
@@ -21,7 +22,7 @@ IN_FLIGHT = 64
 BATCH = 100
 MANY = 20
 TTL_S = 3_600
-TASKS = 400
+TASKS = 300
 TASK_S = 0.001
 
 Urls = dict[str, list[str]]
@@ -94,8 +95,9 @@ async def locks(urls: Urls) -> AsyncIterator[Workload]:
 async def _lock_leader(http: aiohttp.ClientSession, urls: list[str]) -> str:
     for url in urls:
         async with http.get(f"{url}/v1/raft/status") as response:
-            if (await response.json())["groups"][0]["role"] == "leader":
-                return url
+            groups = (await response.json())["groups"]
+        if any(group["group_id"] == LOCK_GROUP and group["role"] == "leader" for group in groups):
+            return url
     raise RuntimeError("the lock nodes have no leader")
 
 
@@ -236,10 +238,12 @@ async def dramatiq(urls: Urls) -> AsyncIterator[Workload]:
     broker = DssBroker(sync.connect(urls["queue"]))
     backlog = _Backlog(lambda: task.send(VALUE))
     unread = actor(backlog.task, broker=broker, actor_name="unread", queue_name="unread")
-    task = actor(backlog.task, broker=broker, actor_name="task", queue_name="tasks")
+    task = actor(backlog.task, broker=broker, actor_name="task", queue_name="actors")
     yield Workload("dramatiq-send", _blocking(partial(unread.send, VALUE)))
-    Worker(broker, queues={"tasks"}).start()
+    worker = Worker(broker, queues={"actors"})
+    worker.start()
     yield backlog.workload("dramatiq-task")
+    worker.stop()
 
 
 async def celery(urls: Urls) -> AsyncIterator[Workload]:
@@ -258,3 +262,12 @@ async def celery(urls: Urls) -> AsyncIterator[Workload]:
     worker = app.WorkController(hostname="count@localhost", pool_cls="solo", concurrency=2)
     threading.Thread(target=worker.start, daemon=True).start()
     yield backlog.workload("celery-task")
+
+
+GROUPS = {
+    "locks": (locks,),
+    "queues": (queues,),
+    "cache": (cache, django),
+    "tasks": (worker, dramatiq, celery),
+}
+"""By suite, the generators of its workloads. Each runs its setup before it yields a workload."""
