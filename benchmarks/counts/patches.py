@@ -63,9 +63,14 @@ def _patch_clocks(scheduler: Scheduler) -> None:
 
 
 def _patch_randomness(scheduler: Scheduler, seed: int) -> None:
-    # With a generator for each owner, one node's draws do not change those of the others.
-    generator_of = cache(lambda owner: random.Random(f"{seed} {owner}"))
-    os.urandom = random._urandom = lambda size: generator_of(scheduler.owner).randbytes(size)
+    # Each owner and calling function has a generator of its own. Otherwise, a new draw in unrelated
+    # code could change which node leads, or which node the client chooses.
+    generator_of = cache(lambda owner, caller: random.Random(f"{seed} {owner} {caller}"))
+
+    def urandom(size: int) -> bytes:
+        return generator_of(scheduler.owner, sys._getframe(1).f_code.co_qualname).randbytes(size)
+
+    os.urandom = random._urandom = urandom
     seed_with = random.Random.seed
     random.Random.seed = lambda self, a=None, version=2: seed_with(
         self, os.urandom(16) if a is None else a, version

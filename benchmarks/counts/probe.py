@@ -36,6 +36,8 @@ busy window, so that such a timer fires in both or in neither.
 """
 STEP_S = 0.002
 """The pause after each step, so that timers fire between steps as they do on a real clock."""
+STEPS_S = 0.5
+"""The most time that all pauses take. A cheap operation has many steps, with shorter pauses."""
 INLINED = ("<listcomp>", "<dictcomp>", "<setcomp>")
 """Comprehensions are calls only before Python 3.12."""
 
@@ -105,7 +107,8 @@ class Probe:
         end_s = loop.time() + seconds
         for _ in range(workload.steps if workload else 0):
             await workload.step()
-            self._scheduler.sleep(STEP_S)  # Unlike asyncio.sleep, this adds no loop iteration.
+            # Unlike asyncio.sleep, this adds no loop iteration.
+            self._scheduler.sleep(min(STEP_S, STEPS_S / workload.steps))
         if workload and loop.time() > end_s - seconds / 2:
             raise RuntimeError(f"{workload.name} takes more than half of its {seconds} s window")
         await asyncio.sleep(end_s - loop.time())

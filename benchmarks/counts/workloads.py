@@ -17,11 +17,13 @@ from dss.client import Worker, connect, sync
 
 VALUE = "x" * 400
 BODY = b"x" * 100
-KEYS = [f"key-{number}" for number in range(64)]
+KEYS = [f"key-{number}" for number in range(200)]
 IN_FLIGHT = 64
 BATCH = 100
 MANY = 20
 TTL_S = 3_600
+READS = 2_000
+"""A read is so cheap that fewer of them would not outweigh the variation of the timers."""
 TASKS = 300
 TASK_S = 0.001
 
@@ -42,11 +44,11 @@ class Workload(NamedTuple):
     """False if the loop iterations depend on the version of a dependency."""
 
 
-def _concurrent(name: str, step: Callable[[], Awaitable[object]]) -> Workload:
+def _concurrent(name: str, step: Callable[[], Awaitable[object]], steps: int = 16) -> Workload:
     async def together() -> None:
         await asyncio.gather(*(step() for _ in range(IN_FLIGHT)))
 
-    return Workload(f"{name}-{IN_FLIGHT}", together, 16, IN_FLIGHT)
+    return Workload(f"{name}-{IN_FLIGHT}", together, steps, IN_FLIGHT)
 
 
 def _blocking(function: Callable[[], object]) -> Callable[[], Awaitable[None]]:
@@ -118,7 +120,7 @@ async def queues(urls: Urls) -> AsyncIterator[Workload]:
         queue = client.queue("unread")
         await queue.create()
         yield Workload("send", partial(queue.send, BODY))
-        yield _concurrent("send", partial(queue.send, BODY))
+        yield _concurrent("send", partial(queue.send, BODY), steps=50)
         queue = client.queue("batches")
         await queue.create()
         yield Workload("message-batch", deliver_batch, 30, BATCH)
@@ -127,7 +129,7 @@ async def queues(urls: Urls) -> AsyncIterator[Workload]:
         async with queue.consume(IN_FLIGHT) as consumer:
             messages = aiter(consumer)
             yield Workload("message", partial(deliver, 1), steps=100)
-            yield Workload(f"message-{IN_FLIGHT}", partial(deliver, IN_FLIGHT), 16, IN_FLIGHT)
+            yield Workload(f"message-{IN_FLIGHT}", partial(deliver, IN_FLIGHT), 32, IN_FLIGHT)
 
 
 async def cache(urls: Urls) -> AsyncIterator[Workload]:
@@ -151,9 +153,9 @@ async def cache(urls: Urls) -> AsyncIterator[Workload]:
     async with connect(urls["cache"]) as client:
         await client.cache.set_many(dict.fromkeys(KEYS, VALUE), ttl=TTL_S)
         await client.cache.get_many(KEYS)
-        yield Workload("get", get, steps=400)
-        yield _concurrent("get", get)
-        yield Workload("get-many", get_many)
+        yield Workload("get", get, steps=READS)
+        yield _concurrent("get", get, steps=100)
+        yield Workload("get-many", get_many, steps=READS // 4)
         yield Workload("set", set_one)
         yield _concurrent("set", set_one)
         yield Workload("set-get", set_and_get)
@@ -183,8 +185,8 @@ async def django(urls: Urls) -> AsyncIterator[Workload]:
 
     cache.set_many(dict.fromkeys(KEYS, VALUE), TTL_S)
     cache.get_many(KEYS)
-    yield Workload("django-get", _blocking(get), steps=400)
-    yield Workload("django-get-many", _blocking(get_many))
+    yield Workload("django-get", _blocking(get), steps=READS)
+    yield Workload("django-get-many", _blocking(get_many), steps=READS // 4)
     yield Workload("django-set", _blocking(set_one))
     yield Workload("django-set-get", _blocking(set_and_get))
 
