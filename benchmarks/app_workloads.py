@@ -124,11 +124,18 @@ def _django(servers: Servers, stack: ExitStack) -> list[AppWorkload]:
     def set_one(cache: Any, n: int) -> None:
         cache.set(f"written-{n % len(KEYS)}", VALUE, 3_600)
 
+    def set_and_get(cache: Any, n: int) -> None:
+        key = f"rewritten-{n % len(KEYS)}"
+        cache.set(key, VALUE, 3_600)
+        if cache.get(key) != VALUE:
+            raise RuntimeError("read a value that was not written")
+
     operations = [
         ("get", "cache.get", 1, get),
         ("get", "cache.get", THREADS, get),
         ("get-many", f"cache.get_many of {MANY}", 1, get_many),
         ("set", "cache.set", 1, set_one),
+        ("set-get", "cache.set, then cache.get", 1, set_and_get),
     ]
     # A proxy is what `from django.core.cache import cache` gives an application.
     proxies = {system: ConnectionProxy(caches, system) for system in backends}

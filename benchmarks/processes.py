@@ -124,6 +124,11 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
+def precise_cpu_s(pid: int) -> float:
+    """Return `cpu_s` without its rounding to clock ticks, which is too coarse for an idle node."""
+    return time.clock_gettime(~pid << 3 | 2)  # The id that clock_getcpuclockid(3) returns.
+
+
 def rss_mib(pid: int) -> float:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES / 2**20
 

@@ -29,8 +29,8 @@ ROWS = (
 )
 LOADS = (0.25, 0.5, 1.0, 2.0, 3.0)
 CORES = 0.1
-RELEASE = "d3ef886"
-"""The revision of DSS 0.2.0."""
+RELEASE = "9869a09"
+"""The default baseline: the revision of DSS 0.3.0."""
 
 console = Console(highlight=False, soft_wrap=True)
 
@@ -41,6 +41,8 @@ def main() -> None:
     add = parser.add_argument
     add("--cores", type=cli.positive(float), default=CORES, help="the CPU limit of each node")
     add("--baseline", default=RELEASE, metavar="REVISION", help="the Git revision to compare with")
+    cli.add_choices(parser, "--workloads", targets.COMPARISONS, "what to compare with the baseline")
+    add("--clusters", type=cli.positive(int), default=3, help="new clusters for each revision")
     add("--quick", action="store_true", help="measure only the points that the goals need")
     add("--publish", action="store_true", help="rewrite the manual's tables and plots")
     arguments = parser.parse_args()
@@ -49,9 +51,9 @@ def main() -> None:
     earlier = json.loads(output.read_text()) if output.exists() else {}
     found = earlier["found"] if earlier.get("settings") == settings else {}
     if arguments.publish:
-        if any(value != parser.get_default(name) for name, value in settings.items()):
-            parser.error("the manual describes the defaults of --cores, --baseline and --quick")
-        if missing := [row for row in ROWS if row not in (*found, *only)]:
+        if arguments.cores != CORES or arguments.quick:
+            parser.error("the manual describes the defaults of --cores and --quick")
+        if missing := [row for row in ROWS if row not in (*found, *only, "baseline")]:
             parser.error(f"--publish needs every row: add {','.join(missing)} to --only")
     report.warn_if_busy(console)
     logging.getLogger("dss.client").setLevel(logging.ERROR)  # It warns of so many clients.
@@ -92,7 +94,10 @@ async def _measure(row: str, arguments: argparse.Namespace) -> Any:
         case ["cache", "writes"]:
             return await baseline.cache_writes(seconds or 0.7, rounds or 5)
         case _:
-            return await baseline.compare(arguments.baseline, seconds or 0.5, rounds or 5, log)
+            return await baseline.compare(
+                arguments.baseline, arguments.workloads, seconds or 0.5, rounds or 3,
+                arguments.clusters, log,
+            )  # fmt: skip
 
 
 if __name__ == "__main__":

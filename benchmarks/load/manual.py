@@ -14,17 +14,22 @@ MARKER = "<!-- make bench-load ARGS=--publish writes this table -->\n\n"
 
 
 def publish(found: dict[str, Any]) -> None:
-    """Replace the two plots and the two tables. `found` must have every row."""
+    """Replace the two plots and the two tables. `found` must have every row but the baseline."""
     from benchmarks.load import plots  # Only this step needs matplotlib.
 
     plots.draw_overload(found, DOCS / "images/overload.png")
     plots.draw_scale_out(found, DOCS / "images/scale-out.png")
-    goals = [
-        (goal.title, f"{round(goal.measured, 2):g}", " ".join(goal.describe().split()), goal.mark)
-        for goal in targets.evaluate(found)
-    ]
-    replace_table(DOCS / "reference/performance.md", [("Measure", "Result", "Goal", "Met"), *goals])
+    replace_table(DOCS / "reference/performance.md", goal_table(found))
     replace_table(DOCS / "operations/production.md", _sizing(found))
+
+
+def goal_table(found: dict[str, Any]) -> list[tuple[str, ...]]:
+    """Return the table of goals. The manual has no comparisons with earlier revisions."""
+    rows = [
+        (goal.title, f"{round(goal.measured, 2):g}", " ".join(goal.describe().split()), goal.mark)
+        for goal in targets.evaluate(found | {"baseline": {}})
+    ]
+    return [("Measure", "Result", "Goal", "Met"), *rows]
 
 
 def _sizing(found: dict[str, Any]) -> list[tuple[str, ...]]:

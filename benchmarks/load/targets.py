@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from statistics import geometric_mean, median
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks.goals import Goal
 from benchmarks.load.large_transfers import BUDGET_MIB
@@ -12,6 +12,49 @@ from benchmarks.load.overload import SERVICES
 
 SCALING = {"cache": (2, 4, 1.9, 1.6), "queue": (3, 6, 1.8, 1.4)}
 """By role: the two cluster sizes to compare, the ratio to reach, and the lowest acceptable one."""
+
+
+class Comparison(NamedTuple):
+    """A result as a ratio to the baseline's: the ratio to reach, and the one that is required."""
+
+    title: str
+    goal: float = 1.1
+    required: float = 0.95
+    at_most: bool = False
+
+    def evaluate(self, ratio: float) -> Goal:
+        return Goal(f"{self.title} ÷ baseline", ratio, self.goal, "", self.at_most, self.required)
+
+
+THROUGHPUTS = {
+    "cache-get-1": Comparison("cache reads, 1 in flight"),
+    "cache-get-64": Comparison("cache reads, 64 in flight"),
+    "cache-put-64": Comparison("cache writes, 64 in flight", 1.8, 1.35),
+    "messages-1": Comparison("messages, 1 in flight"),
+    "messages-64": Comparison("messages, 64 in flight"),
+    "messages-batches": Comparison("messages, batches"),
+    "locks-1": Comparison("lock cycles, 1 in flight"),
+    "locks-64": Comparison("lock cycles, 64 in flight"),
+    "locks-http-64": Comparison("lock cycles over HTTP, 64 in flight"),
+    "app-django-get-1": Comparison("Django cache.get"),
+    "app-django-get-8": Comparison("Django cache.get, 8 threads"),
+    "app-django-get-many-1": Comparison("Django cache.get_many of 20"),
+    "app-django-set-1": Comparison("Django cache.set", 1.5, 1.2),
+    "app-lock-1": Comparison("blocking lock", 1.5, 1.15),
+    "app-dramatiq-send-1": Comparison("Dramatiq send", 1.5, 1.15),
+    "app-dramatiq-8": Comparison("Dramatiq tasks"),
+    "app-celery-2": Comparison("Celery tasks"),
+}
+"""The workloads of the geometric mean."""
+MEAN = Comparison(f"geometric mean of {len(THROUGHPUTS)} workloads", 1.3, 1.1)
+COMPARISONS = THROUGHPUTS | {
+    "set-get-1": Comparison("a write, then a read, 1 in flight"),
+    "set-get-64": Comparison("a write, then a read, 64 in flight"),
+    "app-django-set-get-1": Comparison("a write, then a read, Django"),
+    "calls-lock": Comparison("the nodes' Python calls per lock cycle", 0.5, 0.75, at_most=True),
+    "calls-send": Comparison("the nodes' Python calls per send", 0.5, 0.75, at_most=True),
+    "idle-cpu": Comparison("CPU of an idle default cluster", 0.3, 0.7, at_most=True),
+}
 
 
 def evaluate(found: dict[str, Any]) -> Iterator[Goal]:
@@ -44,7 +87,12 @@ def evaluate(found: dict[str, Any]) -> Iterator[Goal]:
             )
     if ratio := found.get("cache-writes"):
         yield Goal("cache writes, 64 in flight ÷ pipelined redis-py", ratio, 0.8, "", floor=0.45)
-    if ratios := {title: median(each) for title, each in found.get("baseline", {}).items()}:
-        ratios["geometric mean"] = geometric_mean(ratios.values())
-        for title, ratio in ratios.items():
-            yield Goal(f"{title} ÷ baseline", ratio, 1.1, "", floor=0.95)
+    yield from _compared(found.get("baseline", {}))
+
+
+def _compared(rounds: dict[str, list[float]]) -> Iterator[Goal]:
+    ratios = {key: median(rounds[key]) for key in COMPARISONS if key in rounds}
+    for key, ratio in ratios.items():
+        yield COMPARISONS[key].evaluate(ratio)
+    if ratios.keys() >= THROUGHPUTS.keys():
+        yield MEAN.evaluate(geometric_mean(ratios[key] for key in THROUGHPUTS))

@@ -47,3 +47,25 @@ def test_publishing__changes_only_the_table(name, tmp_path):
     manual.replace_table(page, [("a", "b"), ("1", "2")])
     assert manual.MARKER + "| a | b |\n|---|---|\n| 1 | 2 |\n\n" in page.read_text()
     assert prose() == before
+
+
+def test_geometric_mean__covers_exactly_the_throughput_workloads():
+    def means(rounds):
+        goals = targets.evaluate({"baseline": rounds})
+        return [goal.measured for goal in goals if goal.title.startswith("geometric mean of 17")]
+
+    rounds = {key: [2.0 if key in targets.THROUGHPUTS else 9.0] for key in targets.COMPARISONS}
+    assert means(rounds) == [pytest.approx(2.0)]
+    del rounds["locks-1"]
+    assert means(rounds) == []
+
+
+@pytest.mark.parametrize(("ratio", "mark"), [(0.3, "✔"), (0.7, "~"), (0.71, "✘")])
+def test_idle_cpu__must_fall_below_the_baseline(ratio, mark):
+    (goal,) = targets.evaluate({"baseline": {"idle-cpu": [ratio]}})
+    assert goal.mark == mark
+
+
+def test_published_goals__omit_the_baseline():
+    _, *rows = manual.goal_table({"cache-writes": 0.5, "baseline": {"locks-1": [1.0]}})
+    assert [row[0] for row in rows] == ["cache writes, 64 in flight ÷ pipelined redis-py"]
