@@ -10,10 +10,9 @@ import sys
 
 from benchmarks import cli, revisions
 from benchmarks.counts import budgets, suites
-from benchmarks.counts.budgets import Budgets, Deviation
+from benchmarks.counts.budgets import Budgets
 from benchmarks.counts.results import SUITES, Counts, figures_of, growth
 
-PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 RECORD = "make counts ARGS=--record"
 
 BySuite = dict[str, dict[str, Counts]]
@@ -39,7 +38,7 @@ def main() -> int:
         parser.error("--record needs every suite: remove --only")
     found = suites.measure(arguments.only, arguments.revision, arguments.seed)
     counts = _by_workload(found)
-    measured = Budgets(PYTHON, {name: figures_of(each) for name, each in counts.items()})
+    measured = _totals(counts)
     print(budgets.render(measured))
     if arguments.record:
         budgets.write(measured)
@@ -51,12 +50,17 @@ def main() -> int:
             for side, after in sides.items():
                 _print_growth(f"{workload}, {side}", {}, after, arguments.top)
     else:
-        return check(budgets.deviations(budgets.read(), measured), found, arguments.top)
+        return _check(found, arguments.top)
     return 0
 
 
 def _by_workload(found: BySuite) -> dict[str, Counts]:
     return {name: counts for suite in found.values() for name, counts in suite.items()}
+
+
+def _totals(counts: dict[str, Counts]) -> Budgets:
+    figures = {workload: figures_of(each) for workload, each in counts.items()}
+    return Budgets(budgets.current_environment(), figures)
 
 
 def _compare(before: dict[str, Counts], after: dict[str, Counts], revision: str, top: int) -> None:
@@ -75,33 +79,37 @@ def _compare(before: dict[str, Counts], after: dict[str, Counts], revision: str,
             _print_growth(title, before[workload][side], counts[side], top)
 
 
-def check(deviations: list[Deviation], found: BySuite, top: int) -> int:
+def _check(found: BySuite, top: int) -> int:
     """Report the deviations from the budgets, and return the exit code."""
-    increases = [deviation for deviation in deviations if deviation.is_increase]
+    recorded, after = budgets.read(), _by_workload(found)
+    measured = _totals(after)
+    deviations = budgets.deviations(recorded, measured)
+    over = {deviation.workload for deviation in deviations if deviation.is_increase}
+    revision = revisions.last_change(budgets.PATH) if over else None
+    before = {}
+    if revision:
+        before = _by_workload(suites.measure([s for s in found if over & set(found[s])], revision))
+    if recorded.environment != measured.environment:
+        # Other versions can move the figures, so the commit of the budgets replaces them.
+        print(f"The budgets are for other versions: {recorded.environment}")
+        if before:
+            print(f"Figures over their budgets are compared with {revision} instead.")
+            deviations = budgets.deviations(_totals(before), measured)
+        deviations = [each for each in deviations if each.workload in over and each.is_increase]
     if decreases := [deviation for deviation in deviations if not deviation.is_increase]:
         print("Below budget:", *decreases, sep="\n  ")
         print(f"To keep the gain, lower the budgets: {RECORD}\n")
+    increases = [deviation for deviation in deviations if deviation.is_increase]
     if not increases:
         print("No figure is over its budget.")
         return 0
-    print("Over budget:", *increases, sep="\n  ", end="\n\n", flush=True)
-    _explain(increases, found, top)
+    print("Over budget:", *increases, sep="\n  ", end="\n\n")
+    for workload, side in dict.fromkeys((each.workload, each.side) for each in increases):
+        if workload in before:
+            title = f"{workload}, {side}: functions that grew since {revision}"
+            _print_growth(title, before[workload][side], after[workload][side], top)
     print(f"Remove the added work. If it is needed, raise the budgets: {RECORD}")
     return 1
-
-
-def _explain(increases: list[Deviation], found: BySuite, top: int) -> None:
-    """List the functions that have grown since the commit that recorded the budgets."""
-    revision = revisions.last_change(budgets.PATH)
-    if revision is None:
-        print("Git has no commit of the budgets. To find the cause, use --baseline or --profile.")
-        return
-    sides = dict.fromkeys((each.workload, each.column.split()[0]) for each in increases)
-    failed = [suite for suite in found if any(workload in found[suite] for workload, _ in sides)]
-    before, after = _by_workload(suites.measure(failed, revision)), _by_workload(found)
-    for workload, side in sides:
-        title = f"{workload}, {side}: functions that grew since {revision}"
-        _print_growth(title, before[workload][side], after[workload][side], top)
 
 
 def _print_growth(title: str, before: dict[str, float], after: dict[str, float], top: int) -> None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
+from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,11 +19,12 @@ HEADER = """\
 # `make counts` checks them, and `make counts ARGS=--record` writes this file.
 """
 NONE = "-"
+DEPENDENCIES = ("aiohttp", "celery", "django", "dramatiq", "kombu")
 
 
 class Budgets(NamedTuple):
-    python: str
-    """The Python version that recorded the figures, such as "3.11"."""
+    environment: str
+    """The versions with which the figures were measured."""
     figures: dict[str, Figures]
 
 
@@ -31,6 +35,10 @@ class Deviation(NamedTuple):
     measured: float
 
     @property
+    def side(self) -> str:
+        return self.column.split()[0]
+
+    @property
     def is_increase(self) -> bool:
         return self.measured > self.budget
 
@@ -39,17 +47,23 @@ class Deviation(NamedTuple):
         return f"{self.workload}, {self.column}: {self.budget:g} -> {self.measured:g}{share}"
 
 
+def current_environment() -> str:
+    """Return the versions of Python and of the dependencies whose behaviour affects the counts."""
+    versions = [f"Python {sys.version_info.major}.{sys.version_info.minor}"]
+    for name in DEPENDENCIES:
+        with suppress(metadata.PackageNotFoundError):
+            versions.append(f"{name} {metadata.version(name)}")
+    return ", ".join(versions)
+
+
 def deviations(budgets: Budgets, measured: Budgets) -> list[Deviation]:
     """Return the figures that differ from their budgets by more than the tolerance.
 
-    A figure without a budget has the budget 0. Iterations are compared only on the Python version
-    that recorded them, because they depend on asyncio's implementation.
+    A figure without a budget has the budget 0.
     """
     found = []
     for workload, figures in measured.figures.items():
         for column, figure in figures.items():
-            if column.endswith("iterations") and measured.python != budgets.python:
-                continue
             budget = budgets.figures.get(workload, {}).get(column, 0.0)
             if round(abs(figure - budget), 2) > max(TOLERANCE * budget, SLACK):
                 found.append(Deviation(workload, column, budget, figure))
@@ -68,7 +82,7 @@ def render(budgets: Budgets) -> str:
         workload: {column: f"{figure:.2f}" for column, figure in figures.items()}
         for workload, figures in budgets.figures.items()
     }
-    return f"python {budgets.python}\n{table(cells)}"
+    return f"{budgets.environment}\n{table(cells)}"
 
 
 def write(budgets: Budgets, path: Path = PATH) -> None:
@@ -76,10 +90,10 @@ def write(budgets: Budgets, path: Path = PATH) -> None:
 
 
 def read(path: Path = PATH) -> Budgets:
-    lines = [line.split() for line in path.read_text().splitlines() if not line.startswith("#")]
-    (_, python), _, *rows = filter(None, lines)
+    lines = [line for line in path.read_text().splitlines() if line and not line.startswith("#")]
+    environment, _, *rows = lines
     figures = {
         name: {key: float(cell) for key, cell in zip(COLUMNS, row, strict=True) if cell != NONE}
-        for name, *row in rows
+        for name, *row in map(str.split, rows)
     }
-    return Budgets(python, figures)
+    return Budgets(environment, figures)

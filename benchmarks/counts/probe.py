@@ -92,8 +92,6 @@ class Probe:
         operations = workload.steps * workload.per_step
         for side, totals in busy.items():
             totals.subtract(idle[side])
-            if not workload.has_stable_iterations:
-                del totals[ITERATIONS]
         return {
             side: {name: count / operations for name, count in totals.items()}
             for side, totals in busy.items()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping
 
@@ -26,7 +27,7 @@ COLUMNS = ("nodes calls", "nodes iterations", "client calls", "client iterations
 def figures_of(counts: Counts) -> Figures:
     figures = {}
     for side, by_name in counts.items():
-        calls = sum(count for name, count in by_name.items() if name != ITERATIONS)
+        calls = math.fsum(count for name, count in by_name.items() if name != ITERATIONS)
         figures[f"{side} calls"] = _rounded(calls)
         if ITERATIONS in by_name:
             figures[f"{side} iterations"] = _rounded(by_name[ITERATIONS])

@@ -40,8 +40,6 @@ class Workload(NamedTuple):
     per_step: int = 1
     prepare: Callable[[], Awaitable[object]] | None = None
     """Uncounted work that must precede the steps."""
-    has_stable_iterations: bool = True
-    """False if the loop iterations depend on the version of a dependency."""
 
 
 def _concurrent(name: str, step: Callable[[], Awaitable[object]], steps: int = 16) -> Workload:
@@ -91,7 +89,7 @@ async def locks(urls: Urls) -> AsyncIterator[Workload]:
     async with aiohttp.ClientSession(raise_for_status=True) as http:
         leader = await _lock_leader(http, urls["lock"])
         session = (await post("sessions", ttl_ms=60_000))["session"]
-        yield Workload("lock-http", http_cycle, steps=100, has_stable_iterations=False)
+        yield Workload("lock-http", http_cycle, steps=100)
 
 
 async def _lock_leader(http: aiohttp.ClientSession, urls: list[str]) -> str:
@@ -250,9 +248,13 @@ async def dramatiq(urls: Urls) -> AsyncIterator[Workload]:
 
 async def celery(urls: Urls) -> AsyncIterator[Workload]:
     from celery import Celery
+    from vine import promise
 
     import dss.celery  # noqa: F401 (registers the dss:// scheme)
 
+    # Celery keeps pending acknowledgements in a set, whose order would depend on their addresses.
+    numbers = itertools.count()
+    promise.__hash__ = lambda self: vars(self).setdefault("number", next(numbers))
     app = Celery(broker=urls["queue"][0].replace("http://", "dss://"))
     backlog = _Backlog(lambda: task.delay(VALUE))
 

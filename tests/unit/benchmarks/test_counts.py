@@ -11,8 +11,8 @@ from benchmarks.counts.budgets import Budgets
 from benchmarks.counts.results import figures_of, growth
 
 
-def one_figure(figure, column="nodes calls", python="3.11"):
-    return Budgets(python, {"send": {column: figure}})
+def one_figure(figure, environment=None):
+    return Budgets(environment or budgets.current_environment(), {"send": {"nodes calls": figure}})
 
 
 @pytest.mark.parametrize(
@@ -37,11 +37,6 @@ def test_workload_without_a_budget__is_over_budget():
     assert (deviation.is_increase, str(deviation)) == (True, "send, nodes calls: 0 -> 5")
 
 
-@pytest.mark.parametrize(("column", "count"), [("nodes calls", 1), ("nodes iterations", 0)])
-def test_another_python__is_checked_only_for_calls(column, count):
-    assert len(budgets.deviations(one_figure(1, column), one_figure(2, column, "3.14"))) == count
-
-
 def test_budget_file__is_as_recorded(tmp_path):
     budgets.write(budgets.read(), tmp_path / "budgets.txt")
     assert (tmp_path / "budgets.txt").read_text() == budgets.PATH.read_text()
@@ -57,16 +52,16 @@ def test_growth__ignores_moved_functions_and_iterations():
 def check(monkeypatch, capsys):
     """Return a function that checks a send's calls against a commit at which it had 100."""
 
-    def run(calls):
+    def run(calls, budget=100, environment=None):
         def measure(names, revision=None, seed=0):
             by_name = {"a.py:steady": 90, "a.py:changed": (100 if revision else calls) - 90}
             return {"queues": {"send": {"nodes": by_name}}}
 
+        monkeypatch.setattr(budgets, "read", lambda: one_figure(budget, environment))
         monkeypatch.setattr(suites, "measure", measure)
         return command.main(), capsys.readouterr().out
 
     monkeypatch.setattr(sys, "argv", ["counts"])
-    monkeypatch.setattr(budgets, "read", lambda: one_figure(100))
     monkeypatch.setattr(revisions, "last_change", lambda path: "abc123")
     return run
 
@@ -82,6 +77,13 @@ def test_check__passes_and_asks_for_a_lower_budget_after_a_gain(check):
     code, output = check(95)
     assert code == 0
     assert "lower the budgets" in output
+
+
+@pytest.mark.parametrize(
+    ("calls", "environment", "code"), [(100, None, 1), (100, "other", 0), (104, "other", 1)]
+)
+def test_check__uses_the_budgets_commit_only_with_other_versions(check, calls, environment, code):
+    assert check(calls, budget=80, environment=environment)[0] == code
 
 
 @pytest.mark.slow
