@@ -24,6 +24,7 @@ from dss.server.engine.group import Proposal
 from dss.server.engine.ports import Sink
 from dss.server.storage.snapshots import SnapshotStore
 from dss.server.storage.wal import Wal
+from simulation.deadlines import check_schedule, check_tick
 from simulation.disk import SimCrash, SimFiles
 from simulation.witness import Observed
 
@@ -424,7 +425,9 @@ class SimNode:
 
     def schedule_tick(self) -> None:
         assert self.engine is not None
-        at = (self.engine.ticker.next_tick_ms() - self.offset_ms) / self.drift
+        tick_ms = self.engine.ticker.next_tick_ms()
+        check_schedule(self.engine, tick_ms)
+        at = (tick_ms - self.offset_ms) / self.drift
         if self._overlaps:
             at = max(at, self.sim.world.now + OVERLAP_TICK_MS)
         if self._tick_at is not None and self._tick_at <= at:
@@ -438,6 +441,7 @@ class SimNode:
         self._tick_at = None
         assert self.engine is not None
         self.engine.tick()
+        check_tick(self.engine)
         if not self.engine.pending:  # otherwise the pending cycle schedules the tick
             self.schedule_tick()
 

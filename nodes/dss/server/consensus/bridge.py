@@ -14,6 +14,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.monitor import Monitor
 from dss.server.transport.reachability import (
     decode_reachable,
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 PING_INTERVAL_S: Final = 0.5
+DOUBT_INTERVAL_S: Final = 0.2
+"""How often a leader checks whether its followers still respond to Raft's heartbeats."""
 MISSED_ROUNDS_MAX: Final = 2
 """A voter counts as unreachable after it misses this many pings in a row.
 
@@ -55,7 +58,7 @@ class BridgeMonitor(Monitor):
             await asyncio.sleep(PING_INTERVAL_S)
             while not self._has_doubts():
                 missed = {}
-                await asyncio.sleep(PING_INTERVAL_S / 2)
+                await asyncio.sleep(aligned_delay_s(DOUBT_INTERVAL_S))
             led = self._led_groups()
             others = dict.fromkeys(voter for voters in led.values() for voter in voters)
             others.pop(self._host.node_id, None)
@@ -67,7 +70,8 @@ class BridgeMonitor(Monitor):
     def _has_doubts(self) -> bool:
         """Return False while Raft's heartbeats show that pings would reach every follower."""
         since_ms = self._host.now_ms() - self._ping_timeout_ms // 2
-        return any(g.raft.has_silent_follower(since_ms) for g in self._host.engine.groups.values())
+        groups = self._host.engine.ticker.idle_groups().active.values()
+        return any(group.raft.has_silent_follower(since_ms) for group in groups)
 
     def _led_groups(self) -> dict[int, tuple[str, ...]]:
         """Return the voters of each group that this node leads, by group id."""

@@ -32,14 +32,16 @@ class DelayMeter:
         The process's own work is no stall, because a successor would have to do the same work.
         """
         second = now_ms // 1_000
-        stalls_ms = {at: ms for at, ms in self._stalls_ms.items() if at > second - WINDOW_S}
-        self._stalls_ms = stalls_ms | {second: max(stalls_ms.get(second, 0), late_ms - cpu_ms)}
+        if second not in self._stalls_ms:
+            kept = {at: ms for at, ms in self._stalls_ms.items() if at > second - WINDOW_S}
+            self._stalls_ms = kept | {second: 0}
+        self._stalls_ms[second] = max(self._stalls_ms[second], late_ms - cpu_ms)
         self._lags_ms.append(max(0, late_ms))
 
     def stall_ms(self) -> int:
         """Return the length of the recurring stalls. A single pause does not count."""
         longest = sorted(self._stalls_ms.values(), reverse=True) + [0] * WINDOW_S
-        return int(max(longest[seconds - 1] * weight for seconds, weight in STALL_RANKS))
+        return int(max([longest[seconds - 1] * weight for seconds, weight in STALL_RANKS]))
 
     def lag_ms(self) -> int:
         """Return how late the event loop usually is, for any reason."""
@@ -47,6 +49,10 @@ class DelayMeter:
 
     def record_round_trip(self, peer: str, took_ms: int) -> None:
         self._round_trips_ms.setdefault(peer, deque(maxlen=ROUND_TRIPS)).append(took_ms)
+
+    def longest_round_trip_ms(self) -> int:
+        """Return an upper bound on all peers' round-trip times."""
+        return max(map(min, self._round_trips_ms.values()), default=0)
 
     def forget(self, peer: str) -> None:
         self._round_trips_ms.pop(peer, None)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from dss.base.errors import Unavailable
 from dss.base.levels import FULL_DISK_LEVEL
 from dss.server.common import internal_limits, node_problems
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.disk_policy import (
     STALLED_CHECKS,
     Hysteresis,
@@ -25,6 +26,7 @@ from dss.server.consensus.disk_policy import (
     is_stalled,
 )
 from dss.server.consensus.monitor import Monitor
+from dss.server.core.raft.messages import Configuration
 from dss.server.storage.disk_meter import DiskMeter
 from dss.server.transport.heartbeats import DiskSample, Heartbeats
 
@@ -51,7 +53,8 @@ class DiskMonitor(Monitor):
         peers_by_group: the other voters of this node's groups, at the last check.
         groups: the distinct values of `peers_by_group`.
         peers: the nodes in `groups`.
-        peers_with_space: those of `peers` that respond and can store entries.
+        peers_with_space: those of `peers` that respond and can store entries, while this node
+            is full.
         checked_s: the monotonic time of the last check.
     """
 
@@ -76,6 +79,7 @@ class DiskMonitor(Monitor):
         self._stalled = Hysteresis(STALLED_CHECKS)
         self._is_suspended = self._refuses_peers = False
         self._stale: set[int] = set()
+        self._peers_as_of: tuple[int, list[Configuration]] = 0, []
         host.engine.space.update(*meter.space)
 
     async def start(self) -> None:
@@ -133,22 +137,18 @@ class DiskMonitor(Monitor):
                 self._check()
             except Exception as error:  # The check runs engine code, which uses the disk.
                 self._host.on_fatal_error(error)
-            await asyncio.sleep(internal_limits.DISK_CHECK_MS / 1_000)
+            await asyncio.sleep(aligned_delay_s(internal_limits.DISK_CHECK_MS / 1_000))
 
     def _check(self) -> None:
         host, before = self._host, self.verdict
         self.checked_s = time.monotonic()
-        self.peers_by_group = {
-            gid: tuple(voter for voter in group.raft.membership.voters if voter != host.node_id)
-            for gid, group in host.engine.groups.items()
-            if group.raft.membership.is_voter
-        }
-        self.groups = frozenset(self.peers_by_group.values())
-        peers = self.peers = {peer for each in self.groups for peer in each}
+        self._update_peers()
+        peers = self.peers
         disks = {peer: disk for peer, disk in self._heartbeats.disks().items() if peer in peers}
-        usual_ms, running_ms = self.meter.sync_ms()[0], self.meter.running_ms()
+        usual_ms, latest_ms = self.meter.sync_ms()
+        running_ms = self.meter.running_ms()
         self._stalled.update(is_stalled(max(usual_ms, running_ms), self.groups, disks))
-        self._follow_peers(disks)
+        self._follow_peers(disks, max(latest_ms, running_ms))
         self._check_space()
         if self._stalled.is_set and running_ms >= internal_limits.DISK_STALL_MS:
             host.engine.applier.fail_writes("has a stalled disk")
@@ -165,16 +165,32 @@ class DiskMonitor(Monitor):
         if self.verdict != before:
             self._on_new_verdict()
 
+    def _update_peers(self) -> None:
+        """Find the other voters of each group, unless no configuration can have changed."""
+        host, idle = self._host, self._host.engine.ticker.idle_groups()
+        configurations = [group.raft.membership.configuration for group in idle.active.values()]
+        if self._peers_as_of == (idle.version, configurations):
+            return
+        self._peers_as_of = idle.version, configurations
+        self.peers_by_group = {
+            gid: tuple(voter for voter in group.raft.membership.voters if voter != host.node_id)
+            for gid, group in host.engine.groups.items()
+            if group.raft.membership.is_voter
+        }
+        self.groups = frozenset(self.peers_by_group.values())
+        self.peers = {peer for peers in self.groups for peer in peers}
+
     def _check_space(self) -> None:
         """Tell the engine which groups can do without this node, and which peers lack space."""
         engine, space, heartbeats = self._host.engine, self._host.engine.space, self._heartbeats
         space.update(*self.meter.space)
         full = {peer for peer, vitals in heartbeats.vitals().items() if vitals.is_full}
         stuck = {p for p in self.peers if node_problems.CATCH_UP_STUCK in heartbeats.problems_of(p)}
-        self.peers_with_space = {
-            p for p in self.peers - full - stuck if not heartbeats.is_silent(p)
-        }
-        dispensable = set(filter(self._is_dispensable, engine.groups if space.is_full else ()))
+        dispensable: set[int] = set()
+        if space.is_full:
+            candidates = self.peers - full - stuck
+            self.peers_with_space = {peer for peer in candidates if not heartbeats.is_silent(peer)}
+            dispensable = set(filter(self._is_dispensable, engine.groups))
         space.dispensable = dispensable
         self._is_suspended = space.is_exhausted or bool(dispensable)
         if full or stuck:
@@ -193,13 +209,13 @@ class DiskMonitor(Monitor):
         group = self._host.engine.groups[gid]
         return any(step is not None for step in (group.receiver, group.incoming, group.stall))
 
-    def _follow_peers(self, disks: dict[str, DiskSample]) -> None:
+    def _follow_peers(self, disks: dict[str, DiskSample], own_ms: int) -> None:
         """Adapt to the peers' sync times, and exchange fresh samples while the disks differ."""
         times_ms = [disk.sync_ms for disk in disks.values()]
         # A leader must not fall silent during a sync that would take its successor as long.
         tolerated_ms = min(2 * median_high(times_ms or [0]), SYNC_MS_MAX)
         self._host.engine.overlap_ms = self._host.settings.election_min_ms + tolerated_ms
-        times_ms.append(self.sample().sync_ms)
+        times_ms.append(own_ms)
         if max(times_ms) >= max(internal_limits.DISK_SLOW_MS, 2 * min(times_ms)):
             self.meter.keep_fresh()
             self._heartbeats.send(disks)

@@ -47,6 +47,11 @@ class Hysteresis:
         self._contrary = 0
         self.is_set = False
 
+    @property
+    def is_clear(self) -> bool:
+        """True if the flag is not set, and the last check had no finding."""
+        return not (self.is_set or self._contrary)
+
     def update(self, found: bool) -> None:
         self._contrary = 0 if found == self.is_set else self._contrary + 1
         if self._contrary >= (self._checks if found else DISK_RECOVERY_MS // DISK_CHECK_MS):

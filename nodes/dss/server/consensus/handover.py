@@ -19,7 +19,7 @@ from dss.server.common import internal_limits, node_problems
 from dss.server.consensus.delay_meter import DelayMeter
 from dss.server.consensus.disk_monitor import DiskMonitor
 from dss.server.consensus.disk_policy import Peers
-from dss.server.consensus.handover_policy import HandoverPolicy, Situation
+from dss.server.consensus.handover_policy import THRESHOLDS_MS, HandoverPolicy, Situation
 from dss.server.consensus.monitor import Monitor
 from dss.server.transport.heartbeats import Heartbeats, Vitals
 from dss.server.transport.reachability import ECHO
@@ -95,11 +95,14 @@ class HandoverMonitor(Monitor):
             due_ms, cpu_s = host.now_ms() + sleep_ms, time.process_time()
             await asyncio.sleep(sleep_ms / 1_000)
             cpu_ms = int(1_000 * (time.process_time() - cpu_s))
-            self._meter.record_timer(host.now_ms(), host.now_ms() - due_ms, cpu_ms)
+            now_ms = host.now_ms()
+            self._meter.record_timer(now_ms, now_ms - due_ms, cpu_ms)
 
     def _check(self) -> None:
         host, policy, before = self._host, self._policy, self._policy.cause
         self._ping()
+        if policy.is_clear and not self._disk.verdict and not self._may_be_slow():
+            return
         situation = self._situation()
         policy.update(host.now_ms(), situation)
         if policy.cause or self._disk.verdict:
@@ -114,6 +117,14 @@ class HandoverMonitor(Monitor):
             log.warning("this node gives way to its peers (delays of %d ms): %s", delay_ms, message)
         elif before and not policy.cause:
             log.info("this node is no longer slower than its peers")
+
+    def _may_be_slow(self) -> bool:
+        """Return False if this node is too fast to give way, however fast its peers are."""
+        return (
+            self._disk.meter.sync_ms()[0] >= THRESHOLDS_MS[node_problems.DISK_SLOW]
+            or self._meter.stall_ms() >= THRESHOLDS_MS[node_problems.PROCESS_SLOW]
+            or self._meter.longest_round_trip_ms() >= THRESHOLDS_MS[node_problems.NETWORK_SLOW]
+        )
 
     def _successors(self, gid: int, peers: Peers, situation: Situation) -> list[str]:
         if self._disk.meter.running_ms() >= internal_limits.DISK_STALL_MS:

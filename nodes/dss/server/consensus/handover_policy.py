@@ -94,11 +94,13 @@ class HandoverPolicy:
     Attributes:
         cause: the cause for which this node gives way, or "".
         probation: the worst delay, by cause, for which this node gives way or is on probation.
+        is_clear: True if `update` has no effect while all delays are below their thresholds.
     """
 
     def __init__(self) -> None:
         self.cause = ""
         self.probation: dict[str, int] = {}
+        self.is_clear = True
         self._flags = {cause: Hysteresis(SLOW_CHECKS) for cause in THRESHOLDS_MS}
         self._probation_ms = self._probation_until_ms = 0
 
@@ -115,6 +117,7 @@ class HandoverPolicy:
             self._extend_probation(now_ms, max(delays_ms, default=0))
         elif now_ms >= self._probation_until_ms:
             self.probation = {}
+        self.is_clear = not self.probation and all(flag.is_clear for flag in self._flags.values())
 
     def _extend_probation(self, now_ms: int, delay_ms: int) -> None:
         if not self.probation:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from dss.base.errors import NoQuorum
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.monitor import Monitor
 from dss.server.transport.reachability import probe_reachable
 
@@ -42,6 +43,8 @@ class IsolationMonitor(Monitor):
         self._ping_timeout_ms = host.settings.election_min_ms
         self._interval_s = self._ping_timeout_ms / 2_000
         self._isolated = False
+        self._role_changed = asyncio.Event()
+        host.on_role(lambda group, role, term, leader: self._role_changed.set())
 
     def refusal(self) -> NoQuorum | None:
         """Return a "retry on another node" error if this node can reach no leader and no quorum.
@@ -69,13 +72,21 @@ class IsolationMonitor(Monitor):
         await self._await_first_contact()
         missed = 0
         while True:
-            await asyncio.sleep(self._interval_s)
+            await self._wait_for_next_check()
             while not self._reaches_leader() and not await self._reaches_majority():
                 missed += 1
                 if missed >= MISSED_ROUNDS_MAX:
                     self._set_isolated(True)
             missed = 0
             self._set_isolated(False)
+
+    async def _wait_for_next_check(self) -> None:
+        host = self._host
+        # A node that leads a group reaches a leader until its role changes.
+        if host.node_id in map(host.leader_of, host.engine.groups):
+            self._role_changed.clear()
+            await self._role_changed.wait()
+        await asyncio.sleep(aligned_delay_s(self._interval_s))
 
     def _set_isolated(self, isolated: bool) -> None:
         if isolated == self._isolated:
@@ -91,11 +102,10 @@ class IsolationMonitor(Monitor):
     def _reaches_leader(self) -> bool:
         """Return True if the leader of any group is reachable, or if there are no groups yet."""
         host = self._host
-        leaders = dict.fromkeys(map(host.leader_of, host.engine.groups))
-        return not leaders or any(
+        return not host.engine.groups or any(
             leader == host.node_id
             or (host.links.peer(leader) is not None and host.forwarder.is_reachable(leader))
-            for leader in leaders
+            for leader in map(host.leader_of, host.engine.groups)
             if leader is not None
         )
 

@@ -1,4 +1,4 @@
-"""Periodically raises the feature level of the Raft groups that this node leads.
+"""Raises the feature level of the Raft groups that this node leads.
 
 A group's feature level decides which commands and behaviours of newer releases it may use.
 """
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 POLL_INTERVAL_S: Final = 0.2
-"""How often a leader checks whether all members support a higher feature level. A new cluster is
-not ready before that check.
+"""How often the leader of a group below this node's feature level checks whether all members
+support a higher one. A new cluster is not ready before that check.
 """
 
 
@@ -33,24 +33,33 @@ class LevelUpgrader:
         self._host = host
         self._timer: asyncio.TimerHandle | None = None
         self._under_way: dict[int, None] = {}
+        self._is_stopped = False
 
     async def start(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._check)
+        self._host.on_role(lambda group, role, term, leader: self._schedule())
+        self._schedule()
 
     async def stop(self) -> None:
+        self._is_stopped = True
         if self._timer is not None:
             self._timer.cancel()
 
     def readiness(self) -> str | None:
         return None
 
+    def _schedule(self) -> None:
+        if self._timer is None and not self._is_stopped:
+            self._timer = self._host.loop.call_later(POLL_INTERVAL_S, self._check)
+
     def _check(self) -> None:
-        self._timer = self._host.loop.call_later(POLL_INTERVAL_S, self._check)
+        self._timer = None
         own = self._host.engine.feature_level
         for gid, group in self._host.engine.groups.items():
-            if group.level < own and self._host.is_leader(gid) and gid not in self._under_way:
+            # A leader's level never falls, so other groups can wait for the next change of role.
+            if group.level < own and self._host.is_leader(gid):
+                self._schedule()
                 level = target_level(group, own, self._supports)
-                if level:
+                if level and gid not in self._under_way:
                     self._raise(gid, level)
 
     def _raise(self, gid: int, level: int) -> None:

@@ -9,6 +9,7 @@ from typing import Final
 from dss.base.errors import DssError
 from dss.base.ids import META_GROUP
 from dss.base.tasks import BackgroundService
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.host import Host
 from dss.server.consensus.members import RaftMembers
 from dss.server.core.metadata.commands import VACANT
@@ -25,7 +26,7 @@ class Readmission(BackgroundService):
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(aligned_delay_s(INTERVAL_S))
             if not self._host.is_leader(META_GROUP):
                 continue
             for member in list(self._host.machine(META_GROUP).members.values()):

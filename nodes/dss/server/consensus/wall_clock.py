@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dss.base.levels import TIMERS_LEVEL
 from dss.server.common.internal_limits import CLOCK_SKEW_MS_MAX
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.consensus.monitor import Monitor
 from dss.server.transport.ports import Peer
 
@@ -90,7 +91,7 @@ class WallClock(Monitor):
     async def _run(self) -> None:
         while True:
             self._request_all()
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(aligned_delay_s(POLL_INTERVAL_S))
             self._update()
             self._report_skew()
 

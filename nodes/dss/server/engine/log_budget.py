@@ -60,11 +60,18 @@ class LogBudget:
         self._engine = engine
         self._limit_bytes = limit_bytes
         self._check_at_bytes = 0
+        self._idle_bytes = 0
+        """The memory of the idle groups' logs, as of `_idle_version`."""
+        self._idle_version = 0
 
     def usage(self) -> int:
         """Return the number of bytes that the logs of all groups occupy in memory."""
-        logs = (group.raft.log for group in self._engine.groups.values())
-        return sum(_memory(log, log.base_index, log.last_index) for log in logs)
+        idle = self._engine.ticker.idle_groups()
+        if self._idle_version != idle.version:
+            self._idle_version = idle.version
+            groups = self._engine.groups.values()
+            self._idle_bytes = logs_bytes([group for group in groups if group.gid not in idle.active])
+        return self._idle_bytes + logs_bytes(idle.active.values())
 
     def is_overrun(self) -> bool:
         """Return True if the logs take far more memory than snapshots normally let them."""
@@ -111,7 +118,7 @@ class LogBudget:
     def _bound_replay(self) -> None:
         """Snapshot the groups with the most entries to replay, until few enough remain."""
         groups = self._engine.groups.values()
-        excess = sum(group.entries_since_snapshot for group in groups) - REPLAY_ENTRIES_MAX
+        excess = sum([group.entries_since_snapshot for group in groups]) - REPLAY_ENTRIES_MAX
         if excess <= 0:
             return
         longest = sorted(groups, key=lambda group: -group.entries_since_snapshot)
@@ -129,6 +136,8 @@ class LogBudget:
         write no more bytes than the WAL has already written.
         """
         wal, groups = self._engine.wal, self._engine.groups
+        if wal.segments <= 2 + WAL_PER_BUDGET * limit // WAL_SEGMENT_BYTES:
+            return  # The WAL is within its limit even without the snapshots' share.
         snapshots = (group.raft.log.snapshot for group in groups.values())
         bound = WAL_PER_BUDGET * limit + sum(meta.size for meta in snapshots if meta is not None)
         segments_max = 2 + bound // WAL_SEGMENT_BYTES
@@ -173,6 +182,15 @@ class LogBudget:
         busy = sum(group.snapshot_busy for group in self._engine.groups.values())
         possible = filter(self._engine.snapshotter.can_take, groups)
         return islice(possible, max(0, SNAPSHOTS_MAX - busy))
+
+
+def logs_bytes(groups: Iterable[Group]) -> int:
+    """Return the bytes of memory that the logs of `groups` occupy."""
+    total = 0
+    for group in groups:
+        log = group.raft.log
+        total += _memory(log, log.base_index, log.last_index)
+    return total
 
 
 def _memory(log: RaftLog, after: int, last: int) -> int:

@@ -181,6 +181,8 @@ class PayloadManager:
         self._enforce_budget()
 
     def _enforce_budget(self) -> None:
+        if sum([one.machine.payloads.memory for one in self.groups.values()]) <= self.budget_bytes:
+            return
         may_write = self._engine.space.may_write
         waiting = [one for one in self.groups.values() if not one.spilling and may_write(one.group)]
         waiting.sort(key=lambda one: one.spillable)
@@ -243,10 +245,11 @@ class PayloadManager:
         self.reader.expire_requests(now_ms)
         if now_ms < self._maintain_at_ms:
             return
-        self._maintain_at_ms = now_ms + MAINTAIN_EVERY_MS
+        self._maintain_at_ms = now_ms - now_ms % MAINTAIN_EVERY_MS + MAINTAIN_EVERY_MS
         self._enforce_budget()
         for state in self.groups.values():
-            self._maintain(state, now_ms)
+            if _needs_upkeep(state, now_ms):
+                self._maintain(state, now_ms)
         self.empty_trash()
         self._scrub(now_ms)
 
@@ -433,3 +436,19 @@ class PayloadManager:
             return None  # A backup has started. Keeping the deleted payloads would exhaust memory.
         size = None if replaced else self.file_bytes
         return FileBuilder(self._engine, state, after, through, live, size)
+
+
+def _needs_upkeep(state: GroupFiles, now_ms: int) -> bool:
+    """Return False for a group that has no files, and to which nothing has happened."""
+    return bool(
+        state.files
+        or state.newest != state.machine.payloads.newest
+        or state.saved is not None
+        or state.surveyed is not state.live
+        or state.group.incoming is not None
+        or now_ms < state.retry_at_ms
+        or state.repairs
+        or state.compactions
+        or state.postponed
+        or state.holds
+    )

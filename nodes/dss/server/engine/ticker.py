@@ -3,6 +3,11 @@
 The caller (a real node or the simulator) provides the clock, and calls `tick` at the time that
 `next_tick_ms` returns.
 
+A heap holds the time of each group's next *visit*, so a tick does not touch the other groups. The
+rule is that **a group's visit is never later than its earliest deadline**. An early visit does
+nothing but schedule the next one. A deadline that moves back, as an election timer does at each
+heartbeat, therefore needs no heap operation. simulation/deadlines.py checks the rule.
+
 A new leader continues from the time in the last log entry. While a state machine has a timer, the
 leader of a quiet group therefore writes *checkpoints*: entries that only record the time. Without
 them, each leader change would restart the timer (docs/internals/consensus.md#log-time).
@@ -10,14 +15,17 @@ them, each leader change would restart the timer (docs/internals/consensus.md#lo
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
 
 from dss.base.levels import TIMERS_LEVEL
 from dss.server.core.machine import due_bound_of
 from dss.server.core.raft import effects as fx
-from dss.server.core.raft.messages import NODE_HEARTBEAT
+from dss.server.core.raft.base import NEVER_MS
 from dss.server.engine.group import NULL_SINK, Group
+from dss.server.engine.idle_groups import IdleGroups
 
 if TYPE_CHECKING:
     from dss.server.engine.engine import Engine
@@ -26,53 +34,78 @@ CHECKPOINT_EVERY_MS: Final = 2_000
 """How often the leader of a quiet Raft group logs the time while a timer is pending. A leader
 change loses at most one and a half of these intervals.
 """
+TICK_MS_MAX: Final = 1_000
+"""The longest time between two ticks. The upkeep of the payload files relies on it."""
+ENTRIES_PER_GROUP_MAX: Final = 4
+"""The heap is rebuilt without its stale entries when it has more than this many per group."""
+
+
+class _Visit(msgspec.Struct):
+    """The next visit of one group. A heap entry is stale unless it has the time `at_ms`."""
+
+    at_ms: int = NEVER_MS
+    applied_index: int = -1
+    """The state of the leader's machine whose timers `at_ms` includes, or -1 if there is none."""
 
 
 class Ticker:
-    """Computes the next deadline across all Raft groups on this node, and fires due timers."""
+    """Keeps the deadlines of all Raft groups on this node, and fires the timers that are due.
+
+    Attributes:
+        changed_groups: the groups that have stepped or applied entries since they were scheduled.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._contact_ms: dict[str, int] = {}
-        self._node_heartbeat_ms = self._node_heartbeat_due_ms = 0
-        self._checkpoint_due_ms = 0
-        self._next_ms: int | None = None
-        """The cached result of `next_tick_ms`, or None if all groups must be scanned again."""
         self.changed_groups: dict[Group, None] = {}
-        """The groups whose deadlines may have changed since the last call of `next_tick_ms`."""
+        self._idle = IdleGroups(engine)
+        self._visits: dict[int, _Visit] = {}
+        self._heap: list[tuple[int, int]] = []
+        """The visits, as (time, group id)."""
+        self._timed: dict[int, None] = {}
+        """The groups that this node may lead, and whose state machines may have a timer."""
+        self._checkpoint_due_ms = 0
+        self._wall_offset_ms: int | None = None
+        self._latest_ms: int | None = None
+        """The latest time for the next tick, or None before the first."""
 
     def record_contact(self, peer: str) -> None:
         """Record that a message from `peer` has arrived, which shows that the peer is alive."""
         if self._engine.settings.quiesce_after:
-            self._contact_ms[peer] = self._engine.hooks.now_ms()
+            self._idle.contact_ms[peer] = self._engine.hooks.now_ms()
+
+    def idle_groups(self) -> IdleGroups:
+        """Return the current division of the groups into active and idle ones."""
+        self._schedule_changed()
+        return self._idle
+
+    # --- firing --------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Fire the Raft timers and state machine timers that are due.
 
         For a state machine timer, such as a lease expiry, the leader proposes a command.
         """
-        self._next_ms = None
-        now_ms = self._engine.hooks.now_ms()
+        engine = self._engine
+        self._schedule_changed()
+        now_ms = engine.hooks.now_ms()
+        self._latest_ms = _next_multiple(now_ms, TICK_MS_MAX)
+        due = self._pop_due(now_ms)
         # All groups write their checkpoints in the same tick, so that they share one sync.
         if checkpoint_due := self._checkpoint_due_ms <= now_ms:
-            self._checkpoint_due_ms = now_ms + CHECKPOINT_EVERY_MS
-        for group in self._engine.groups.values():
-            raft = group.raft
-            if raft.next_deadline_ms <= now_ms:
-                self._engine.push(group, fx.Tick())
-            if (
-                group.leaderless_since_ms is not None
-                and self._engine.applier.leaderless_deadline_ms(group) <= now_ms
-            ):
-                self._engine.applier.on_leaderless_timeout(group, now_ms)
-            if raft.role == "leader" and not (
-                group.due_in_flight or self._engine.space.is_exhausted
-            ):
-                self._propose_due(group, now_ms, checkpoint_due)
-        if self._engine.settings.quiesce_after and self._node_heartbeat_due_ms <= now_ms:
-            self._check_quiescent_peers(now_ms)
-        if self._engine.pending:
-            self._engine.hooks.wake()
+            self._checkpoint_due_ms = _next_multiple(now_ms, CHECKPOINT_EVERY_MS)
+        if self._timed:
+            before_ms, self._wall_offset_ms = self._wall_offset_ms, engine.hooks.wall_offset_ms()
+            if checkpoint_due:
+                self._timed = dict.fromkeys(filter(self._has_timer, self._timed))
+            if checkpoint_due or before_ms != self._wall_offset_ms:
+                due |= self._timed
+        for gid in due:
+            self._visit(engine.groups[gid], now_ms, checkpoint_due)
+        if engine.settings.quiesce_after and self._idle.due_ms <= now_ms:
+            self._idle.check_peers(now_ms)
+        if engine.pending:
+            engine.hooks.wake()
 
     def tick_heartbeats(self) -> bool:
         """Fire the heartbeat timers that are due. Return True if a group needs a cycle for that.
@@ -81,49 +114,42 @@ class Ticker:
         for lack of the responses that it has not read yet.
         """
         engine, now_ms = self._engine, self._engine.hooks.now_ms()
-        settings = engine.settings
-        # `tick` sends the node heartbeat every one or two intervals, unless `tick` itself is late.
-        if settings.quiesce_after and now_ms - self._node_heartbeat_ms > 2 * settings.heartbeat_ms:
-            self._send_node_heartbeat(self._contact_ms, now_ms)
-        stalled_ms, groups = now_ms - settings.election_min_ms, engine.groups.values()
+        idle = self.idle_groups()
+        if engine.settings.quiesce_after:
+            idle.send_overdue_heartbeat(now_ms)
+        stalled_ms, groups = now_ms - engine.settings.election_min_ms, idle.active.values()
         due = [group for group in groups if stalled_ms < group.raft.heartbeat_due_ms <= now_ms]
         for group in due:
             engine.push(group, fx.Tick())
         return bool(due)
 
-    def _check_quiescent_peers(self, now_ms: int) -> None:
-        """Send node-level heartbeats on behalf of idle Raft groups, and detect silent peers.
+    def _has_timer(self, gid: int) -> bool:
+        group = self._engine.groups[gid]
+        raft = group.raft
+        return raft.role == "leader" and group.machine.checkpoint(raft.log.last_log_ms) is not None
 
-        An idle group suspends its Raft heartbeats. Instead, each peer node gets one heartbeat that
-        covers all idle groups. If a peer has been silent for too long, the idle groups that depend
-        on that peer resume their Raft heartbeats and election timers.
-        """
-        every_ms = self._engine.settings.heartbeat_ms
-        self._node_heartbeat_due_ms = now_ms - now_ms % every_ms + every_ms
-        cutoff_ms = now_ms - self._engine.settings.election_min_ms
-        peers: dict[str, None] = {}
-        for group in self._engine.groups.values():
-            raft = group.raft
-            if not raft.quiescent:
-                continue
-            watched = raft.membership.members if raft.role == "leader" else (raft.leader,)
-            for peer in watched:
-                if peer is None or peer == self._engine.node_id:
-                    continue
-                peers[peer] = None
-                if self._contact_ms.get(peer, 0) < cutoff_ms:
-                    self._engine.push(group, fx.Unquiesce())
-        if self._engine.settings.skips_idle_heartbeat(now_ms, self._node_heartbeat_ms) and all(
-            group.raft.quiescent or not group.members for group in self._engine.groups.values()
+    def _pop_due(self, now_ms: int) -> dict[int, None]:
+        due: dict[int, None] = {}
+        while self._heap and self._heap[0][0] <= now_ms:
+            at_ms, gid = heappop(self._heap)
+            if self._visits[gid].at_ms == at_ms:
+                self._visits[gid].at_ms = NEVER_MS
+                due[gid] = None
+        return due
+
+    def _visit(self, group: Group, now_ms: int, checkpoint_due: bool) -> None:
+        engine, raft = self._engine, group.raft
+        self._visits[group.gid].applied_index = -1
+        self.changed_groups[group] = None
+        if raft.next_deadline_ms <= now_ms:
+            engine.push(group, fx.Tick())
+        if (
+            group.leaderless_since_ms is not None
+            and engine.applier.leaderless_deadline_ms(group) <= now_ms
         ):
-            return
-        self._send_node_heartbeat(peers, now_ms)
-
-    def _send_node_heartbeat(self, peers: Iterable[str], now_ms: int) -> None:
-        self._node_heartbeat_ms = now_ms
-        for peer in peers:
-            self._engine.hooks.send(peer, NODE_HEARTBEAT)
-        self._engine.hooks.flush()
+            engine.applier.on_leaderless_timeout(group, now_ms)
+        if raft.role == "leader" and not (group.due_in_flight or engine.space.is_exhausted):
+            self._propose_due(group, now_ms, checkpoint_due)
 
     def _propose_due(self, group: Group, now_ms: int, checkpoint_due: bool) -> None:
         due_ms = due_bound_of(group.machine)
@@ -162,32 +188,77 @@ class Ticker:
             NULL_SINK,
         )
 
+    # --- scheduling ----------------------------------------------------------------------
+
     def next_tick_ms(self) -> int:
         """Return the monotonic time at which `tick` should run next, at most a second from now.
 
-        This runs after every group commit, so it must be cheap. Only the first call after a `tick`
-        examines all Raft groups. Later calls examine just the groups that have changed.
+        This runs after every group commit, so it examines only the groups that have changed.
         """
-        now_ms = self._engine.hooks.now_ms()
-        groups: Iterable[Group] = self.changed_groups
-        soonest = self._next_ms
+        if self.changed_groups:
+            self._schedule_changed()
+        soonest = self._latest_ms
         if soonest is None:
-            groups, soonest = self._engine.groups.values(), now_ms + 1_000
-        for group in groups:
-            if (due_ms := self._due_ms(group, now_ms)) < soonest:
-                soonest = due_ms
-        self.changed_groups.clear()
-        self._next_ms = soonest
+            soonest = self._latest_ms = _next_multiple(self._engine.hooks.now_ms(), TICK_MS_MAX)
+        if self._heap and self._heap[0][0] < soonest:
+            soonest = self._heap[0][0]
+        idle = self._idle
+        # While idle groups have timers, these ticks also notice a change of the wall clock.
+        needs_checks = idle.peers or self._timed
+        if needs_checks and idle.due_ms < soonest and self._engine.settings.quiesce_after:
+            soonest = idle.due_ms
         return soonest
 
-    def _due_ms(self, group: Group, now_ms: int) -> int:
-        """Return the monotonic time at which `group` next needs a tick."""
-        raft = group.raft
-        soonest = self._node_heartbeat_due_ms if raft.quiescent else raft.next_deadline_ms
-        if group.leaderless_since_ms is not None:
-            soonest = min(soonest, self._engine.applier.leaderless_deadline_ms(group))
-        if raft.role == "leader" and not (group.due_in_flight or self._engine.space.is_exhausted):
-            due_ms = due_bound_of(group.machine)
-            if due_ms is not None and (at_ms := now_ms + due_ms - raft.log_ms(now_ms)) < soonest:
-                soonest = at_ms
-        return soonest
+    def _schedule_changed(self) -> None:
+        """Move the visits of the changed groups forward, where their deadlines require it."""
+        active = self._idle.active
+        for group in self.changed_groups:
+            gid, raft = group.gid, group.raft
+            if raft.quiescent or not group.members or active.get(gid) is not group:
+                self._idle.update(group)
+                self._visits.setdefault(gid, _Visit())
+            visit = self._visits[gid]
+            due_ms = raft.next_deadline_ms
+            if raft.role != "leader":
+                visit.applied_index = -1
+                if group.leaderless_since_ms is not None:
+                    leaderless_ms = self._engine.applier.leaderless_deadline_ms(group)
+                    due_ms = min(due_ms, leaderless_ms, self._next_poll_ms())
+            elif visit.applied_index != group.applied_index:
+                self._timed[gid] = None
+                machine_ms = self._machine_due_ms(group, visit)
+                due_ms = machine_ms if machine_ms < due_ms else due_ms
+            if due_ms < visit.at_ms:
+                self._push(gid, due_ms)
+        self.changed_groups.clear()
+
+    def _machine_due_ms(self, group: Group, visit: _Visit) -> int:
+        """Return the monotonic time of the next timer of a state machine that this node leads."""
+        if group.due_in_flight or self._engine.space.is_exhausted:
+            return self._next_poll_ms()
+        # Only an applied entry can bring a timer forward.
+        visit.applied_index = group.applied_index
+        due_ms = due_bound_of(group.machine)
+        if due_ms is None:
+            return NEVER_MS
+        now_ms = self._engine.hooks.now_ms()
+        return now_ms + due_ms - group.raft.log_ms(now_ms)
+
+    def _next_poll_ms(self) -> int:
+        """Return the time of the next heartbeat, for a deadline that can change without notice."""
+        return _next_multiple(self._engine.hooks.now_ms(), self._engine.settings.heartbeat_ms)
+
+    def _push(self, gid: int, due_ms: int) -> None:
+        # Most deadlines move back before they are reached. A visit at the time of the last idle
+        # heartbeat before the deadline finds that out without a wake-up of its own.
+        shared_ms = due_ms - due_ms % (2 * self._engine.settings.heartbeat_ms)
+        at_ms = shared_ms if shared_ms > self._engine.hooks.now_ms() else due_ms
+        self._visits[gid].at_ms = at_ms
+        heappush(self._heap, (at_ms, gid))
+        if len(self._heap) > ENTRIES_PER_GROUP_MAX * len(self._visits):
+            self._heap = [(v.at_ms, key) for key, v in self._visits.items() if v.at_ms < NEVER_MS]
+            heapify(self._heap)
+
+
+def _next_multiple(now_ms: int, every_ms: int) -> int:
+    return now_ms - now_ms % every_ms + every_ms

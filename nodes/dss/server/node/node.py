@@ -110,7 +110,7 @@ class Node:
         configured_mib = config.queue_memory_mib if self._has_memory_setting else 0
         self._memory_limit = resources.memory_limit(configured_mib * limits.MIB)
         reserved = shared.reserved_bytes if shared else 0
-        monitor = resources.ResourceMonitor(config.data_dir, self._memory_limit, reserved)
+        monitor = resources.ResourceMonitor(self._memory_limit, reserved)
         self.resources = monitor.resources
         if shared is None or config.role == "queue":  # One monitor serves the whole process.
             self._services.append(monitor)

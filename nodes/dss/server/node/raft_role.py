@@ -58,7 +58,7 @@ class RaftRole(Role):
         # The base class records this start in the data directory, so the checks must come first.
         host, wal, seed = _open_host(context)
         self.host = host
-        meter = DiskMeter(wal, context.config.data_dir)
+        meter = DiskMeter(wal, context.config.data_dir, on_space=context.resources.record_disk)
         self.disk = DiskMonitor(host, meter, context.heartbeats, on_refusing=context.evict_streams)
         self._handover = HandoverMonitor(host, self.disk, context.heartbeats)
         presence = Presence(context.data_path, wal, on_missing=host.on_fatal_error)

@@ -14,6 +14,7 @@ import mmap
 import os
 import shutil
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -23,6 +24,7 @@ from dss.base.errors import Overloaded
 from dss.base.limits import LOG_BUDGET_BYTES_MAX, MIB
 from dss.base.tasks import BackgroundService
 from dss.server.common.internal_limits import NODE_BASE_BYTES
+from dss.server.common.periodic import aligned_delay_s
 
 SAMPLE_EVERY_S: Final = 0.2
 TRIM_EVERY_SAMPLES: Final = 5
@@ -34,6 +36,7 @@ DISK_PROBE_TIMEOUT_S: Final = 0.5
 STATE_BYTES_MIN: Final = 8 * MIB
 """The memory for the state of a node whose limit does not even cover the fixed shares."""
 _M_ARENA_MAX: Final = -8
+_STATM_BYTES: Final = 256
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -67,7 +70,7 @@ class Resources(msgspec.Struct):
     resident: int = 0
     """The memory that the kernel cannot reclaim from this process. 0 where it is unknown."""
     disk_free: int = 2**62
-    """The free space on the file system of the data directory."""
+    """The free space on the file system of the data directory. A cache node does not measure it."""
     disk_total: int = 2**62
     samples: int = 0
     """How many samples have been taken."""
@@ -97,6 +100,10 @@ class Resources(msgspec.Struct):
         limit = self.memory_limit
         taken = NODE_BASE_BYTES + request_budget(limit) + self.reserved + self.cache_bytes
         return max(limit // 16, min(limit // 2, limit - taken) if self.headroom > 0 else 0)
+
+    def record_disk(self, total: int, free: int) -> None:
+        self.disk_total = total
+        self.disk_free = free
 
     def full(self, subject: str, advice: str) -> Overloaded:
         """Return the error for a request that would add to `subject`, such as "locks"."""
@@ -152,10 +159,19 @@ def _cgroup_limits(root: Path) -> Iterator[int]:
                 yield int((mount / folder / name).read_text())
 
 
+@cache
+def _open_statm(pid: int) -> int:
+    """Open a process's memory statistics for good, because opening costs more than reading."""
+    return os.open("/proc/self/statm", os.O_RDONLY)
+
+
 def resident_bytes() -> int:
-    """Return the process's resident memory without mapped files, or 0 on a system without /proc."""
+    """Return the process's resident memory without mapped files, or 0 on a system without /proc.
+
+    The kernel only reads counters for this, so the call never blocks.
+    """
     try:
-        _, resident, shared, *_ = Path("/proc/self/statm").read_text().split()
+        _, resident, shared, *_ = os.pread(_open_statm(os.getpid()), _STATM_BYTES, 0).split()
     except OSError:
         return 0
     return (int(resident) - int(shared)) * mmap.PAGESIZE
@@ -199,34 +215,30 @@ class DiskProbe:
 
 
 class ResourceMonitor(BackgroundService):
-    """Samples this process's memory and disk usage periodically, into `resources`.
+    """Samples this process's memory usage periodically, into `resources`.
 
     When memory is scarce, it also calls `malloc_trim` to return freed memory to the kernel. Python
     allocates large objects on the C heap, and small objects elsewhere. Without the trim, the memory
     freed by a backlog of large messages could not be reused for small messages.
     """
 
-    def __init__(self, data_dir: str, limit: int, reserved: int = 0) -> None:
+    def __init__(self, limit: int, reserved: int = 0) -> None:
         super().__init__()
         self.resources = Resources(limit, reserved=reserved)
-        self._data_dir = data_dir
 
     async def start(self) -> None:
-        await asyncio.to_thread(self._sample)
+        self._sample()
         await super().start()
 
     async def _run(self) -> None:
+        resources = self.resources
         while True:
-            await asyncio.sleep(SAMPLE_EVERY_S)
-            await asyncio.to_thread(self._sample)
+            await asyncio.sleep(aligned_delay_s(SAMPLE_EVERY_S))
+            is_scarce = resources.resident > resources.memory_limit // 2
+            if is_scarce and resources.samples % TRIM_EVERY_SAMPLES == 0:
+                await asyncio.to_thread(_trim_heap)
+            self._sample()
 
     def _sample(self) -> None:
-        """Update `resources`. Runs in a thread, because querying free disk space can block."""
-        resources = self.resources
-        scarce = resources.resident > resources.memory_limit // 2
-        if scarce and resources.samples % TRIM_EVERY_SAMPLES == 0:
-            _trim_heap()
-        resources.resident = resident_bytes()
-        resources.samples += 1
-        with contextlib.suppress(OSError):  # the WAL reports a broken disk
-            resources.disk_total, _, resources.disk_free = shutil.disk_usage(self._data_dir)
+        self.resources.resident = resident_bytes()
+        self.resources.samples += 1

@@ -7,6 +7,7 @@ import os
 import tempfile
 import threading
 from collections import deque
+from collections.abc import Callable
 from time import perf_counter_ns
 from typing import Final
 
@@ -30,11 +31,14 @@ class DiskMeter:
 
     The methods may be called from any thread.
 
+    Args:
+        on_space: called with each new value of `space`, usually from the meter's thread.
+
     Attributes:
         space: the total and the free bytes of the disk.
     """
 
-    def __init__(self, wal: Wal, path: str) -> None:
+    def __init__(self, wal: Wal, path: str, *, on_space: Callable[[int, int], None]) -> None:
         self._wal = wal
         self._path = path
         self._durations_ns = deque([0] * SAMPLES, maxlen=SAMPLES)
@@ -42,7 +46,8 @@ class DiskMeter:
         self._probe_started_ns = self._doubted_ns = 0
         self._stopped = threading.Event()
         self._files = OsFiles(path)
-        self.space = self._files.space()
+        self._on_space = on_space
+        self._measure_space()
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="disk-meter", daemon=True).start()
@@ -79,13 +84,17 @@ class DiskMeter:
                     self._record(wal.last_sync_ns)
                 started_ns = self._probe_started_ns = perf_counter_ns()
                 with contextlib.suppress(OSError):  # The WAL reports a broken disk.
-                    self.space = self._files.space()
+                    self._measure_space()
                     if self._is_probe_due():
                         probe = probe or stack.enter_context(contextlib.closing(self._open()))
                         probe.pwrite(b"\1", 0)
                         probe.datasync()
                         self._record(perf_counter_ns() - started_ns)
                 self._probe_started_ns = 0
+
+    def _measure_space(self) -> None:
+        self.space = self._files.space()
+        self._on_space(*self.space)
 
     def _is_probe_due(self) -> bool:
         every_ms = DISK_CHECK_MS if _since_ms(self._doubted_ns) < DOUBT_MS else IDLE_PROBE_MS

@@ -6,13 +6,14 @@ Writes and syncs on an open file keep succeeding after that, but the next start 
 from __future__ import annotations
 
 import asyncio
+import os
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from dss.base.errors import ConfigProblem
-from dss.base.tasks import BackgroundService
 from dss.server.storage import durable_mark
 from dss.server.storage.advice import IF_LOST
 from dss.server.storage.identity import IDENTITY_NAME
@@ -21,20 +22,20 @@ from dss.server.storage.wal import Wal
 CHECK_INTERVAL_S: Final = 0.5
 
 
-def _inode(path: Path) -> int | None:
+def _inode(path: Path | str) -> int | None:
     try:
-        return path.stat().st_ino
+        return os.stat(path).st_ino
     except (FileNotFoundError, NotADirectoryError):
         return None
 
 
-class Presence(BackgroundService):
+class Presence:
     """Checks a data directory from a thread, and calls `on_missing` if a part of it is gone."""
 
     def __init__(
         self, path: Path, wal: Wal, *, on_missing: Callable[[ConfigProblem], None]
     ) -> None:
-        super().__init__()
+        self._stopped = threading.Event()
         self._path = path
         self._wal = wal
         self._on_missing = on_missing
@@ -46,16 +47,32 @@ class Presence(BackgroundService):
         """Return a part that is no longer in its place, or None. This blocks on the disk."""
         segment = self._wal.segment_name
         for name in ("", IDENTITY_NAME, "snapshots", "wal", f"wal/{segment}"):
-            if _inode(self._path / name) is None and segment == self._wal.segment_name:
+            if _inode(f"{self._path}/{name}") is None and segment == self._wal.segment_name:
                 return self._path / name
         return None if _inode(self._mark) == self._mark_inode else self._mark
 
-    async def _run(self) -> None:
+    async def start(self) -> None:
+        loop = asyncio.get_running_loop()
+        threading.Thread(target=self._run, args=(loop,), name="presence", daemon=True).start()
+
+    async def stop(self) -> None:
+        self._stopped.set()
+
+    def readiness(self) -> str | None:
+        return None
+
+    def _run(self, loop: asyncio.AbstractEventLoop) -> None:
         part = None
-        while part is None:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+        while part is None and not self._stopped.wait(CHECK_INTERVAL_S):
             with suppress(OSError):  # The WAL reports a broken disk.
-                part = await asyncio.to_thread(self.missing)
+                part = self.missing()
+        if part is not None:
+            with suppress(RuntimeError):  # The loop has closed meanwhile.
+                loop.call_soon_threadsafe(self._report, part)
+
+    def _report(self, part: Path) -> None:
+        if self._stopped.is_set():
+            return
         self._on_missing(
             ConfigProblem(
                 f"{part} was deleted, moved or replaced while the node was running. Put it back "

@@ -22,6 +22,7 @@ from msgspec.structs import astuple
 
 from dss.base.levels import LINK_WINDOWS_LEVEL, TIMERS_LEVEL
 from dss.server.common.internal_limits import CLOCK_SKEW_MS_MAX
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.transport.links import Links
 from dss.server.transport.ports import Peer
 from dss.server.transport.wire import Cast
@@ -214,8 +215,9 @@ class Heartbeats:
     def _on_timer(self) -> None:
         now_s = self._links.loop.time()
         self._were_late.append(now_s - self._due_s >= LATE_S)
-        self._due_s = now_s + NODE_HEARTBEAT_MS / 1_000
-        self._timer = self._links.loop.call_later(NODE_HEARTBEAT_MS / 1_000, self._on_timer)
+        delay_s = aligned_delay_s(NODE_HEARTBEAT_MS / 1_000)
+        self._due_s = now_s + delay_s
+        self._timer = self._links.loop.call_later(delay_s, self._on_timer)
         self._close_silent_links()
         self._check_clock()
         before, self._reported = self._reported, self._problems()

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dss.base.tasks import TaskSet
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.transport.link import Link, describe_error
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class Renewals:
         links.on_cast(RENEW, lambda peer, _: self._renew(peer.node_id, upgrade_only=False))
 
     def start(self) -> None:
-        self._timer = self._links.loop.call_later(CHECK_INTERVAL_S, self._check)
+        self._timer = self._links.loop.call_later(aligned_delay_s(CHECK_INTERVAL_S), self._check)
 
     async def stop(self) -> None:
         if self._timer is not None:

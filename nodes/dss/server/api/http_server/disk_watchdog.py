@@ -79,7 +79,7 @@ class DiskWatchdog:
 
     def _run(self) -> None:
         monitor = self._monitor
-        while not self._stopped.wait(_CHECK_S):
+        while not self._stopped.wait(self._sleep_s()):
             if monitor.verdict == DISK_STALLED:
                 self._exit_if_overdue()
             if time.monotonic() - monitor.checked_s < 2 * _CHECK_S:
@@ -87,6 +87,15 @@ class DiskWatchdog:
             monitor.meter.keep_fresh()  # The loop may be blocked in something other than a sync.
             if self._is_blocked() and self._can_peers_take_over() and self._is_blocked():
                 self._take_over()
+
+    def _sleep_s(self) -> float:
+        """Return the time until the event loop could count as blocked, or else one interval.
+
+        The extra quarter lets a healthy loop finish its check before this thread wakes.
+        """
+        if self._monitor.verdict == DISK_STALLED:
+            return _CHECK_S
+        return max(_CHECK_S, self._monitor.checked_s + 2.25 * _CHECK_S - time.monotonic())
 
     def _is_blocked(self) -> bool:
         blocked_s = time.monotonic() - self._monitor.checked_s

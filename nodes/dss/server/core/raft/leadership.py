@@ -85,6 +85,9 @@ class Leadership(Replication):
         log.append(entry)
         raft.unwritten.append(entry)
         self._send_dirty = True
+        if self._idle_heartbeats:  # The next heartbeat may have been omitted.
+            self._idle_heartbeats = 0
+            self.heartbeat_due_ms = min(self.heartbeat_due_ms, self._next_heartbeat_ms())
         if kind in (msg.CONFIGURATION, msg.LEVEL):
             raft.reconfigure(entry)
         return index
@@ -299,6 +302,8 @@ class Leadership(Replication):
         if not (is_relaxed and self._settings.skips_idle_heartbeat(now, self._heartbeat_ms)):
             self._heartbeat_ms = now
             self._broadcast_heartbeat(quiesce=raft.quiescent)
+        if is_relaxed and self._settings.skips_idle_heartbeat(self.heartbeat_due_ms, now):
+            self.heartbeat_due_ms += self._settings.heartbeat_ms  # An omitted one needs no tick.
         return True
 
     def _is_idle(self) -> bool:

@@ -10,6 +10,7 @@ from dss.base.errors import DssError
 from dss.base.levels import CACHE_LEASES_LEVEL
 from dss.base.tasks import BackgroundService
 from dss.server.common.node_problems import STORE_UNREACHABLE
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.mesi.effects import LeasesRecorded, StoreOutage
 from dss.server.services.cache.process import CacheProcess
 from dss.server.services.metadata.calls import CACHE_LEASES
@@ -53,7 +54,7 @@ class FailoverFeed(BackgroundService):
                 for node in self._lock_nodes():
                     if not self._tasks.is_running(node):
                         self._tasks.spawn(self._record_lease(node), node)
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(aligned_delay_s(POLL_INTERVAL_S))
 
     async def _record_lease(self, lock_node: str) -> None:
         cache, installation = self._cache, self._installation()

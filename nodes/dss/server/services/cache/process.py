@@ -28,6 +28,7 @@ from dss.base.slots import slot_of
 from dss.base.tasks import TaskSet
 from dss.server.backing_store.ports import BackingStore
 from dss.server.common import internal_limits
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.mesi.effects import (
     FOREVER_MS,
@@ -223,7 +224,7 @@ class CacheProcess:
         ownership lease, which guarantees that no other node has taken over its slots.
         """
         while True:
-            await asyncio.sleep(SLOT_REFRESH_INTERVAL_S)
+            await asyncio.sleep(aligned_delay_s(SLOT_REFRESH_INTERVAL_S))
             self._apply_configured_nodes()
             serving = self.core.handover.stage is Stage.SERVING and not self._failure
             now_ms, ownership_lease = self._clock_ms(), self.core.ownership

@@ -22,6 +22,7 @@ from dss.server.common.node_problems import (
     STORE_FULL,
     STORE_UNREACHABLE,
 )
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.common.store_status import PairStatus, StoreStatus
 
 log = logging.getLogger("dss.cache")
@@ -157,7 +158,8 @@ class StoreMonitor:
         return None if pair is None else pair.status()
 
     def _check(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
+        delay_s = aligned_delay_s(CHECK_INTERVAL_S)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._check)
         self._missed_checks = 0 if self._memory.is_transferring() else self._missed_checks + 1
         self._checks_until_usage -= 1
         if not self._is_probing:

@@ -14,6 +14,7 @@ from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import BackgroundService
 from dss.server.backing_store.challenge import check_stopped
 from dss.server.backing_store.tenancy import EMPTY, OLDER, UNMARKED
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.metadata.commands import InstallationId
 from dss.server.services.cache.process import CacheProcess
@@ -129,8 +130,9 @@ class StoreOwner(BackgroundService):
             self._link_changed.clear()
             await self._refresh()
             is_eager = not self._installation.id and time.monotonic() < self._eager_until_s
+            delay_s = BOOTSTRAP_POLL_S if is_eager else aligned_delay_s(POLL_INTERVAL_S)
             with suppress(TimeoutError):
-                async with asyncio.timeout(BOOTSTRAP_POLL_S if is_eager else POLL_INTERVAL_S):
+                async with asyncio.timeout(delay_s):
                     await self._link_changed.wait()
 
     def _report_empty_store(self) -> None:
@@ -150,8 +152,10 @@ class StoreOwner(BackgroundService):
         peers = {peer.node_id: peer for peer in found if peer is not None}
         reports = {p: one for p, one in self._reports.items() if one.id and p in peers.values()}
         pending = [node for node, peer in peers.items() if peer not in reports]
-        responses, _ = await INSTALLATION.call_each(self._transport, pending, b"")
-        self._reports = reports | {peers[node]: one for node, one in responses.items()}
+        if pending:
+            responses, _ = await INSTALLATION.call_each(self._transport, pending, b"")
+            reports |= {peers[node]: one for node, one in responses.items()}
+        self._reports = reports
         votes, known = list(self._reports.values()), self._installation.id
         if not votes and any(map(_is_of_earlier_release, peers.values())):
             votes = [InstallationId()]  # An earlier release lacks the RPC.

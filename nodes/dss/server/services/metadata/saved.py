@@ -25,6 +25,7 @@ from typing import Final
 from dss.base.errors import ConfigProblem
 from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import BackgroundService
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.metadata.commands import Sync
 from dss.server.services.installation import Installation
 from dss.server.services.metadata.copy_file import MetadataCopy, read_copy, write_copy
@@ -109,7 +110,7 @@ class SavedMetadata(BackgroundService):
 
     async def _follow_peers(self) -> None:
         while True:
-            await asyncio.sleep(EXCHANGE_INTERVAL_S)
+            await asyncio.sleep(aligned_delay_s(EXCHANGE_INTERVAL_S))
             if self._view.is_cut_off:
                 await self._use_newest()
 

@@ -20,6 +20,7 @@ import msgspec
 from dss.base.errors import Invalid, NoQuorum, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.tasks import TaskSet
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.machine import join_items
 from dss.server.core.metadata.commands import (
@@ -328,7 +329,7 @@ class MetadataService:
             # A new voter announces itself at once. If it failed first, no node would list it.
             self._role_change.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ANNOUNCE_INTERVAL_S):
+                async with asyncio.timeout(aligned_delay_s(ANNOUNCE_INTERVAL_S)):
                     await self._role_change.wait()
 
     async def _forget_departed(self) -> None:

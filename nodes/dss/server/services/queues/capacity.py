@@ -39,6 +39,7 @@ from dss.server.common.internal_limits import (
     NODE_OVERDRAFT_DIVISOR,
     PAYLOAD_BUFFER_DIVISOR,
 )
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.engine.ports import Consensus
 from dss.server.observe.resources import (
@@ -48,6 +49,7 @@ from dss.server.observe.resources import (
     log_budget,
     request_budget,
 )
+from dss.server.services.queues.replicas.census import Census
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.transport.ports import Peer, Transport
 
@@ -67,7 +69,7 @@ MEASUREMENT_TTL_S: Final = 0.01
 AMPLE_BYTES: Final = 128 * MIB
 AMPLE_MEASUREMENT_TTL_S: Final = 0.1
 """How long a measurement is cached if it found AMPLE_BYTES free, which is more than a node can
-store in this time. A measurement visits every partition, and costs more than a send.
+store in this time. A measurement visits every non-empty partition, and costs more than a send.
 """
 HOUSEKEEPING_EVERY_S: Final = 1.0
 
@@ -114,7 +116,7 @@ class Capacity:
         self.resources = resources
         self._consensus = consensus
         self._transport = transport
-        self._partitions = partitions
+        self._census = Census(consensus, partitions)
         self._me = node_id
         self._queue_nodes = queue_nodes
         self._loop = asyncio.get_running_loop()
@@ -176,12 +178,12 @@ class Capacity:
                 )
 
     def _measure(self) -> Report:
-        machines = self._partitions.all_machines()
+        census = self._census
+        census.update()
         # A new payload is written to the log, and then to a file or a snapshot. Reserve the latter.
-        can_spill = [machine.can_spill for machine in machines]
-        copies = 1 if all(can_spill) else 2
-        overhead = sum([machine.overhead_bytes for machine in machines]) // MIB * MIB
-        machines = [machine for machine in machines if not machine.is_empty]
+        copies = 2 if census.without_files else 1
+        overhead = census.overhead_bytes // MIB * MIB
+        machines = list(census.filled)
         copy_bytes = [machine.copy_bytes for machine in machines]
         self.largest_copy = self.resources.snapshot_bytes = max(copy_bytes, default=0)
         reserve = min(DISK_RESERVE_BYTES, self.resources.disk_total // DISK_RESERVE_DIVISOR)
@@ -190,7 +192,7 @@ class Capacity:
         disk = Usage(stored, max(0, stored + disk_free))
         return Report(
             self._me,
-            self._memory(machines, any(can_spill), overhead),
+            self._memory(machines, census.has_buffers, overhead),
             disk,
             self._largest[0],
             self._largest[1],
@@ -221,7 +223,7 @@ class Capacity:
                 if self._transport.peer(node) is not None and _differs(self._sent.get(node), own):
                     self._sent[node] = own
                     self._transport.cast(node, REPORT, _encode(own))
-            await asyncio.sleep(REPORT_EVERY_S)
+            await asyncio.sleep(aligned_delay_s(REPORT_EVERY_S))
 
     async def _housekeep(self) -> None:
         """Periodically free unused memory, and find the queues that use the most memory and disk.
@@ -230,10 +232,10 @@ class Capacity:
         task yields to the event loop after each partition that holds messages.
         """
         while True:
-            await asyncio.sleep(HOUSEKEEPING_EVERY_S)
+            await asyncio.sleep(aligned_delay_s(HOUSEKEEPING_EVERY_S))
             memory: Counter[str] = Counter()
             disk: Counter[str] = Counter()
-            for machine in list(self._partitions.all_machines()):
+            for machine in self._census.take_used():
                 machine.shrink()
                 if machine.memory_bytes:
                     for queue in machine.queues_in_use():

@@ -15,6 +15,7 @@ import msgspec
 from dss.base.errors import DssError
 from dss.base.tasks import BackgroundService
 from dss.server.backing_store.ports import BackingStore
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.services.installation import Installation
 from dss.server.services.rollback.witness import WAIT_S, Tokens, Witness, merged
 
@@ -53,8 +54,9 @@ class StoreWitness(BackgroundService):
             if await self._sync():
                 await asyncio.sleep(WRITE_INTERVAL_S)
             is_awaited = not self._witness.is_settled and time.monotonic() < eager_until_s
+            delay_s = STARTUP_POLL_S if is_awaited else aligned_delay_s(POLL_INTERVAL_S)
             with suppress(TimeoutError):
-                async with asyncio.timeout(STARTUP_POLL_S if is_awaited else POLL_INTERVAL_S):
+                async with asyncio.timeout(delay_s):
                     await has_grown.wait()
 
     def _state(self) -> tuple[str, str, dict[int, int]]:

@@ -30,6 +30,7 @@ from dss.base.levels import QUEUE_FENCE_LEVEL
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX
 from dss.base.names import is_direct_queue
 from dss.base.tasks import TaskSet
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import DropDead, QueueSettings
 from dss.server.services.metadata.view import MetadataView
@@ -148,7 +149,7 @@ class Maintenance:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(aligned_delay_s(INTERVAL_S))
             self._update_seen()
             if not self._is_responsible():
                 continue

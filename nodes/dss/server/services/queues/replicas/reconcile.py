@@ -22,6 +22,7 @@ from typing import Final
 from dss.base.errors import ConfigProblem
 from dss.base.levels import INSTALLATION_LEVEL
 from dss.base.tasks import TaskSet
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry, State
 from dss.server.core.queues.commands import Configure, Drop
@@ -65,7 +66,7 @@ class Reconciler:
             if not self._tasks.is_running("unknown-queues"):
                 self._tasks.spawn(self._check_unknown_queues(), "unknown-queues")
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(INTERVAL_S):
+                async with asyncio.timeout(aligned_delay_s(INTERVAL_S)):
                     await self._due.wait()
 
     async def _check_unknown_queues(self) -> None:

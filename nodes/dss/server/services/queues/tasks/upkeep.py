@@ -15,6 +15,7 @@ from typing import Final
 from dss.base.heartbeats import DeliveryId
 from dss.base.limits import HISTORY_BYTES_DEFAULT
 from dss.base.tasks import TaskSet
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.core.queues.commands import BulkResult, TrimHistory
 from dss.server.core.queues.machine import QueueMachine
 from dss.server.core.queues.queue import Queue
@@ -67,7 +68,7 @@ class Upkeep:
     async def _announce_cancellations(self) -> None:
         """Repeat each cancellation until its message ends, in case its worker was unreachable."""
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(aligned_delay_s(INTERVAL_S))
             deliveries = [
                 (queue, DeliveryId(message_id(partition, record.sequence), record.deliveries))
                 for partition, machine in self._partitions.occupied.items()
@@ -79,7 +80,7 @@ class Upkeep:
 
     async def _trim_histories(self) -> None:
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(aligned_delay_s(INTERVAL_S))
             machines = [one for one in self._led() if one.history_totals.messages]
             if machines:
                 shares = self._excess_shares()

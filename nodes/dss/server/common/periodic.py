@@ -1,0 +1,25 @@
+"""Lets the periodic work of a node share its wake-ups.
+
+Waking an idle process costs more CPU time than most periodic checks do. Periodic work therefore
+runs at multiples of its interval on the monotonic clock, as Raft's heartbeats do. Work that
+measures the event loop's delays must not, because it would measure the other periodic work.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+EARLY_MS_MAX: Final = 2
+"""The event loop rounds times to milliseconds, so a timer may fire this much too early."""
+
+
+def aligned_delay_s(interval_s: float) -> float:
+    """Return the time until the next multiple of `interval_s`, but at least half an interval.
+
+    The minimum keeps two checks apart after a pause, so that the pause does not count twice.
+    """
+    interval_ms = int(1_000 * interval_s) or 1
+    now_ms = time.monotonic_ns() // 1_000_000
+    delay_s = (interval_ms + EARLY_MS_MAX - (now_ms + EARLY_MS_MAX) % interval_ms) / 1_000
+    return max(delay_s, interval_s / 2)
