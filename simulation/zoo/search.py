@@ -50,6 +50,7 @@ ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
         *history.BUGS,
         *payloads.BUGS,
         *moving.BUGS,
+        *timers.BUGS,
         *timers.LOCK_BUGS,
         *timers.QUEUE_BUGS,
     )

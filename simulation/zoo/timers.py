@@ -10,6 +10,9 @@ from unittest import mock
 from dss.server.core.locks.machine import LockMachine
 from dss.server.core.machine import Wake
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.raft.base import NEVER_MS
+from dss.server.engine.idle_groups import IdleGroups
+from dss.server.engine.ticker import Ticker
 from dss.server.engine.waits import Waits
 
 
@@ -78,6 +81,27 @@ def failed_wait_gets_no_response() -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def visit_never_moves_forward() -> Iterator[None]:
+    """Planted bug: a group that is in the heap keeps its place when it gets an earlier deadline."""
+    original = Ticker._push
+
+    def broken(self: Ticker, gid: int, due_ms: int) -> None:
+        if self._visits[gid].at_ms == NEVER_MS:
+            original(self, gid, due_ms)
+
+    with mock.patch.object(Ticker, "_push", broken):
+        yield
+
+
+@contextlib.contextmanager
+def idle_group_watches_no_peer() -> Iterator[None]:
+    """Planted bug: a group that becomes quiescent does not depend on any peer's heartbeats."""
+    with mock.patch.object(IdleGroups, "_depends_on", return_value=[]):
+        yield
+
+
+BUGS: Final = (visit_never_moves_forward, idle_group_watches_no_peer)
 QUEUE_BUGS: Final = (
     quiet_partition_forgets_time,
     delay_ignores_downtime,

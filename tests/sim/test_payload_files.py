@@ -39,6 +39,18 @@ def test_queue_seeds__reach_every_payload_event(caplog):
     assert not missing
 
 
+@pytest.mark.slow
+def test_upkeep_of_all_groups__does_no_more_than_that_of_the_selected_ones(monkeypatch):
+    def trace():
+        simulation = Simulation(QUEUE_SEED, seconds=SECONDS // 2)
+        simulation.run()
+        return simulation.world.trace_hash
+
+    selected = trace()
+    monkeypatch.setattr("dss.server.engine.payloads._needs_upkeep", lambda state, now_ms: True)
+    assert trace() == selected
+
+
 class OneNode:
     """A node without faults or clients, whose log alone causes no snapshots."""
 

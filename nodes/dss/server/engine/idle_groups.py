@@ -66,21 +66,21 @@ class IdleGroups:
         contact_ms = min([self.contact_ms.get(peer, 0) for peer in self.peers], default=now_ms)
         if contact_ms < now_ms - settings.election_min_ms:
             self._wake_groups(now_ms - settings.election_min_ms)
-        if self.active or not settings.skips_idle_heartbeat(now_ms, self._sent_ms):
+        if not self._skips_heartbeat(now_ms):
             self._send_heartbeat(self.peers, now_ms)
-        due_ms = now_ms - now_ms % settings.heartbeat_ms + settings.heartbeat_ms
+        self.due_ms = now_ms - now_ms % settings.heartbeat_ms + settings.heartbeat_ms
         # Sleep through a check that would send nothing and could find no silent peer.
-        may_be_silent = contact_ms < due_ms - settings.election_min_ms
-        if not (self.active or may_be_silent) and settings.skips_idle_heartbeat(
-            due_ms, self._sent_ms
-        ):
-            due_ms += settings.heartbeat_ms
-        self.due_ms = due_ms
+        may_be_silent = contact_ms < self.due_ms - settings.election_min_ms
+        if not may_be_silent and self._skips_heartbeat(self.due_ms):
+            self.due_ms += settings.heartbeat_ms
 
     def send_overdue_heartbeat(self, now_ms: int) -> None:
         """Send the node-level heartbeats if `check_peers` is late."""
         if now_ms - self._sent_ms > 2 * self._engine.settings.heartbeat_ms:
             self._send_heartbeat(self.contact_ms, now_ms)
+
+    def _skips_heartbeat(self, at_ms: int) -> bool:
+        return not self.active and self._engine.settings.skips_idle_heartbeat(at_ms, self._sent_ms)
 
     def _wake_groups(self, cutoff_ms: int) -> None:
         for gid, peers in self._peers_by_group.items():

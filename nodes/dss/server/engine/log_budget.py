@@ -70,7 +70,9 @@ class LogBudget:
         if self._idle_version != idle.version:
             self._idle_version = idle.version
             groups = self._engine.groups.values()
-            self._idle_bytes = logs_bytes([group for group in groups if group.gid not in idle.active])
+            self._idle_bytes = logs_bytes(
+                [group for group in groups if group.gid not in idle.active]
+            )
         return self._idle_bytes + logs_bytes(idle.active.values())
 
     def is_overrun(self) -> bool:

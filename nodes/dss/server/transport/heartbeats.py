@@ -189,9 +189,12 @@ class Heartbeats:
             if one.health.vitals is not None and not self.is_silent(node_id)
         }
 
-    def send(self, node_ids: Iterable[str], *, is_routine: bool = False) -> None:
-        """Send a heartbeat to some peers. Unless it is routine, all of them get it now."""
-        links, unix_ms, problems = self._links, self._unix_ms(), self._problems()
+    def send(self, node_ids: Iterable[str]) -> None:
+        """Send a heartbeat to some peers now."""
+        self._send(node_ids, self._problems(), is_routine=False)
+
+    def _send(self, node_ids: Iterable[str], problems: list[str], *, is_routine: bool) -> None:
+        links, unix_ms = self._links, self._unix_ms()
         disk, vitals = self._disk(), self.own_vitals()
         for node_id in node_ids:
             peer = links.peer(node_id)
@@ -205,8 +208,11 @@ class Heartbeats:
                 )
                 (links.piggyback if is_routine else links.send)(node_id, Cast(COMPACT_HEALTH, body))
             elif not is_routine or self._is_due(node_id):
-                self._sent_s[node_id] = links.loop.time()
-                links.cast(node_id, COMPACT_HEALTH, _encode((unix_ms, problems, None, None)))
+                self._send_to_other_role(node_id, problems)
+
+    def _send_to_other_role(self, node_id: str, problems: list[str]) -> None:
+        self._sent_s[node_id] = self._links.loop.time()
+        self._links.cast(node_id, COMPACT_HEALTH, _encode((self._unix_ms(), problems, None, None)))
 
     def _is_due(self, node_id: str) -> bool:
         interval_s = OTHER_ROLES_S[self._links.identity.node_id > node_id]
@@ -221,7 +227,7 @@ class Heartbeats:
         self._close_silent_links()
         self._check_clock()
         before, self._reported = self._reported, self._problems()
-        self.send(self._links.up, is_routine=before == self._reported)
+        self._send(self._links.up, self._reported, is_routine=before == self._reported)
 
     def _close_silent_links(self) -> None:
         # Counting checks instead of time keeps a pause of this process from blaming its peers.
@@ -245,10 +251,10 @@ class Heartbeats:
                 link.close(f"silent for {self._silence_ms} ms: it may be frozen or cut off")
 
     def _check_clock(self) -> None:
-        offsets = [0, *(sender.ahead_ms for sender in self._senders.values())]
-        ahead = sum(ms > CLOCK_SKEW_MS_MAX for ms in offsets)
-        behind = sum(ms < -CLOCK_SKEW_MS_MAX for ms in offsets)
-        is_outvoted = 2 * max(ahead, behind) > len(offsets)
+        offsets = [sender.ahead_ms for sender in self._senders.values()]
+        ahead = len([ms for ms in offsets if ms > CLOCK_SKEW_MS_MAX])
+        behind = len([ms for ms in offsets if ms < -CLOCK_SKEW_MS_MAX])
+        is_outvoted = 2 * max(ahead, behind) > len(offsets) + 1  # This node has a vote too.
         self._skewed_checks = self._skewed_checks + 1 if is_outvoted else 0
 
     def _on_heartbeat(self, peer: Peer, body: bytes) -> None:
@@ -256,7 +262,7 @@ class Heartbeats:
         ahead_ms = health.unix_ms - self._unix_ms()
         self._senders[peer.node_id] = _Sender(health, self._links.loop.time(), ahead_ms)
         if peer.node_id in self._sent_s and peer.node_id < self._links.identity.node_id:
-            self.send([peer.node_id])
+            self._send_to_other_role(peer.node_id, self._problems())
 
     def _on_link(self, node_id: str, up: bool, reason: str) -> None:
         self._senders.pop(node_id, None)

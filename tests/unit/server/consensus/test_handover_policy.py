@@ -1,5 +1,6 @@
 """Generated clusters: leadership ends on a healthy node, after a bounded number of transfers."""
 
+import pickle
 import random
 
 import pytest
@@ -154,3 +155,24 @@ def test_round_trip__is_the_shortest_of_enough_samples():
     assert meter.round_trips_ms("b") == {"b": 3}
     meter.record_round_trip("b", 90)
     assert meter.round_trips_ms("b", less_ms=10) == {"b": 80}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_clear_policy__is_not_changed_by_delays_below_the_thresholds(seed):
+    """The monitor skips such updates."""
+    rng, policy = random.Random(seed), HandoverPolicy()
+    peers = {
+        "disks": dict.fromkeys("bc", DiskSample(0, 0)),
+        "vitals": dict.fromkeys("bc", Vitals()),
+    }
+    skipped = 0
+    for now_ms in range(0, 400_000, 1_000):
+        is_slow = now_ms % 100_000 < 15_000 and rng.random() < 0.8
+        own = Vitals(stall_ms=THRESHOLDS_MS[PROCESS_SLOW] - 1 + is_slow)
+        is_skipped, before = policy.is_clear and not is_slow, pickle.dumps(policy)
+        policy.update(
+            now_ms, Situation(node_id="a", groups=[("b", "c")], sync_ms=0, own=own, **peers)
+        )
+        assert not is_skipped or pickle.dumps(policy) == before
+        skipped += is_skipped
+    assert skipped

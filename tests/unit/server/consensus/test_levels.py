@@ -127,6 +127,22 @@ def test_one_member_is_older__group_stays_until_it_is_upgraded():
     asyncio.run(scenario())
 
 
+def test_leadership_moves_before_the_upgrade__the_new_leader_raises_and_all_stop_polling():
+    async def scenario():
+        async with members(n1=2, n2=2, n3=1) as world:
+            await until(lambda: world.leader)
+            first = world.leader.name
+            second = "n2" if first == "n1" else "n1"
+            await until(lambda: sum(each._timer is not None for each in world.upgraders) <= 1)
+            world.leader.host.transfer(GROUP, second)
+            await until(lambda: world.members[second].host.is_leader(GROUP))
+            await restarted(world, "n3", 2)
+            await until(lambda: levels_of(world) == [2, 2, 2])
+            await until(lambda: all(each._timer is None for each in world.upgraders))
+
+    asyncio.run(scenario())
+
+
 def test_one_member_is_offline__group_stays_until_it_is_back():
     async def scenario():
         async with members(n1=1, n2=2, n3=2) as world:

@@ -105,6 +105,9 @@ class Node:
     def now_ms(self):
         return self.world.now
 
+    def wall_offset_ms(self):
+        return None
+
     def send(self, peer, message):
         self.sent.append(message)
         self.world.net.append((self.name, peer, message))

@@ -60,6 +60,9 @@ class Loop:
     def now_ms(self) -> int:
         return self.now
 
+    def wall_offset_ms(self) -> int | None:
+        return None
+
     def send(self, peer: str, message: msg.RaftMessage) -> None:
         self.sent.append(message)
 

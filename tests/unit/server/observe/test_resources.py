@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import shutil
 
 import pytest
 
@@ -43,11 +42,10 @@ def test_memory_limit__is_the_smallest_that_applies(tmp_path, cgroup, files, con
 
 
 @linux_only
-def test_monitor__follows_the_resident_size_and_reads_the_free_disk(tmp_path):
+def test_monitor__follows_the_resident_size():
     async def scenario():
-        monitor = ResourceMonitor(str(tmp_path), 2**50)
+        monitor = ResourceMonitor(2**50)
         await monitor.start()
-        assert 0 < monitor.resources.disk_free <= shutil.disk_usage(tmp_path).total
         before = monitor.resources.resident
         # New pages: the heap could reuse memory that earlier tests have freed.
         with mmap.mmap(-1, 200 * MIB, flags=mmap.MAP_PRIVATE) as pages:

@@ -1,5 +1,6 @@
 """A running node notices that the files it writes to are no longer in its data directory."""
 
+import asyncio
 import shutil
 from contextlib import closing
 
@@ -9,6 +10,7 @@ from dss.server.core.raft.messages import Configuration
 from dss.server.storage.identity import DataDir
 from dss.server.storage.presence import Presence
 from dss.server.storage.wal import Wal
+from helpers.waiting import until
 
 
 @pytest.fixture
@@ -44,3 +46,24 @@ def test_segments_are_reclaimed_and_the_lock_file_is_deleted__nothing_is_missing
     assert wal.reclaim() > 0
     (tmp_path / "data/lock").unlink()
     assert presence.missing() is None
+
+
+def test_part_is_deleted_while_running__the_event_loop_is_notified(tmp_path, wal, monkeypatch):
+    monkeypatch.setattr("dss.server.storage.presence.CHECK_INTERVAL_S", 0.001)
+
+    async def scenario():
+        found = []
+        presence = Presence(
+            tmp_path / "data",
+            wal,
+            on_missing=lambda problem: found.append((asyncio.get_running_loop(), problem.message)),
+        )
+        await presence.start()
+        (tmp_path / "data/identity.json").unlink()
+        await until(lambda: found)
+        await presence.stop()
+        [(loop, message)] = found
+        assert loop is asyncio.get_running_loop()
+        assert "identity.json was deleted" in message
+
+    asyncio.run(scenario())

@@ -18,7 +18,6 @@ import msgspec
 from dss.base.backoff import Backoff
 from dss.base.errors import ConfigProblem, DssError, Unavailable
 from dss.base.tasks import TaskSet
-from dss.server.common.periodic import aligned_delay_s
 from dss.server.config.nodes import NodeConfig
 from dss.server.core.metadata.commands import (
     Address,
@@ -293,7 +292,7 @@ class MetadataView:
         long that it was removed from the metadata.
         """
         while True:
-            await asyncio.sleep(aligned_delay_s(ADDRESS_CHECK_INTERVAL_S))
+            await asyncio.sleep(ADDRESS_CHECK_INTERVAL_S)
             addresses = [m.address for m in self.state.members if m.node_id == self._config.node_id]
             can_announce = self.state.level >= AnnounceAddress.since_level
             if self.is_current and can_announce and addresses != [address]:

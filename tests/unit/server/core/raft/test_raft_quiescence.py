@@ -150,3 +150,15 @@ def test_quiescent_leader_sees_a_newer_term__it_wakes_and_steps_down():
     cluster["n1"].step(fx.Receive("n2", newer))
     assert cluster["n1"].raft.role == "follower"
     assert not cluster["n1"].raft.quiescent
+
+
+def test_relaxed_leader__needs_no_tick_for_an_omitted_heartbeat_until_it_appends():
+    cluster = Cluster(3, relax_after=3, heartbeat_ms=50, election_min_ms=300, election_max_ms=900)
+    leader = cluster.elect("n1")
+    cluster.run(1_000)
+    cluster.now = sent_ms = leader.raft.next_deadline_ms
+    leader.step(fx.Tick())
+    cluster.settle()
+    assert leader.raft.next_deadline_ms == sent_ms + 100
+    propose(cluster)
+    assert leader.raft.next_deadline_ms == sent_ms + 50

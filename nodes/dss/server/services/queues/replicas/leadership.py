@@ -8,7 +8,6 @@ from typing import Final
 
 from dss.base.errors import Indeterminate, Unavailable
 from dss.base.ids import partition_group
-from dss.server.common.periodic import aligned_delay_s
 from dss.server.engine.ports import Consensus
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.replicas.partitions import Partitions
@@ -47,8 +46,7 @@ class LeaderBalancer:
         """For each partition, when a transfer to its preferred leader was last attempted."""
 
     def start(self) -> None:
-        delay_s = aligned_delay_s(INTERVAL_S)
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+        self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._on_timer)
 
     def stop(self) -> None:
         if self._timer is not None:
