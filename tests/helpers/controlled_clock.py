@@ -23,11 +23,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any, Final
 
 import pytest
 
 from dss.client.clock import now_s
+from dss.server.common import periodic
 
 TICK_S: Final = 0.01
 """The interval at which a thread records that the process is being scheduled."""
@@ -206,6 +208,10 @@ def controlled_clock() -> Iterator[Clock]:
             patch.setattr(
                 asyncio.BaseEventLoop, "run_in_executor", _counting_run_in_executor(clock)
             )
+            # A node's periodic work then has the same phase in every run of a test.
+            start_ns = clock.monotonic_ns()
+            since_start = SimpleNamespace(monotonic_ns=lambda: clock.monotonic_ns() - start_ns)
+            patch.setattr(periodic, "time", since_start)
             _rebind_now_s(clock.clock_gettime)
             yield clock
     finally:

@@ -131,3 +131,16 @@ def test_all_clocks_jump_as_after_a_suspend__a_due_message_becomes_ready():
         node.wall_skew_ms = 3_600_000
     group.wait(300)
     assert group.leader.machine(1).ready("q") == 1
+
+
+def test_clocks_jump_while_the_group_is_quiescent__it_does_not_wait_for_a_checkpoint():
+    group = Quiet("queues")
+    group.send(delay_ms=3_600_000)
+    while not group.wait(100):
+        pass
+    group.wait(CHECKPOINT_EVERY_MS // 2)
+    assert group.leader.raft(1).quiescent
+    for node in group.nodes.values():
+        node.wall_skew_ms = 3_600_000
+    group.wait(300)
+    assert group.leader.machine(1).ready("q") == 1
