@@ -14,17 +14,18 @@ class CallSink:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._next = 1
-        self._futures: dict[int, asyncio.Future[tuple[int, Any]]] = {}
+        self.pending: dict[int, asyncio.Future[tuple[int, Any]]] = {}
+        """The future of each request that has no response yet, by id."""
 
     def open(self) -> tuple[int, asyncio.Future[tuple[int, Any]]]:
         rid = self._next
         self._next += 1
         future: asyncio.Future[tuple[int, Any]] = self._loop.create_future()
-        self._futures[rid] = future
+        self.pending[rid] = future
         return rid, future
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        future = self._futures.pop(request_id, None)
+        future = self.pending.pop(request_id, None)
         if future is not None and not future.done():
             future.set_result((status, body))
 
@@ -33,5 +34,5 @@ class CallSink:
 
     def close(self, reason: str) -> None:
         """Resolve all outstanding futures with 504 `indeterminate`, at shutdown."""
-        for rid in list(self._futures):
+        for rid in list(self.pending):
             self.respond(rid, Indeterminate.status, Indeterminate(reason).body())

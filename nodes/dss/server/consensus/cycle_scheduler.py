@@ -23,6 +23,8 @@ The delay lets the next requests of those clients share one fsync.
 """
 LINGER_ITERATIONS: Final = 3
 """The number of event loop iterations by which a cycle is delayed to batch more requests."""
+LONE_PROPOSALS: Final = 8
+"""After this many proposals in a row without another in flight, none is expected to join."""
 
 
 class CycleScheduler:
@@ -38,6 +40,7 @@ class CycleScheduler:
         self._linger_iterations = 0
         """The event loop iterations that remain until the requested cycle starts."""
         self._has_lingered = False
+        self._lone_proposals = 0
         self._requested_s = 0.0
         self._linger_s_max = engine.settings.heartbeat_ms / 1_000
 
@@ -49,10 +52,22 @@ class CycleScheduler:
                 self._linger_iterations = LINGER_ITERATIONS
             self._loop.call_soon(self._start)
 
-    def linger(self) -> None:
-        """Delay the next cycle, so that related proposals join it. This works once per cycle."""
-        if not self._has_lingered:
+    def linger(self, overlaps: bool) -> None:
+        """Delay the next cycle, so that related proposals join it. Call this before proposing.
+
+        The delay is LINGER_ITERATIONS, once per cycle. For a lone client, the cycle waits only for
+        the tasks that the caller has woken.
+
+        Args:
+            overlaps: True if another proposal is still in flight.
+        """
+        self._lone_proposals = 0 if overlaps else self._lone_proposals + 1
+        if self._has_lingered:
+            return
+        if self._lone_proposals < LONE_PROPOSALS:
             self._has_lingered, self._linger_iterations = True, LINGER_ITERATIONS
+        elif self._is_requested and not self._linger_iterations:
+            self._linger_iterations = 1  # `_start` is scheduled ahead of the woken tasks.
 
     def _start(self) -> None:
         if self._linger_iterations and self._loop.time() - self._requested_s < self._linger_s_max:

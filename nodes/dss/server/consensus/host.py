@@ -66,8 +66,8 @@ class Host(GroupViews):
         stop_node: called with a reason when the node must stop, after a storage error or a violated
             invariant. Continuing could lose acknowledged writes.
         split_vote: forces split votes, in TEST_MODE only.
-        linger_on_call: if True, a proposal made through `call` delays the next WAL write by a few
-            event loop iterations, so that related proposals share one fsync.
+        linger_on_call: if True, a proposal made through `call` may delay the next WAL write by a
+            few event loop iterations, so that related proposals share one fsync.
     """
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
@@ -495,12 +495,13 @@ class Host(GroupViews):
         self.forwarder.submit(group, request_ids, items, commands, sink)
 
     def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
-        if group not in self.engine.groups:
+        local = self.engine.groups.get(group)
+        if local is None:
             raise self.no_quorum(group)
         if self.linger_on_call:
-            self._scheduler.linger()
+            self._scheduler.linger(overlaps=bool(self._calls.pending))
         rid, future = self._calls.open()
-        item = self.machine(group).codec.encode_item(rid, command)
+        item = local.machine.codec.encode_item(rid, command)
         self.submit(group, (rid,), item, (command,), self._calls)
         return future
 

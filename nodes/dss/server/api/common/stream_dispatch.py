@@ -64,8 +64,8 @@ class StreamDispatcher:
         self._loop = asyncio.get_running_loop()
         self._deferred: set[int] = set()
         """The ids of the requests that have started, and have no response yet."""
-        self._tasks: dict[asyncio.Task[None], bool] = {}
-        """The running tasks. Those that a disconnect should cancel map to True."""
+        self._tasks: dict[Coroutine[Any, Any, None], tuple[asyncio.Task[None], bool]] = {}
+        """The running tasks by their work, each with True if a disconnect should cancel it."""
 
     def ops(self) -> Mapping[str, Op]:
         """Return the operations that this connection accepts, by name."""
@@ -155,9 +155,11 @@ class StreamDispatcher:
 
         Writes run to completion.
         """
-        for task, only_waits in list(self._tasks.items()):
+        for task, only_waits in list(self._tasks.values()):
             if only_waits:
                 task.cancel()
+        # A task that is cancelled before its start does not remove itself.
+        self._tasks = {work: entry for work, entry in self._tasks.items() if not entry[1]}
 
     # --- deferred responses -------------------------------------------------------------------
 
@@ -204,8 +206,7 @@ class StreamDispatcher:
             cancel_on_disconnect: True for work that is useless once the client has disconnected.
         """
         task = self._loop.create_task(self._run_and_report_error(request_ids, work))
-        self._tasks[task] = cancel_on_disconnect
-        task.add_done_callback(self._tasks.pop)
+        self._tasks[work] = task, cancel_on_disconnect
         return task
 
     async def _run_and_report_error(
@@ -215,6 +216,8 @@ class StreamDispatcher:
             await work
         except Exception as exception:
             self.fail(request_ids, exception)
+        finally:
+            self._tasks.pop(work, None)  # A done callback would cost another loop iteration.
 
     def fail(self, request_ids: Sequence[int], exception: Exception) -> None:
         """Respond with an error to those of `request_ids` that are still pending."""

@@ -572,8 +572,8 @@ def render_sent(outcomes: Sequence[Outcome], single: bool) -> Result:
 
     A single message gets 201 `{id}` or its error. A batch gets one result per message.
     """
-    if single and outcomes[0].status < 400:
-        return 201, SentMessage(message_id(*outcomes[0].body), outcomes[0].duplicate)
+    if single and (outcome := outcomes[0]).status < 400:
+        return 201, SentMessage(message_id(*outcome.body), outcome.duplicate)
     return _render_outcomes(outcomes, single)
 
 

@@ -49,6 +49,7 @@ from dss.server.api.queues.stream_schemas import (
     ReceiveArgs,
     SendArgs,
     SettingsArgs,
+    check_queue_name,
     parse_messages,
     render_received,
     render_stream_body,
@@ -92,14 +93,11 @@ class _Request(msgspec.Struct, frozen=True, gc=False):
     wait_ms: int = 0
 
 
-class _Batch:
+class _Batch(msgspec.Struct):
     """Requests that arrived in one WebSocket message, and are executed by one QueueService call."""
 
-    __slots__ = ("items", "requests")
-
-    def __init__(self) -> None:
-        self.requests: list[_Request] = []
-        self.items = 0
+    requests: list[_Request] = []
+    items: int = 0
 
 
 _Options = tuple[Any, ...]
@@ -264,7 +262,7 @@ class QueueStream(StreamDispatcher):
         """
         batch, count = self._batches.get(key), len(request.items)
         if batch is None:
-            check_name(key[1])
+            check_queue_name(key[1])
             batch = self._batches[key] = _Batch()
         elif batch.items + count > BATCH_ITEMS_MAX:
             self._start_batch(key, batch.requests)
@@ -275,6 +273,8 @@ class QueueStream(StreamDispatcher):
 
     def after_message(self) -> None:
         """Start executing the request batches collected from one incoming WebSocket message."""
+        if not self._batches:
+            return
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
             op, queue, options = key
@@ -393,7 +393,8 @@ class QueueStream(StreamDispatcher):
         self, queue: str, max_messages: int, wait_ms: int, options: _Options
     ) -> list[Leased]:
         """Lease messages, and return them once the connection can take another response."""
-        await self._wait_for_client()
+        if self.connection.is_congested:
+            await self._wait_for_client()
         visibility_ms, provisional = options
         taken = await self._service.receive(
             queue,
@@ -404,7 +405,8 @@ class QueueStream(StreamDispatcher):
             provisional=provisional,
         )
         try:
-            await self._wait_for_client()
+            if self.connection.is_congested:
+                await self._wait_for_client()
         except asyncio.CancelledError:
             self._service.release_undelivered(queue, taken)
             raise
@@ -415,10 +417,9 @@ class QueueStream(StreamDispatcher):
 
     async def _wait_for_client(self) -> None:
         """Wait while the client has much to read. The heartbeat detects a client that has hung."""
-        if self.connection.is_congested:
-            async with self._unread_lock:  # Only one task polls the socket's buffer.
-                while self.connection.is_congested:  # noqa: ASYNC110
-                    await asyncio.sleep(UNREAD_POLL_S)
+        async with self._unread_lock:  # Only one task polls the socket's buffer.
+            while self.connection.is_congested:  # noqa: ASYNC110
+                await asyncio.sleep(UNREAD_POLL_S)
 
     def _finish_receive(self, request: _Request, taken: Sequence[Leased]) -> None:
         body = _encode(self._render_received(taken))

@@ -6,13 +6,15 @@ Everything except the bodies is the same as over HTTP (schemas.py).
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Annotated, Any, Final
 
 import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.heartbeats import Heartbeat
-from dss.base.limits import BATCH_ITEMS_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, QUEUES_MAX
+from dss.server.api.common.requests import check_name
 from dss.server.api.queues.schemas import (
     MessageFields,
     ReceiveRequest,
@@ -25,6 +27,9 @@ from dss.server.services.queues.types import AnyMessage, Leased
 
 _Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
+
+check_queue_name: Final = lru_cache(maxsize=QUEUES_MAX)(check_name)
+"""Does as `check_name`, but remembers the valid names."""
 
 
 class StreamMessage(MessageFields, forbid_unknown_fields=True, kw_only=True):

@@ -14,10 +14,10 @@ import msgspec
 
 from dss.base.errors import Conflict, Invalid, Overloaded, RemoteError
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
-from dss.server.api.common.requests import check_name
 from dss.server.api.common.stream_dispatch import StreamDispatcher
 from dss.server.api.queues import compact as queue_compact
 from dss.server.api.queues import schemas as queue_schemas
+from dss.server.api.queues.stream_schemas import check_queue_name
 from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.types import AnyMessage, Outcome
 
@@ -34,13 +34,14 @@ class SendRequest(msgspec.Struct, frozen=True):
     single: bool
 
     def finish(self, outcomes: Sequence[Outcome]) -> None:
-        schemas = queue_compact if self.stream.connection.compact else queue_schemas
+        is_compact = not self.single and self.stream.connection.compact
+        schemas = queue_compact if is_compact else queue_schemas
         self.stream.finish(self.request_id, *schemas.render_sent(outcomes, self.single))
 
 
 class _Batch(msgspec.Struct):
     requests: list[SendRequest] = []
-    messages: int = 0
+    messages: list[AnyMessage] = []
     bytes: int = 0
 
 
@@ -53,56 +54,66 @@ class SendBatches:
 
     def add(self, queue: str, request: SendRequest, size: int) -> None:
         """Add a request of `size` bytes to the queue's batch. Raise Invalid for a bad name."""
-        batch, count = self._open.get(queue), len(request.messages)
+        batch = self._open.get(queue)
         if (
             batch is None
-            or batch.messages + count > BATCH_ITEMS_MAX
+            or len(batch.messages) + len(request.messages) > BATCH_ITEMS_MAX
             or batch.bytes + size > BODY_BYTES_MAX
         ):
-            check_name(queue)
+            check_queue_name(queue)
             batch = self._open[queue] = _Batch()
-            request.stream.spawn((), self._run(queue, batch))
+            request.stream.spawn((), self._send(queue, batch))
         batch.requests.append(request)
-        batch.messages += count
+        batch.messages += request.messages
         batch.bytes += size
 
-    async def _run(self, queue: str, batch: _Batch) -> None:
+    async def _send(self, queue: str, batch: _Batch) -> None:
+        """Send a batch's messages together, and respond.
+
+        If the messages are invalid or too many for the queue, send each request on its own
+        instead, so that one request cannot make the others fail.
+        """
         if self._open.get(queue) is batch:
             del self._open[queue]
-        # Retry in sequence, so that each send sees the queue length after the previous one.
-        for request in await self._send(queue, batch.requests):
-            await self._send(queue, [request])
-
-    async def _send(self, queue: str, requests: list[SendRequest]) -> list[SendRequest]:
-        """Send the requests' messages together, and respond.
-
-        If the messages are invalid or too many for the queue, return the requests to retry one by
-        one instead, so that one request cannot make the others fail.
-        """
-        is_merged = len(requests) > 1
-        messages = [message for request in requests for message in request.messages]
         try:
-            outcomes = await self._service.send(queue, messages)
+            outcomes = await self._service.send(queue, batch.messages)
         except Exception as error:
-            if isinstance(error, RemoteError) and error.status == Overloaded.status:
-                outcomes = [Outcome(error.status, error.body())] * len(messages)
-            elif isinstance(error, Invalid) and is_merged:
-                return requests
-            else:
-                for request in requests:
-                    request.stream.fail([request.request_id], error)
-                return []
-        if len(outcomes) == len(requests):  # Expand a range of outcomes only once.
-            outcomes = list(outcomes)
-        refused, start = [], 0
-        for request in requests:
-            own = outcomes[start : start + len(request.messages)]
-            start += len(own)
-            if is_merged and own[0].status >= 400 and _all_refused(own):
-                refused.append(request)
-            else:
-                request.finish(own)
-        return refused
+            refused = _fail(batch, error)
+        else:
+            refused = _respond(batch.requests, outcomes)
+        # Retry in sequence, so that each send sees the queue length after the previous one.
+        for request in refused:
+            await self._send(queue, _Batch([request], list(request.messages)))
+
+
+def _respond(requests: list[SendRequest], outcomes: Sequence[Outcome]) -> list[SendRequest]:
+    """Give each request its part of the outcomes. Return the requests to retry instead."""
+    if len(requests) == 1:
+        requests[0].finish(outcomes)
+        return []
+    if len(outcomes) == len(requests):  # Expand a range of outcomes only once.
+        outcomes = list(outcomes)
+    refused, start = [], 0
+    for request in requests:
+        end = start + len(request.messages)
+        own = outcomes[start:end]
+        start = end
+        if own[0].status >= 400 and _all_refused(own):
+            refused.append(request)
+        else:
+            request.finish(own)
+    return refused
+
+
+def _fail(batch: _Batch, error: Exception) -> list[SendRequest]:
+    """Respond to a batch's requests with an error. Return the requests to retry instead."""
+    if isinstance(error, RemoteError) and error.status == Overloaded.status:
+        return _respond(batch.requests, [Outcome(error.status, error.body())] * len(batch.messages))
+    if isinstance(error, Invalid) and len(batch.requests) > 1:
+        return batch.requests
+    for request in batch.requests:
+        request.stream.fail([request.request_id], error)
+    return []
 
 
 def _all_refused(outcomes: Sequence[Outcome]) -> bool:

@@ -134,11 +134,13 @@ class Block:
     def has(self, number: int) -> bool:
         """Return False if column `number` is known to be 0 in all rows. This does not unpack."""
         packed = self._packed
-        return bool(packed.present >> number & 1 if packed else self.columns[number])
+        return bool(
+            packed.present >> number & 1 if packed else (self._columns or self.columns)[number]
+        )
 
     def values(self, number: int, start: int, end: int) -> Column:
         """Return a copy of the values of column `number` from position `start` up to `end`."""
-        column = self.columns[number]
+        column = (self._columns or self.columns)[number]
         return column[start:end] if column else _ZEROS[number] * (end - start)
 
     def transient_column(self, number: int) -> Column:
@@ -159,7 +161,7 @@ class Block:
 
     def position(self, sequence: int) -> int:
         """Return the position of the first row whose sequence number is at least `sequence`."""
-        return bisect_left(self.columns[SEQUENCE], sequence)
+        return bisect_left((self._columns or self.columns)[SEQUENCE], sequence)
 
     def earliest(self, column: int = DUE, at_least: Deadline | None = None) -> Deadline | None:
         """Return the earliest deadline in the column DUE or VISIBLE_AT, or None if no row has one.
@@ -214,7 +216,7 @@ class Block:
                 self._allocated(number)
 
     def _allocated(self, number: int) -> Column:
-        columns = self._edit()
+        columns = self._columns if self._columns and not self._packed else self._edit()
         if not columns[number]:
             columns[number] = _ZEROS[number] * len(self.states)
         return columns[number]
@@ -222,13 +224,14 @@ class Block:
     def insert(self, position: int, states: bytes, values: Mapping[int, Sequence[int]]) -> None:
         """Insert rows before `position`. A column that `values` omits is 0 in the new rows."""
         columns = self._edit()
-        for number, column in enumerate(columns):
-            if number in values:
-                new = array(TYPECODES[number], values[number])
-                (column or self._allocated(number))[position:position] = new
-            elif column:
-                column[position:position] = _ZEROS[number] * len(states)
+        for number, added in values.items():
+            column = columns[number] or self._allocated(number)
+            column[position:position] = array(TYPECODES[number], added)
         self.states[position:position] = states
+        rows = len(self.states)
+        for column in filter(None, columns):
+            if len(column) < rows:
+                column[position:position] = array(column.typecode, (0,)) * len(states)
         self.first = columns[SEQUENCE][0]
 
     def delete(self, *places: int | slice) -> None:

@@ -128,7 +128,9 @@ class MessageIndex:
     def top_priority(self) -> int:
         """The highest priority of any visible message, or 0."""
         counts, code = self.counts, CODES - 1
-        while code > READY_CODE and not counts[code]:
+        if not any(counts[READY_CODE + 1 :]):
+            return 0
+        while not counts[code]:
             code -= 1
         return code - READY_CODE
 
@@ -274,16 +276,18 @@ class MessageIndex:
 
         `values` holds the new rows' columns, except those that are all 0.
         """
-        done = 0
+        blocks, done = self.blocks, 0
         while done < len(states):
-            if not self.blocks or len(self.blocks[-1]) >= self.block_rows:
-                self._add_block(len(self.blocks), Block())
-            block = self.blocks[-1]
-            part = slice(done, done + self.block_rows - len(block))
-            fits = not done and part.stop >= len(states)
-            some = values if fits else {column: each[part] for column, each in values.items()}
-            self._insert(-1, len(block), states[part], some)
-            done = part.stop
+            if not blocks or len(blocks[-1].states) >= self.block_rows:
+                self._add_block(len(blocks), Block())
+            rows = len(blocks[-1].states)
+            end = done + self.block_rows - rows
+            if not done and end >= len(states):
+                self._insert(-1, rows, states, values)
+            else:
+                part = {column: each[done:end] for column, each in values.items()}
+                self._insert(-1, rows, states[done:end], part)
+            done = end
 
     def extend(self, records: Iterable[Record]) -> None:
         """Add rows in order of arrival. Rows that arrive in sequence order are added in bulk."""
@@ -354,7 +358,8 @@ class MessageIndex:
             if heap.column in values:
                 rows = zip(values[heap.column], sequences, strict=True)
                 heap.watch(block, self._queue, min((row for row in rows if row[0]), default=None))
-        self._use_columns(sum(1 << column for column in _OPTIONAL_COLUMNS if column in values))
+        if not values.keys().isdisjoint(_OPTIONAL_COLUMNS):
+            self._use_columns(sum(1 << column for column in _OPTIONAL_COLUMNS if column in values))
         self._count_states(states, 1, sequences[0])
         self._count(len(states), sum(values.get(SIZE, ())), sum(values.get(METADATA_SIZE, ())))
 
@@ -414,7 +419,7 @@ class MessageIndex:
         Each message's receipt number is `secret`, or its delivery count if `secret` is 0.
         """
         block, start, end = span.block, span.start, span.end
-        block.assign(TRIES, start, [value + 1 for value in span.values(TRIES)])
+        block.assign(TRIES, start, [value + 1 for value in block.values(TRIES, start, end)])
         block.fill(DUE, start, end, until_ms)
         if kind:
             block.fill(LEASE_KIND, start, end, kind)

@@ -147,7 +147,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         self._log_ms = log_ms
         self._expire_proposed_ms = None
         self._expired_early = self._indexed = 0
-        self._fire_timers()
+        if self._timers.may_be_due(log_ms, log_ms + self._wall_offset_ms):
+            self._fire_timers()
         if self._refill_ms <= log_ms:
             self._refill()
         if self._dedup_sweep_ms <= log_ms:
@@ -190,8 +191,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         """Combine the messages' next deadline in log time with all other timers."""
         if self._expire_proposed_ms is not None:
             return self._expire_proposed_ms + EXPIRY_RETRY_MS
-        visible_at_ms = self._timers.wall.next_ms()
-        if visible_at_ms is not None:
+        wall = self._timers.wall
+        if wall.entries and (visible_at_ms := wall.next_ms()) is not None:
             due_ms = min(due_ms or NEVER_MS, visible_at_ms - self._wall_offset_ms)
         if self._refills_ms:
             due_ms = self._refill_ms if due_ms is None else min(due_ms, self._refill_ms)
@@ -460,7 +461,8 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
 
         A message's bytes are those of its body, key and headers.
         """
-        return self.size(queue) // max(1, self.length(queue) + self.dead(queue))
+        found = self._queues.get(queue)
+        return found.size // max(1, found.held) if found else 0
 
     def dedup_ids(self, queue: str) -> int:
         """Return how many dedup ids this partition remembers for `queue`."""

@@ -18,7 +18,7 @@ from dss.server.core.queues.endings import Ending, RecentEndings
 from dss.server.core.queues.fair_index import FairIndex
 from dss.server.core.queues.history import History
 from dss.server.core.queues.index import MessageIndex, Span
-from dss.server.core.queues.queue import NO_HISTORY, Queue
+from dss.server.core.queues.queue import NO_HISTORY, NO_MESSAGES, Queue
 from dss.server.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
 from dss.server.core.queues.sizes import QUEUE_TABLES_BYTES, Totals
 from dss.server.core.queues.timers import NEVER_MS, Timers
@@ -115,7 +115,7 @@ class Partition:
 
     def _allocate(self, queue: Queue) -> None:
         """Make a queue writable. Call this before anything is added to it."""
-        if not queue.is_allocated:
+        if queue.messages is NO_MESSAGES:
             queue.allocate(self._totals, self._timers, self.level, self._log_ms)
             self._totals.overhead += QUEUE_TABLES_BYTES
 

@@ -30,13 +30,13 @@ from dss.server.core.queues.unique import UniqueIds
 
 _NO_TOTALS: Final = Totals()
 _NO_COUNTERS: Final = Counters()
-_NO_MESSAGES: Final = MessageIndex("", _NO_TOTALS, None, track_arrival=False)
+NO_MESSAGES: Final = MessageIndex("", _NO_TOTALS, None, track_arrival=False)
 NO_HISTORY: Final = History("", _NO_TOTALS)
 _NO_KEYS: Final = KeyOrder(_NO_TOTALS)
 _NO_DEDUP_IDS: Final = DedupIds(_NO_TOTALS)
 _NO_UNIQUE_IDS: Final = UniqueIds(_NO_TOTALS)
 _NO_REFUNDS: Final = Refunds(_NO_TOTALS)
-_NO_READY_CLOCK: Final = ReadyClock(_NO_MESSAGES)
+_NO_READY_CLOCK: Final = ReadyClock(NO_MESSAGES)
 _NO_RESTORES: Final[dict[str, int]] = {}
 
 _Definition = tuple[str, int, int, QueueSettings]
@@ -81,7 +81,7 @@ class Queue:
     def __init__(self, name: str, incarnation: int, version: int, settings: QueueSettings) -> None:
         self.define(name, incarnation, version, settings)
         self.counters, self.restores = _NO_COUNTERS, _NO_RESTORES
-        self.messages = self.dead = _NO_MESSAGES
+        self.messages = self.dead = NO_MESSAGES
         self.history = NO_HISTORY
         self.keys = _NO_KEYS if settings.ordered else None
         self.dedup_ids, self.unique_ids = _NO_DEDUP_IDS, _NO_UNIQUE_IDS
@@ -96,7 +96,7 @@ class Queue:
 
     @property
     def is_allocated(self) -> bool:
-        return self.messages is not _NO_MESSAGES
+        return self.messages is not NO_MESSAGES
 
     def allocate(self, partition: Totals, timers: Timers, level: int, now_ms: int) -> None:
         """Give the queue tables of its own."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice, repeat
+from operator import attrgetter
 from typing import Final
 
 from dss.base.levels import PAYLOAD_FILES_LEVEL
@@ -51,6 +52,12 @@ DEDUP_SWEEP_IDS: Final = 5_000
 _Columns = dict[int, Sequence[int]]
 _DELETED: Final = Ending(DELETED)
 _DEAD_HEADERS: Final = frozenset(DEAD_HEADERS)
+_STATE_COLUMNS: Final = (
+    blocks.PRIORITY, blocks.NOT_BEFORE, blocks.VISIBLE_AT, blocks.EXPIRES, blocks.KEY,
+)  # fmt: skip
+"""The columns that determine a new row's state. The key matters only in an ordered queue."""
+_READY: Final = bytes((blocks.READY_CODE,))
+_delay_ms: Final = attrgetter("delay_ms")
 
 
 def _option_columns(items: Sequence[MessageWithOptions]) -> _Columns:
@@ -77,7 +84,7 @@ class Sends(Partition):
         if not self._has_capacity(messages):
             return self._partition_full()
         first = self._sequence + 1
-        self._append(queue, messages, {blocks.NOT_BEFORE: [each.delay_ms for each in messages]})
+        self._append(queue, messages, {blocks.NOT_BEFORE: list(map(_delay_ms, messages))})
         return 200, Sent(first)
 
     def _send_with_options(self, command: SendWithOptions) -> Result:
@@ -169,10 +176,10 @@ class Sends(Partition):
     def _initial_states(self, queue: Queue, columns: _Columns) -> bytes:
         """Return the state bytes of new rows, and add the rows' deadlines to `columns`."""
         sequences, keys = columns[blocks.SEQUENCE], queue.keys
-        used = (blocks.PRIORITY, blocks.NOT_BEFORE, blocks.VISIBLE_AT, blocks.EXPIRES, blocks.KEY)
+        used = _STATE_COLUMNS
         if columns.keys().isdisjoint(used if keys else used[:-1]):
             self._became_ready[queue.name] = None
-            return bytes((blocks.READY_CODE,)) * len(sequences)
+            return _READY * len(sequences)
         states, due = bytearray(), []
         record = Record(0, 0, 0)
         rows = zip(sequences, *(columns.get(number) or repeat(0) for number in used), strict=False)

@@ -27,7 +27,8 @@ class TimerHeap:
 
     def __init__(self, column: int) -> None:
         self.column = column
-        self._heap: list[_Entry] = []
+        self.entries: list[_Entry] = []
+        """The heap, for reading only."""
         self._serial = 0
         self._compact_at = _SLACK
 
@@ -39,25 +40,25 @@ class TimerHeap:
             return
         self._serial += 1
         timer = block.timers[column] = (deadline, self._serial)
-        heappush(self._heap, (timer, block, queue))
-        if len(self._heap) > self._compact_at:
-            self._heap = [entry for entry in self._heap if entry[0] is entry[1].timers.get(column)]
-            heapify(self._heap)
-            self._compact_at = 2 * len(self._heap) + _SLACK
+        heappush(self.entries, (timer, block, queue))
+        if len(self.entries) > self._compact_at:
+            self.entries = [one for one in self.entries if one[0] is one[1].timers.get(column)]
+            heapify(self.entries)
+            self._compact_at = 2 * len(self.entries) + _SLACK
 
     def bound_ms(self) -> int | None:
         """Like `next_ms`, but return a lower bound, which needs no scan of any block."""
-        return self._heap[0][0][0][0] if self._heap else None
+        return self.entries[0][0][0][0] if self.entries else None
 
     def next_ms(self) -> int | None:
         """Return the earliest deadline, or None if no message has one."""
-        while self._heap:
-            timer, block, queue = self._heap[0]
+        while self.entries:
+            timer, block, queue = self.entries[0]
             bound, is_current = timer[0], timer is block.timers.get(self.column)
             exact = block.earliest(self.column, bound) if is_current else None
             if exact == bound:
                 return bound[0]
-            heappop(self._heap)
+            heappop(self.entries)
             if is_current:
                 del block.timers[self.column]
                 self.watch(block, queue, exact)
@@ -70,17 +71,17 @@ class TimerHeap:
         `limit` of them. It is empty if nothing is due.
         """
         found: list[tuple[int, str]] = []
-        if not self._heap or self._heap[0][0][0][0] > now_ms:
+        if not self.entries or self.entries[0][0][0][0] > now_ms:
             return 0, found
         due_ms = self.next_ms()
         if due_ms is None or due_ms > now_ms:
             return 0, found
         visited: list[_Entry] = []
         while self.next_ms() == due_ms:
-            ((_, sequence), _), block, queue = self._heap[0]
+            ((_, sequence), _), block, queue = self.entries[0]
             if len(found) == limit and sequence > found[-1][0]:
                 break
-            visited.append(heappop(self._heap))
+            visited.append(heappop(self.entries))
             due, sequences = block.columns[self.column], block.columns[SEQUENCE]
             position = -1
             for _ in range(due.count(due_ms)):
@@ -89,7 +90,7 @@ class TimerHeap:
             if limit is not None and len(found) >= limit:
                 found = sorted(found)[:limit]
         for entry in visited:
-            heappush(self._heap, entry)
+            heappush(self.entries, entry)
         return due_ms, sorted(found)
 
 
@@ -102,3 +103,8 @@ class Timers(NamedTuple):
     @classmethod
     def empty(cls) -> Timers:
         return cls(TimerHeap(DUE), TimerHeap(VISIBLE_AT))
+
+    def may_be_due(self, log_ms: int, wall_ms: int) -> bool:
+        """Return False if the lower bounds show that no timer is due."""
+        log, wall = self.log.entries, self.wall.entries
+        return bool((log and log[0][0][0][0] <= log_ms) or (wall and wall[0][0][0][0] <= wall_ms))

@@ -33,18 +33,23 @@ class WriteWindow:
         self._queued: dict[str, int] = {}
         """These two hold the bytes of each key's writes."""
 
+    def try_acquire(self, key: str, size: int) -> bool:
+        """Start a write if it need not wait. If the result is True, the caller must `release`."""
+        if key in self._queued or not self._fits(key, size, is_first=not self._waiting):
+            return False
+        self._start(key, size)
+        return True
+
     async def acquire(self, key: str, size: int) -> None:
         """Wait until a write may start. The caller must then call `release`.
 
         Raises:
             Overloaded: the key's waiting writes have taken their share of the memory for requests.
         """
-        if key in self._queued or not self._fits(key, size, is_first=not self._waiting):
+        if not self.try_acquire(key, size):
             if self._queued.get(key, 0) > self._memory.requests_max() * 3 // 4:
                 raise self._refusal()
             await self._wait(key, size)
-        else:
-            self._start(key, size)
 
     def release(self, key: str, size: int) -> None:
         self._in_flight -= size

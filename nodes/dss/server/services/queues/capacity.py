@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -158,10 +158,9 @@ class Capacity:
         """Return a node's usage, or None if the node is not connected or does not report."""
         return self.own() if node_id == self._me else self._peers.get(node_id)
 
-    def reports(self) -> Iterator[Report]:
-        """Yield the usage of this node and of all connected peers."""
-        yield self.own()
-        yield from self._peers.values()
+    def reports(self) -> list[Report]:
+        """Return the usage of this node and of all connected peers."""
+        return [self.own(), *self._peers.values()]
 
     def check_new_queue(self) -> None:
         """Raise Overloaded if another queue would leave a node without memory for messages."""

@@ -22,7 +22,10 @@ import asyncio
 from collections import deque
 from collections.abc import Iterable
 from functools import partial
+from operator import attrgetter, countOf
 from typing import Final
+
+import msgspec
 
 from dss.base.errors import Indeterminate
 from dss.server.core.queues.commands import QueueSettings, Receive, Send, SendWithOptions
@@ -37,19 +40,19 @@ this, the disk is idle enough for the ack to have a write of its own.
 STALL_TIMEOUT_S: Final = 0.05
 """A send with no result after this long is considered stalled, and no longer counts as in flight.
 """
+IDLE_QUEUES_MAX: Final = 64
+"""About how many queues without a send in flight keep their `InFlightSends`."""
 
 AnySend = Send | SendWithOptions
+_delay_ms: Final = attrgetter("delay_ms")
 _Key = tuple[int, str]
 """A partition and a queue."""
 
 
-class _Send:
-    __slots__ = ("count", "future", "until_s")
-
-    def __init__(self, count: int, until_s: float) -> None:
-        self.count = count
-        self.until_s = until_s
-        self.future: ResultFuture | None = None
+class _Send(msgspec.Struct):
+    count: int
+    until_s: float
+    future: ResultFuture | None = None
 
 
 class InFlightSends:
@@ -67,9 +70,9 @@ class InFlightSends:
 
     def expect(self, count: int, now_s: float) -> _Send:
         """Record a send of `count` messages. The caller sets its `future` after proposing it."""
+        self._total = self.total(now_s) + count
         send = _Send(count, now_s + STALL_TIMEOUT_S)
         self._sends.append(send)
-        self._total += count
         return send
 
     def total(self, now_s: float) -> int:
@@ -130,6 +133,7 @@ class Scheduler:
         self._partitions = partitions
         self._polls = polls
         self._in_flight: dict[_Key, InFlightSends] = {}
+        self._discard_idle_at = IDLE_QUEUES_MAX
         self._reserved: dict[_Key, int] = {}
         """How many messages the receives in progress have requested. A new receive treats that many
         messages as already taken.
@@ -146,10 +150,13 @@ class Scheduler:
         event-loop iteration, before the messages are written to the Raft log. If the messages are
         refused or are duplicates, the polls find nothing and keep waiting.
         """
-        is_predictable = not (
-            settings.ordered or settings.paused or self._throttled(partition, command.queue)
-        )
-        count = _undelayed(command) if is_predictable and partition in self._partitions.led else 0
+        count = 0
+        if partition in self._partitions.led and not (
+            settings.ordered
+            or settings.paused
+            or self._partitions.machines[partition].throttled(command.queue)
+        ):
+            count = countOf(map(_delay_ms, command.messages), 0)
         return self._propose(partition, command, count)
 
     def propose_ack(self, partition: int, command: AnyAck, slots: int) -> ResultFuture:
@@ -168,20 +175,20 @@ class Scheduler:
         """Propose a command that is expected to make `count` more messages deliverable."""
         if not count:
             return self._partitions.submit(partition, command)
-        key, clock = (partition, command.queue), asyncio.get_running_loop().time
+        key, now_s = (partition, command.queue), asyncio.get_running_loop().time()
         in_flight = self._in_flight.get(key)
         if in_flight is None:
+            if len(self._in_flight) >= self._discard_idle_at:
+                self._discard_idle(now_s)
             in_flight = self._in_flight[key] = InFlightSends()
-        expected = in_flight.expect(count, clock())
+        expected = in_flight.expect(count, now_s)
         self.became_ready(command.queue, partition)
         future = expected.future = self._partitions.submit(partition, command)
-
-        def discard_if_idle(_: ResultFuture) -> None:
-            if not in_flight.total(clock()) and self._in_flight.get(key) is in_flight:
-                del self._in_flight[key]
-
-        future.add_done_callback(discard_if_idle)
         return future
+
+    def _discard_idle(self, now_s: float) -> None:
+        self._in_flight = {key: each for key, each in self._in_flight.items() if each.total(now_s)}
+        self._discard_idle_at = 2 * len(self._in_flight) + IDLE_QUEUES_MAX
 
     def propose_receive(self, partition: int, command: Receive) -> ResultFuture:
         """Propose a receive, and reserve its messages until it completes."""
@@ -235,8 +242,3 @@ class Scheduler:
         """Wake long polls for the unreserved messages of all partitions that this node leads."""
         if self._polls.has_waiters(queue) and (count := sum(self.available(queue).values())):
             self._polls.ready(queue, count)
-
-
-def _undelayed(command: AnySend) -> int:
-    """Count the messages of a send that become visible immediately."""
-    return [message.delay_ms for message in command.messages].count(0)

@@ -143,7 +143,7 @@ class QueueService:
             refusal,
         )
         self._limits = QueueLimits(transport, partitions)
-        sender = Sender(
+        self._sender = Sender(
             partitions,
             self._registry,
             self._scheduler,
@@ -151,7 +151,7 @@ class QueueService:
             self._limits,
             UniqueTasks(partitions, self.payloads),
         )
-        self._retry_holds = RetryHolds(transport, view, sender)
+        self._retry_holds = RetryHolds(transport, view, self._sender)
         self._peeker = Peeker(transport, self.partitions, self.payloads)
         self._lookups = Lookups(
             transport, view, partitions, self.payloads, self._peeker, self.workers, self.finished
@@ -319,11 +319,11 @@ class QueueService:
 
     async def send(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         """Send a batch, and return one outcome per message, in order. See `Sender.send`."""
-        entry = await self._registry.get(queue)
+        entry = self._view.queues.get(queue) or await self._registry.get(queue)
         if self._view.unconfirmed:
             raise Unavailable(self._view.unconfirmed, retry_after_ms=1_000)
         self._maintenance.before_send(entry)
-        outcomes = await self._retry_holds.send(entry, messages)
+        outcomes = await self._sender.send(entry, self._retry_holds.apply(queue, messages))
         self.counts[queue].sent += count_succeeded(outcomes)
         return outcomes
 
@@ -350,7 +350,7 @@ class QueueService:
             client: the connection to list as a consumer of the queue.
             provisional: see `Receive.provisional`.
         """
-        entry = await self._registry.get(queue)
+        entry = self._view.queues.get(queue) or await self._registry.get(queue)
         self._maintenance.used(entry)
         request = ReceiveRequest(
             queue,

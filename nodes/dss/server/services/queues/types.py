@@ -112,7 +112,9 @@ def set_outcomes(outcomes: list[Outcome], group: PartitionItems, outcome: Outcom
 
 def count_succeeded(outcomes: Sequence[Outcome]) -> int:
     """Count the successful outcomes, excluding deduplicated sends."""
-    if type(outcomes) is SentRange or outcomes.count(DONE) == len(outcomes):
+    if type(outcomes) is SentRange:
+        return len(outcomes.sequences)
+    if outcomes.count(DONE) == len(outcomes):
         return len(outcomes)
     return len([one for one in outcomes if one.status < 400 and not one.duplicate])
 

@@ -339,8 +339,8 @@ def test_settled_leases__do_not_pile_up_in_the_heap() -> None:
     for _ in range(20):
         bench.send(*[b"x"] * 500)
         bench.do(Ack("jobs", tuple(key(one) for one in bench.receive(500))))
-    assert len(bench.machine._timers.log._heap) <= 20, "at most one entry per receive"
-    assert (bench.machine.next_due_ms(), bench.machine._timers.log._heap) == (None, [])
+    assert len(bench.machine._timers.log.entries) <= 20, "at most one entry per receive"
+    assert (bench.machine.next_due_ms(), bench.machine._timers.log.entries) == (None, [])
 
 
 def test_large_bodies__receive_stops_at_its_byte_limit_but_gives_one() -> None:

@@ -187,7 +187,7 @@ def test_deadline_moves_earlier_many_times__the_timer_heap_stays_small():
     timers, block = Timers.empty().log, Block()
     for due_ms in range(5_000, 0, -1):
         timers.watch(block, "q", (due_ms, 1))
-    assert len(timers._heap) < 100
+    assert len(timers.entries) < 100
 
 
 @seeds

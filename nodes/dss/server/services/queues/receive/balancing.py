@@ -56,8 +56,8 @@ class ReceiveBalancer:
         partitions = self._partitions
         ranks: dict[str, Rank] = {}
         for partition in partitions.occupied:
-            rank = self.rank(partition, queue)
-            if rank is not NO_RANK and partition not in partitions.led:
+            rank = NO_RANK if partition in partitions.led else self.rank(partition, queue)
+            if rank is not NO_RANK:
                 node = partitions.leader(partition)
                 if node is not None:
                     ranks[node] = max(rank, ranks.get(node, NO_RANK))
@@ -69,7 +69,10 @@ class ReceiveBalancer:
         The result is (peer, rank). If the rank is set, the request is a probe: the peer should
         lease messages only if it has one of a higher rank.
         """
-        local, ranks = self.local_rank(queue), self.peer_ranks(queue)
+        ranks = self.peer_ranks(queue)
+        if not ranks and self._partitions.has_all:
+            return None
+        local = self.local_rank(queue)
         best = max([local, *ranks.values()])
         if best is NO_RANK:
             return None

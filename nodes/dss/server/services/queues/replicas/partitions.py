@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Sequence
+from functools import partial
 from random import choice
+from typing import Final
 
 import msgspec
 
@@ -32,6 +34,9 @@ from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.replicas.bootstrap import Bootstrap
 from dss.server.services.queues.replicas.forwarding import Forwarder
 from dss.server.transport.ports import Transport
+
+LEADER_CLOCK_EVERY_S: Final = 1.0
+"""How often a leader records its partition's clock, which it needs only after it steps down."""
 
 ResultFuture = asyncio.Future[Result]
 
@@ -83,6 +88,7 @@ class Partitions:
         """How far each partition's clock is ahead of this node's. A follower sees that clock only
         in log entries, so the messages of an idle partition would otherwise never seem to age.
         """
+        self._leader_clock_due_s: dict[int, float] = {}
         self._stale: Container[int] = ()
         self._opened = False
         self._caught_up = False
@@ -320,7 +326,8 @@ class Partitions:
             partition in self.machines and not self._seems_removed(partition)
         ):
             self.before_propose()
-            return asyncio.ensure_future(self._consensus.call(partition_group(partition), command))
+            result = self._consensus.call(partition_group(partition), command)
+            return result if isinstance(result, asyncio.Future) else asyncio.ensure_future(result)
         return asyncio.ensure_future(self._forwarder.forward(partition, command))
 
     def _seems_removed(self, partition: int) -> bool:
@@ -433,7 +440,7 @@ class Partitions:
         self.non_voting[partition] = machine
         self._set_clock(partition)
         self._consensus.on_applied(
-            partition_group(partition), lambda: self._applied(partition, machine)
+            partition_group(partition), partial(self._applied, partition, machine)
         )
         self._promote(partition, machine)
 
@@ -483,6 +490,7 @@ class Partitions:
     def _lead(self, partition: int) -> None:
         if partition not in self.led:
             self.led = sorted([*self.led, partition])
+        self._leader_clock_due_s.pop(partition, None)
         self.on_lead()
         for queue in self.machines[partition].queues():
             self._on_ready(queue, partition)
@@ -494,7 +502,11 @@ class Partitions:
             self.occupied.pop(partition, None)
 
     def _applied(self, partition: int, machine: QueueMachine) -> None:
-        self._set_clock(partition)
+        if partition not in self.led:
+            self._set_clock(partition)
+        elif (now_s := self._loop.time()) >= self._leader_clock_due_s.get(partition, now_s):
+            self._leader_clock_due_s[partition] = now_s + LEADER_CLOCK_EVERY_S
+            self._set_clock(partition)
         if partition in self.non_voting:
             self._promote(partition, machine)
         else:

@@ -83,7 +83,7 @@ class Admission:
         if (error := self._doubt(group)) is not None:
             return error.status, error.body()
         added = send_memory(command)
-        tight = [report for report in self._capacity.reports() if _is_tight(report, added)]
+        tight = _tight(self._capacity.reports(), added)
         if not tight:
             return None
         partition = group_partition(GroupId(group))
@@ -225,10 +225,14 @@ def _has_capacity(usage: Usage, size: int, needed: int) -> bool:
     return size <= QUEUE_HEADROOM_RATIO * (free + overdraft)
 
 
-def _is_tight(report: Report, added: int) -> bool:
-    """Return True if the node is full enough that a send needs the exact, per-queue check."""
-    memory, disk = report.memory, report.disk
-    return memory.free - added < memory.used or disk.free - added < disk.used
+def _tight(reports: list[Report], added: int) -> list[Report]:
+    """Return the nodes that are about half full, so that a send needs the exact check."""
+    return [
+        report
+        for report in reports
+        if 2 * report.memory.used + added > report.memory.capacity
+        or 2 * report.disk.used + added > report.disk.capacity
+    ]
 
 
 def _is_duplicate(

@@ -17,7 +17,7 @@ from dss.base.errors import DssError, RemoteError
 from dss.base.limits import QUEUE_LENGTH_MAX
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues import views
-from dss.server.core.queues.commands import MessageWithOptions
+from dss.server.core.queues.commands import MessageWithOptions, QueueSettings
 from dss.server.core.queues.sizes import payload_bytes
 from dss.server.services.queues.replicas.partitions import Partitions
 from dss.server.services.queues.types import AnyMessage, partition_key
@@ -44,6 +44,10 @@ class _Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 USAGE: Final = Method[tuple[str, _DedupIds], dict[int, _Usage]]("queue.usage", 1_000)
 
 
+def has_limits(settings: QueueSettings) -> bool:
+    return settings.max_length != QUEUE_LENGTH_MAX or settings.max_bytes is not None
+
+
 class QueueLimits:
     """Checks sends against their queue's limits, and serves the `queue.usage` RPC."""
 
@@ -63,8 +67,6 @@ class QueueLimits:
             RemoteError: 429 `queue_full`.
         """
         name, settings, partitions = entry.name, entry.settings, self._partitions
-        if settings.max_length == QUEUE_LENGTH_MAX and settings.max_bytes is None:
-            return
         usages = (await self._usages(entry, self._dedup_ids(entry, messages))).values()
         scale = 1 if entry.layout else partitions.count / max(1, len(usages))
         duplicates = {position for usage in usages for position in usage.duplicates}

@@ -13,17 +13,15 @@ messages may have been stored, and a retry duplicates them unless they have a `d
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
 
 from dss.base.errors import DssError, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX
-from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import (
-    Message,
     MessageWithOptions,
     Send,
     SendUnique,
@@ -35,10 +33,10 @@ from dss.server.core.queues.flow import needs_one_partition
 from dss.server.core.queues.sizes import messages_memory
 from dss.server.services.admission.writes import WriteWindow
 from dss.server.services.queues.registry import Registry
-from dss.server.services.queues.replicas.partitions import Partitions, gather_results
+from dss.server.services.queues.replicas.partitions import Partitions, ResultFuture, gather_results
 from dss.server.services.queues.replicas.reconcile import submit_configure
 from dss.server.services.queues.scheduler import AnySend, Scheduler
-from dss.server.services.queues.send.queue_limits import QueueLimits
+from dss.server.services.queues.send.queue_limits import QueueLimits, has_limits
 from dss.server.services.queues.send.unique_tasks import UniqueTasks
 from dss.server.services.queues.types import AnyMessage, Outcome, SentRange, as_kind, partition_key
 
@@ -57,6 +55,15 @@ SEND_ATTEMPTS: Final = 3
 
 Group = tuple[int, Sequence[int]]
 """A partition, and the positions in the batch of the messages that go to it."""
+
+
+class _Proposal(msgspec.Struct):
+    """The command for the messages at `positions` in a batch, and its future result."""
+
+    partition: int
+    positions: Sequence[int]
+    command: AnySend
+    result: ResultFuture
 
 
 class _Sticky:
@@ -120,6 +127,8 @@ class Sender:
         self._registry = registry
         self._scheduler = scheduler
         self._sticky: dict[tuple[int, ...], _Sticky] = {}
+        self.in_progress: dict[object, str] = {}
+        """The queue of each call of `send` that has not returned yet."""
 
     async def send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         """Send a batch, and return one outcome per message, in order.
@@ -127,41 +136,63 @@ class Sender:
         The messages for one partition are stored atomically. Status 200 means that a quorum has the
         message on disk.
         """
-        _check_order(entry, messages)
-        if _has_unique_id(messages):
-            if len(entry.layout) != 1:
-                raise Invalid(needs_one_partition(entry.name, "unique messages"), field="unique_id")
-            messages = await self._unique_tasks.scoped(entry, messages)
-        size = messages_memory(messages)
-        await self._window.acquire(entry.name, size)
+        if entry.settings.ordered:
+            _check_order(entry, messages)
+        send, acquired = object(), 0
+        self.in_progress[send] = entry.name
         try:
-            await self._limits.check(entry, messages)
-            return await self._send(entry, messages)
+            if MessageWithOptions in map(type, messages) and _has_unique_id(messages):
+                messages = await self._scope_unique_ids(entry, messages)
+            size = messages_memory(messages)
+            if not self._window.try_acquire(entry.name, size):
+                await self._window.acquire(entry.name, size)
+            acquired = size
+            if has_limits(entry.settings):
+                await self._limits.check(entry, messages)
+            groups = self._groups(entry, messages, range(len(messages)))
+            proposals = self._propose(entry, messages, groups)
+            if len(proposals) == 1:
+                _, body = await proposals[0].result
+                if first := _first_new(body):
+                    return SentRange(proposals[0].partition, range(first, first + len(messages)))
+            return await self._collect_outcomes(entry, messages, proposals)
         finally:
-            self._window.release(entry.name, size)
+            del self.in_progress[send]
+            if acquired:
+                self._window.release(entry.name, acquired)
 
-    async def _send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
+    async def _scope_unique_ids(
+        self, entry: QueueEntry, messages: Sequence[AnyMessage]
+    ) -> Sequence[AnyMessage]:
+        if len(entry.layout) != 1:
+            raise Invalid(needs_one_partition(entry.name, "unique messages"), field="unique_id")
+        return await self._unique_tasks.scoped(entry, messages)
+
+    def _propose(
+        self, entry: QueueEntry, messages: Sequence[AnyMessage], groups: list[Group]
+    ) -> list[_Proposal]:
+        proposals = []
+        for partition, positions in groups:
+            command = _command(entry, messages, positions)
+            result = self._scheduler.propose_send(partition, command, entry.settings)
+            proposals.append(_Proposal(partition, positions, command, result))
+        return proposals
+
+    async def _collect_outcomes(
+        self, entry: QueueEntry, messages: Sequence[AnyMessage], proposals: list[_Proposal]
+    ) -> list[Outcome]:
+        """Wait for a batch's proposals, retry the refused ones, and return each outcome."""
         outcomes: list[Outcome] = [Outcome(500)] * len(messages)
-        everything = range(len(messages))
-        pending = self._groups(entry, messages, everything)
-        for _ in range(SEND_ATTEMPTS):
-            commands = [_command(entry, messages, positions) for _, positions in pending]
-            results = await gather_results(
-                [
-                    self._scheduler.propose_send(p, one, entry.settings)
-                    for (p, _), one in zip(pending, commands, strict=True)
-                ]
-            )
-            if pending and pending[0][1] == everything and (first := _first_new(results[0][1])):
-                return SentRange(pending[0][0], range(first, first + len(messages)))
-            attempted = zip(pending, commands, results, strict=True)
-            pending = await self._record_results(entry, messages, attempted, outcomes)
-            if not pending:
+        for attempt in range(1, SEND_ATTEMPTS + 1):
+            retry = await self._record_results(entry, messages, proposals, outcomes)
+            if not retry:
                 break
             previous, entry = entry, await self._registry.get(entry.name)
             if entry.layout != previous.layout:  # The queue was deleted and created again.
-                unsent = sorted(position for _, positions in pending for position in positions)
-                pending = self._groups(entry, messages, unsent)
+                unsent = sorted(position for _, positions in retry for position in positions)
+                retry = self._groups(entry, messages, unsent)
+            if attempt < SEND_ATTEMPTS:
+                proposals = self._propose(entry, messages, retry)
         return outcomes
 
     def _groups(
@@ -196,7 +227,7 @@ class Sender:
         self,
         entry: QueueEntry,
         messages: Sequence[AnyMessage],
-        attempted: Iterable[tuple[Group, AnySend, Result]],
+        proposals: list[_Proposal],
         outcomes: list[Outcome],
     ) -> list[Group]:
         """Store each message's result in `outcomes`, and return the messages to retry.
@@ -204,9 +235,11 @@ class Sender:
         The messages to retry are grouped as (partition, indexes into `messages`).
         """
         retry: list[Group] = []
-        for (partition, positions), command, (status, body) in attempted:
+        results = await gather_results([proposal.result for proposal in proposals])
+        for proposal, (status, body) in zip(proposals, results, strict=True):
+            partition, positions = proposal.partition, proposal.positions
             if status < 400:
-                sequences, duplicates = _sent(command, len(positions), body)
+                sequences, duplicates = _sent(proposal.command, len(positions), body)
                 for position, sequence in zip(positions, sequences, strict=True):
                     outcomes[position] = Outcome(status, (partition, sequence))
                 for at in duplicates:
@@ -254,7 +287,10 @@ def _with_options(message: AnyMessage) -> MessageWithOptions:
 
 
 def _has_unique_id(messages: Sequence[AnyMessage]) -> bool:
-    return any(one.unique_id for one in messages if type(one) is MessageWithOptions)
+    for message in messages:
+        if type(message) is MessageWithOptions and message.unique_id:
+            return True
+    return False
 
 
 def _first_new(body: Any) -> int:
@@ -269,8 +305,8 @@ def _command(
 ) -> AnySend:
     if positions != range(len(messages)):
         messages = [messages[position] for position in positions]
-    plain = tuple([message for message in messages if type(message) is Message])
-    if len(plain) == len(messages):
+    if MessageWithOptions not in map(type, messages):
+        plain: Any = tuple(messages)
         return Send(entry.name, entry.incarnation, plain)
     kind = SendUnique if _has_unique_id(messages) else SendWithOptions
     return kind(entry.name, entry.incarnation, tuple(map(_with_options, messages)))
@@ -286,8 +322,6 @@ def _sent(command: AnySend, count: int, body: Any) -> tuple[Sequence[int], Seque
 
 
 def _check_order(entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
-    if not entry.settings.ordered:
-        return
     for message in messages:
         if isinstance(message, MessageWithOptions) and message.priority:
             raise Invalid(

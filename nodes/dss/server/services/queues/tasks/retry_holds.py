@@ -17,12 +17,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from dss.base.task_formats import RERUN_HEADER
-from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import MessageWithOptions
 from dss.server.services.metadata.view import MetadataView
 from dss.server.services.queues.send.sender import Sender
 from dss.server.services.queues.task_views import task_of
-from dss.server.services.queues.types import AnyMessage, Outcome
+from dss.server.services.queues.types import AnyMessage
 from dss.server.transport.ports import Transport
 from dss.server.transport.rpc import Method
 
@@ -50,8 +49,6 @@ class RetryHolds:
         self._sender = sender
         self._holds = OrderedDict[tuple[str, str], float]()
         """When each hold expires, by (queue, task id), oldest first."""
-        self._sending: dict[object, str] = {}
-        """The queue of each send in progress."""
 
     def start(self) -> None:
         HOLD.serve(self._transport, lambda _, task: self._hold_locally(task))
@@ -75,24 +72,23 @@ class RetryHolds:
         if len(self._holds) > HOLDS_MAX:
             self._holds.popitem(last=False)
         # A worker can kill a task whose retry has been received, but is not committed yet.
-        sends = [send for send, queue in self._sending.items() if queue == task[0]]
+        in_progress = self._sender.in_progress
+        sends = [send for send, queue in in_progress.items() if queue == task[0]]
         deadline_s = clock() + DRAIN_S
-        while clock() < deadline_s and not self._sending.keys().isdisjoint(sends):  # noqa: ASYNC110
+        while clock() < deadline_s and not in_progress.keys().isdisjoint(sends):  # noqa: ASYNC110
             await asyncio.sleep(_DRAIN_POLL_S)
 
     def _release_locally(self, task: tuple[str, str]) -> None:
         self._holds.pop(task, None)
 
-    async def send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
-        """Do as `Sender.send`, but delay the messages of the tasks that have a hold."""
-        if self._holds and self._has_holds(entry.name):
-            messages = [self._delayed_if_held(entry.name, message) for message in messages]
-        send = object()
-        self._sending[send] = entry.name
-        try:
-            return await self._sender.send(entry, messages)
-        finally:
-            del self._sending[send]
+    def apply(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[AnyMessage]:
+        """Delay the messages of the tasks that have a hold.
+
+        Pass the result to the sender without a suspension, or a new hold could miss the send.
+        """
+        if self._holds and self._has_holds(queue):
+            return [self._delayed_if_held(queue, message) for message in messages]
+        return messages
 
     def _has_holds(self, queue: str) -> bool:
         now_s = asyncio.get_running_loop().time()
