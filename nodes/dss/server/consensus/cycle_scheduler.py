@@ -55,8 +55,8 @@ class CycleScheduler:
     def linger(self, overlaps: bool) -> None:
         """Delay the next cycle, so that related proposals join it. Call this before proposing.
 
-        The delay is LINGER_ITERATIONS, once per cycle. For a lone client, the cycle waits only for
-        the tasks that the caller has woken.
+        The delay is LINGER_ITERATIONS, once per cycle. After LONE_PROPOSALS, the cycle waits only
+        for the tasks that the caller has woken.
 
         Args:
             overlaps: True if another proposal is still in flight.

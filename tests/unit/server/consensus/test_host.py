@@ -7,6 +7,7 @@ import threading
 import pytest
 
 from dss.base.errors import DssError, NoQuorum
+from dss.server.consensus.cycle_scheduler import LONE_PROPOSALS
 from dss.server.core.raft.messages import Configuration, Member, SnapshotChunk
 from dss.server.storage.wal import Wal
 from helpers.in_process.raft_nodes import GROUP, Sink, run_with_hosts
@@ -45,6 +46,56 @@ def test_calls_a_few_loop_iterations_apart__share_an_entry_only_with_linger(
             await asyncio.sleep(0)
         await asyncio.gather(first, host.call(GROUP, Add(3)))
         assert raft.last_index - before == entries
+
+    run_with_hosts(scenario)
+
+
+async def entries_for_two_calls(host, iterations):
+    """Make two calls some loop iterations apart, and return how many log entries they take."""
+    raft = host.engine.groups[GROUP].raft
+    before = raft.last_index
+    first = host.call(GROUP, Add(1))
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    await asyncio.gather(first, host.call(GROUP, Add(2)))
+    return raft.last_index - before
+
+
+async def with_lone_client(host):
+    host.linger_on_call = True
+    for number in range(LONE_PROPOSALS):
+        await host.call(GROUP, Add(number))
+    await until(lambda: not host.engine.pending)
+
+
+def test_lone_client__does_not_linger_until_calls_overlap():
+    async def scenario(world):
+        host = world.leader.host
+        await with_lone_client(host)
+        assert await entries_for_two_calls(host, 2) == 2
+        assert await entries_for_two_calls(host, 2) == 1
+
+    run_with_hosts(scenario)
+
+
+@pytest.mark.parametrize("is_cycle_requested", [False, True])
+def test_lone_client_wakes_a_task__its_call_shares_the_entry(is_cycle_requested):
+    async def scenario(world):
+        host, woken = world.leader.host, asyncio.Event()
+
+        async def poll():
+            await woken.wait()
+            await host.call(GROUP, Add(2))
+
+        polling = asyncio.create_task(poll())
+        await with_lone_client(host)
+        raft = host.engine.groups[GROUP].raft
+        before = raft.last_index
+        if is_cycle_requested:
+            host.wake()
+        woken.set()
+        await asyncio.gather(host.call(GROUP, Add(1)), polling)
+        assert raft.last_index == before + 1
 
     run_with_hosts(scenario)
 

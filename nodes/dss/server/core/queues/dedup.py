@@ -2,6 +2,8 @@
 
 The ids are stored only once, in a log of encoded chunks, which a snapshot copies. A compact hash
 table names the chunks that may contain an id. Only a duplicate, or a rare collision, decodes one.
+The table uses Python's own string hash, which differs between processes, so neither a result nor
+the memory estimate may depend on it.
 
 Expired ids are removed in bulk, and not at the same moment on every replica. The replicas still
 agree on what is a duplicate, because a lookup ignores any id that has expired.
@@ -16,7 +18,6 @@ from typing import Final
 
 import msgspec
 
-from dss.base.slots import point
 from dss.server.core.machine import array_header
 from dss.server.core.queues.sizes import DEDUP_BUCKET_BYTES, DEDUP_ID_BYTES, Totals, shrunk
 
@@ -32,6 +33,8 @@ _MASK: Final = 2**32 - 1
 _CHUNK_BYTES: Final = 160
 """The memory of a chunk, apart from its entries."""
 
+_hash = hash
+"""Tests replace this to force collisions."""
 _encode = msgspec.msgpack.Encoder().encode
 decode_chunk = msgspec.msgpack.Decoder(list[DedupEntry]).decode
 
@@ -78,8 +81,8 @@ class DedupIds:
 
     def find(self, dedup_id: str, since_ms: int) -> int | None:
         """Return the sequence number of the message that used `dedup_id` after `since_ms`."""
-        digest = point(dedup_id.encode())
-        bucket, tag = self._buckets.get(digest % BUCKETS), digest >> 32
+        digest = _hash(dedup_id)
+        bucket, tag = self._buckets.get(digest % BUCKETS), digest >> 32 & _MASK
         if bucket is None or tag.to_bytes(4, "little") not in bucket:
             return None
         since_ms = max(since_ms, self.expired_ms)
@@ -103,8 +106,8 @@ class DedupIds:
             chunk, encoded = chunks[-1], _encode(entry)
             chunk.data += encoded
             chunk.count += 1
-            digest = point(entry[0].encode())
-            slot = _SLOT.pack(digest >> 32, (self._first_number + len(chunks) - 1) & _MASK)
+            digest = _hash(entry[0])
+            slot = _SLOT.pack(digest >> 32 & _MASK, (self._first_number + len(chunks) - 1) & _MASK)
             if (bucket := buckets.get(digest % BUCKETS)) is None:
                 buckets[digest % BUCKETS] = bytearray(slot)
             else:
@@ -126,7 +129,7 @@ class DedupIds:
             entries = decode_chunk(chunk.encoded())
             kept = [entry for entry in entries if entry[2] > since_ms]
             for dedup_id, _, _ in entries[: len(entries) - len(kept)]:
-                self._forget_oldest(point(dedup_id.encode()) % BUCKETS)
+                self._forget_oldest(_hash(dedup_id) % BUCKETS)
             removed += len(entries) - len(kept)
             data = b"".join(map(_encode, kept))
             self._log_bytes += len(data) - len(chunk.data)
@@ -167,7 +170,8 @@ class DedupIds:
     def _count(self, added: int) -> None:
         self._length += added
         self._partition.dedup_ids += added
-        table = self._length * DEDUP_ID_BYTES + len(self._buckets) * DEDUP_BUCKET_BYTES
+        buckets = round(BUCKETS * (1 - (1 - 1 / BUCKETS) ** self._length))  # the expected number
+        table = self._length * DEDUP_ID_BYTES + buckets * DEDUP_BUCKET_BYTES
         memory = table + self._log_bytes + len(self._chunks) * _CHUNK_BYTES
         self._partition.memory += memory - self.memory
         self.memory = memory

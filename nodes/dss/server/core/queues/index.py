@@ -441,8 +441,9 @@ class MessageIndex:
     def remove(self, span: Span) -> None:
         block, start, end = span.block, span.start, span.end
         columns = block.columns
-        for failure_id in filter(None, columns[FAILURE][start:end]):
-            self.failures.remove(failure_id)
+        if columns[FAILURE]:
+            for failure_id in filter(None, columns[FAILURE][start:end]):
+                self.failures.remove(failure_id)
         if self.arrival is not None:
             for sequence in columns[SEQUENCE][start:end]:
                 del self.arrival[sequence]

@@ -75,11 +75,13 @@ def parse_receipt(text: str) -> tuple[int, int, int]:
 def parse_receipts(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
     """Parse receipts in a single pass, into (partition, [(sequence, receipt number), ...]).
 
-    Return None if the receipts belong to several partitions, or are not formatted exactly as
-    `receipt` formats them. The caller then falls back to `parse_receipt`. With that alone, a queue
+    Return None if the receipts belong to several partitions, and possibly if they differ from the
+    format of `receipt`. The caller then falls back to `parse_receipt`. With that alone, a queue
     whose batches are acknowledged out of order has 5% less throughput.
     """
     first = _numbers(texts[0], 3) if texts else None
+    if first is not None and len(texts) == 1:
+        return first[0], ((first[1], first[2]),)
     if first is None or "".join(texts).encode("ascii", "replace").translate(None, b"0123456789-"):
         return None
     # ";3-7-1;3-8-1" becomes "[[7,1],[8,1]]". A receipt of another partition leaves a ";" behind,
@@ -142,7 +144,7 @@ def _numbers(text: str, count: int) -> list[int] | None:
     if len(text) > 64 or len(parts) != count:
         return None
     try:
-        numbers = [int(part) for part in parts]
+        numbers = list(map(int, parts))
     except ValueError:
         return None
     return numbers if min(numbers) >= 0 and max(numbers) < 2**63 else None

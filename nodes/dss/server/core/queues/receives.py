@@ -99,8 +99,10 @@ class Receives(DeadLetters):
             fit = max(bisect_right(sizes, bytes_left), 0 if delivered else 1)
             if not fit:
                 break
-            queue.messages.lease(span.head(fit), until_ms, secret, kind)
-            delivered += self._deliver(queue, span.head(fit), secret, kind)
+            if fit < len(sizes):
+                span = span.head(fit)
+            queue.messages.lease(span, until_ms, secret, kind)
+            delivered += self._deliver(queue, span, secret, kind)
             bytes_left -= sizes[fit - 1]
         return delivered
 

@@ -59,7 +59,7 @@ class WriteWindow:
 
     def _start(self, key: str, size: int) -> None:
         self._in_flight += size
-        _add(self._running, key, size)
+        self._running[key] = self._running.get(key, 0) + size
 
     async def _wait(self, key: str, size: int) -> None:
         started = asyncio.Event()

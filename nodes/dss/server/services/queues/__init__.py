@@ -24,7 +24,8 @@ are batched in seven places, from the client to the disk:
    proposal (scheduler.py).
 6. On a queue node, the first proposal delays the next engine cycle (one pass of Raft log writing
    and replication) by three event-loop iterations, but at most one heartbeat interval, so that
-   related proposals are included in that cycle (consensus/cycle_scheduler.py).
+   related proposals are included in that cycle (consensus/cycle_scheduler.py). While no two
+   proposals overlap, the cycle waits only for the long polls and acks that a proposal has woken.
 7. The engine cycle makes one log entry of each partition's pending proposals, and syncs all
    partitions together (group commit).
 """

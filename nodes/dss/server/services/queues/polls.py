@@ -63,7 +63,8 @@ class _Stopping(Unavailable):
 class Poll:
     """A long poll: one receive request that is waiting for messages.
 
-    The future `woken` completes when the poll should check for messages again.
+    The future `woken` returns True when the poll should check for messages again, and False when
+    its wait has ended.
 
     Args:
         disconnected: returns True if the client has gone. The poll then ends without messages.
@@ -73,7 +74,7 @@ class Poll:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, disconnected: Callable[[], bool]) -> None:
         self.disconnected = disconnected
-        self.woken: asyncio.Future[None] = loop.create_future()
+        self.woken: asyncio.Future[bool] = loop.create_future()
         self.known: Callable[[], Iterable[int]] = tuple
         """Returns the hashes of the tasks that the client can run."""
         self.hinted: str | None = None
@@ -88,8 +89,12 @@ class Poll:
         if self.woken.done():
             return False
         self.hinted = hinted
-        self.woken.set_result(None)
+        self.woken.set_result(True)
         return True
+
+    def time_out(self) -> None:
+        if not self.woken.done():
+            self.woken.set_result(False)
 
 
 class Polls:

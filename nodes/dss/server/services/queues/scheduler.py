@@ -61,7 +61,8 @@ class InFlightSends:
     An ack that frees slots of a concurrency limit counts as a send of that many messages.
 
     The commands complete roughly in order, so they are kept in a FIFO queue. A completed command is
-    still counted until all older commands have completed or timed out.
+    still counted until all older commands have completed or timed out. It is removed by the next
+    call of either method, so its completion needs no callback.
     """
 
     def __init__(self) -> None:
@@ -210,10 +211,9 @@ class Scheduler:
         if partition in self._partitions.led:
             self.became_ready(command.queue, partition)
 
-    async def delay_ack(self, partitions: Iterable[int]) -> None:
-        """Wait briefly for another proposal, if this node leads all of an ack's partitions."""
-        if all(partition in self._partitions.led for partition in partitions):
-            await self._piggyback.wait()
+    def delay_ack(self, partitions: Iterable[int]) -> asyncio.Future[None] | None:
+        """Return a brief wait for another proposal, if this node leads all an ack's partitions."""
+        return self._piggyback.wait() if set(partitions).issubset(self._partitions.led) else None
 
     def available(self, queue: str) -> dict[int, int]:
         """Return how many messages a new receive can expect from each partition that has any."""

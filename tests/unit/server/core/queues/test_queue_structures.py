@@ -219,7 +219,7 @@ def test_key_order__matches_a_sorted_list_per_key(seed):
 @pytest.mark.parametrize("collide", [False, True])
 def test_dedup_ids__match_a_dict_whenever_expired_ids_are_removed(seed, collide, monkeypatch):
     if collide:
-        monkeypatch.setattr(dedup, "point", len)
+        monkeypatch.setattr(dedup, "_hash", len)
     rng, totals, window_ms = random.Random(seed), Totals(), 20
     ids, model, now_ms = DedupIds(totals), {}, 100
     for sequence in range(1, 600):
@@ -242,6 +242,16 @@ def test_dedup_ids__match_a_dict_whenever_expired_ids_are_removed(seed, collide,
         assert list(ids.entries(since_ms)) == [(each, *use) for each, use in model.items()]
     ids.expire(now_ms, None)
     assert (ids.oldest_ms, ids.memory, totals) == (None, 0, Totals())
+
+
+def test_dedup_memory__does_not_depend_on_the_hash_of_the_process(monkeypatch):
+    def memory(hash_function):
+        monkeypatch.setattr(dedup, "_hash", hash_function)
+        ids = DedupIds(Totals())
+        ids.add((str(number), number, 1) for number in range(1_000))
+        return ids.memory
+
+    assert memory(len) == memory(int)
 
 
 def test_payload_buffer__eviction_keeps_the_payloads_added_during_the_spill():

@@ -25,6 +25,7 @@ from dss.server.services.queues.replicas import partitions as queue_partitions
 from dss.server.services.queues.scheduler import STALL_TIMEOUT_S, InFlightSends
 from dss.server.services.queues.send.sender import DRAINED_MESSAGES
 from dss.server.services.queues.service import QueueService
+from dss.server.services.queues.tasks.retry_holds import DRAIN_S
 from dss.server.services.queues.types import Leased, Outcome
 from dss.server.transport.ports import Peer
 from dss.server.transport.reachability import REACH
@@ -142,6 +143,51 @@ def test_in_flight_sends__count_until_they_complete_or_stall() -> None:
         assert in_flight.total(now_s + STALL_TIMEOUT_S) == 0
 
     asyncio.run(scenario())
+
+
+def test_sends_to_many_queues__the_scheduler_forgets_only_the_idle_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dss.server.services.queues.scheduler.IDLE_QUEUES_MAX", 2)
+    monkeypatch.setattr("dss.server.services.queues.scheduler.STALL_TIMEOUT_S", 3_600)
+
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        one = services[0]
+        lead_all(world, "queue-1")
+        names = [f"q{number}" for number in range(10)]
+        for name in ("jobs", *names):
+            await one.put(name, SPREAD)
+        call = world.nodes["queue-1"].consensus.call
+        proposed, released = held(world, "queue-1")
+        sending = asyncio.create_task(one.send("jobs", body(1)))
+        await until(lambda: proposed == ["Send"])
+        world.nodes["queue-1"].consensus.call = call  # type: ignore[method-assign]
+        for name in names:
+            assert ok(await one.send(name, body(1)))
+        assert len(one._scheduler._in_flight) <= 4
+        assert list(one._scheduler.available("jobs").values()) == [1]
+        released.set()
+        assert ok(await sending)
+
+    run_with_services(scenario)
+
+
+def test_retry_hold__waits_for_the_send_in_progress() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        one = services[0]
+        lead_all(world, "queue-1")
+        await one.put("jobs", SPREAD)
+        proposed, released = held(world, "queue-1")
+        sending = asyncio.create_task(one.send("jobs", body(1)))
+        await until(lambda: proposed == ["Send"])
+        holding = asyncio.create_task(one._retry_holds.hold("jobs", "task"))
+        await asyncio.sleep(DRAIN_S / 10)
+        assert not holding.done()
+        released.set()
+        await asyncio.wait_for(holding, DRAIN_S / 2)
+        assert ok(await sending)
+
+    run_with_services(scenario)
 
 
 def test_put_on_one_node__send_and_receive_on_the_others() -> None:

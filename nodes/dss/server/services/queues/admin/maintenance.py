@@ -21,14 +21,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from functools import lru_cache
 from heapq import nlargest
 from operator import itemgetter
 from typing import Final
 
 from dss.base.errors import DssError, Unavailable
 from dss.base.levels import QUEUE_FENCE_LEVEL
-from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX, QUEUES_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX
 from dss.base.names import is_direct_queue
 from dss.base.tasks import TaskSet
 from dss.server.core.metadata.commands import QueueEntry
@@ -67,7 +66,6 @@ def _expires_if_empty(entry: QueueEntry) -> bool:
     return is_direct_queue(entry.name) and settings == QueueSettings(partitions=settings.partitions)
 
 
-@lru_cache(maxsize=QUEUES_MAX)
 def _may_expire(entry: QueueEntry) -> bool:
     return entry.settings.expires_ms is not None or _expires_if_empty(entry)
 

@@ -31,7 +31,7 @@ from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import Delivered, Receive
 from dss.server.services.admission.memory import LIGHT_BYTES, TransferMemory
 from dss.server.services.queues.payloads import PayloadLoader, is_complete
-from dss.server.services.queues.polls import Poll, Polls
+from dss.server.services.queues.polls import Polls
 from dss.server.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
 from dss.server.services.queues.receive.downlinks import (
     GROWTH,
@@ -179,7 +179,7 @@ class Receiver:
         `QueueService.receive`.
         """
         leased = (
-            await self._receive_offered(request, known())
+            await self._receive_offered(request, known)
             or await self._receive_preferred(request)
             or await self._receive_local(request)
         )
@@ -211,12 +211,19 @@ class Receiver:
                 poll.arm()
                 hinted, poll.hinted = poll.hinted, None
                 leased = (
-                    await self._receive_offered(request, known())
+                    await self._receive_offered(request, known)
                     or await self._receive_local(request)
                     or await self._receive_remote(request, hinted)
                 )
-                if leased or not await _wait_for_wake(poll, deadline_s - loop.time()):
+                wait_s = deadline_s - loop.time()
+                if leased or wait_s <= 0:
                     return leased
+                timer = loop.call_later(wait_s, poll.time_out)
+                try:
+                    if not await poll.woken:
+                        return []
+                finally:
+                    timer.cancel()
                 if request.queue not in registry.queues:
                     raise unknown_queue(request.queue)
             return []
@@ -383,11 +390,13 @@ class Receiver:
             )
         return []
 
-    async def _receive_offered(self, request: ReceiveRequest, known: Iterable[int]) -> list[Leased]:
+    async def _receive_offered(
+        self, request: ReceiveRequest, known: Callable[[], Iterable[int]]
+    ) -> list[Leased]:
         """Lease tasks that the client knows, and that other workers have deferred."""
         if request.queue not in self.unknown_tasks.offers:
             return []
-        for node, partition, tasks in self.unknown_tasks.matches(request.queue, known):
+        for node, partition, tasks in self.unknown_tasks.matches(request.queue, known()):
             offered, leased = replace(request, offered=(partition, tasks)), None
             if node == self._me:
                 leased = await self._receive_local(offered)
@@ -527,18 +536,6 @@ class Receiver:
                 RECEIVE.respond_later(self._tasks, peer, with_payloads(leased), reply)
 
         asyncio.gather(*(future for _, future in pending)).add_done_callback(done)
-
-
-async def _wait_for_wake(poll: Poll, wait_s: float) -> bool:
-    """Wait up to `wait_s` for the poll to be woken. Return False on timeout."""
-    if wait_s <= 0:
-        return False
-    try:
-        async with asyncio.timeout(wait_s):
-            await poll.woken
-    except TimeoutError:
-        return False
-    return True
 
 
 def _decode_response(body: bytes) -> list[Leased]:

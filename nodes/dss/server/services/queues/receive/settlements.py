@@ -317,8 +317,8 @@ class Settlements:
         self._confirm(receipts)
         self._used(await self._registry.get(queue))
         outcomes, shares = self._split_by_partition(receipts, parsed or parse_receipts(receipts))
-        if piggyback:
-            await self._scheduler.delay_ack(shares)
+        if piggyback and (delay := self._scheduler.delay_ack(shares)) is not None:
+            await delay
         results = await gather_results(
             [settle(p, tuple(deliveries)) for p, (deliveries, _) in shares.items()]
         )

@@ -14,6 +14,7 @@ messages may have been stored, and a retry duplicates them unless they have a `d
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -52,6 +53,8 @@ DRAINED_MESSAGES messages and DRAINED_BYTES bytes, because its consumers are kee
 SEND_ATTEMPTS: Final = 3
 """The maximum attempts of a send whose partition is not configured yet, has no leader, or is full.
 """
+
+_unique_id: Final = attrgetter("unique_id")
 
 Group = tuple[int, Sequence[int]]
 """A partition, and the positions in the batch of the messages that go to it."""
@@ -138,7 +141,8 @@ class Sender:
         """
         if entry.settings.ordered:
             _check_order(entry, messages)
-        send, acquired = object(), 0
+        send = object()
+        acquired = 0
         self.in_progress[send] = entry.name
         try:
             if MessageWithOptions in map(type, messages) and _has_unique_id(messages):
@@ -287,10 +291,8 @@ def _with_options(message: AnyMessage) -> MessageWithOptions:
 
 
 def _has_unique_id(messages: Sequence[AnyMessage]) -> bool:
-    for message in messages:
-        if type(message) is MessageWithOptions and message.unique_id:
-            return True
-    return False
+    unique_ids = [one.unique_id for one in messages if type(one) is MessageWithOptions]
+    return any(unique_ids)
 
 
 def _first_new(body: Any) -> int:
@@ -305,11 +307,14 @@ def _command(
 ) -> AnySend:
     if positions != range(len(messages)):
         messages = [messages[position] for position in positions]
-    if MessageWithOptions not in map(type, messages):
-        plain: Any = tuple(messages)
-        return Send(entry.name, entry.incarnation, plain)
-    kind = SendUnique if _has_unique_id(messages) else SendWithOptions
-    return kind(entry.name, entry.incarnation, tuple(map(_with_options, messages)))
+    items: tuple[Any, ...] = tuple(messages)
+    kinds = set(map(type, items))
+    if MessageWithOptions not in kinds:
+        return Send(entry.name, entry.incarnation, items)
+    if len(kinds) > 1:
+        items = tuple(map(_with_options, items))
+    kind = SendUnique if any(map(_unique_id, items)) else SendWithOptions
+    return kind(entry.name, entry.incarnation, items)
 
 
 def _sent(command: AnySend, count: int, body: Any) -> tuple[Sequence[int], Sequence[int]]:
