@@ -19,6 +19,7 @@ from dss.server.services.queues import levels
 from dss.server.services.queues.admin import maintenance
 from dss.server.services.queues.admin.peek import PeekRequest
 from dss.server.services.queues.receive import balancing
+from dss.server.services.queues.replicas.partitions import LEADER_CLOCK_EVERY_S
 from helpers.in_process.queue_services import World
 from helpers.waiting import run, until
 
@@ -200,6 +201,24 @@ def test_idle_follower_whose_clock_stands_still__its_messages_still_age():
         await asyncio.sleep(OLDER_S)
         await one.send("jobs", [message(2)])
         assert await receive(one, "jobs") == [1]
+
+    run_in_world(scenario)
+
+
+def test_leader_of_an_idle_partition_steps_down__it_keeps_the_partitions_clock():
+    async def scenario(world, services):
+        entry, _ = await services[0].put("jobs", QueueSettings())
+        [partition] = entry.layout
+        name = services[0].partitions.leader(partition)
+        leader = world.nodes[name]
+        leader.consensus.log_ms = lambda group: world.now_ms() + 60_000
+        await asyncio.sleep(LEADER_CLOCK_EVERY_S)
+        await leader.queues.send("jobs", [message(1)])
+        world.lead(partition_group(partition), "queue-2" if name == "queue-1" else "queue-1")
+        leader.consensus.log_ms = lambda group: 0
+        await asyncio.sleep(0.5)
+        assert partition not in leader.queues.partitions.led
+        assert abs(leader.queues.partitions.log_ms(partition) - world.now_ms() - 60_000) < 100
 
     run_in_world(scenario)
 
