@@ -76,9 +76,6 @@ class Tally:
     def checkpoint(self, logged_ms: int) -> None:
         return None
 
-    def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> None:
-        return None
-
     def snapshot(self) -> bytes:
         return msgspec.msgpack.encode(_State(self.idents, self.chain, self.noops, self.level))
 

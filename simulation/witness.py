@@ -153,7 +153,8 @@ class Observed:
         return self.inner.checkpoint(logged_ms)
 
     def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> Any | None:
-        return self.inner.clock_update(log_ms, wall_ms, own_ms)
+        update = getattr(self.inner, "clock_update", None)
+        return update(log_ms, wall_ms, own_ms) if update is not None else None
 
     def snapshot(self) -> bytes:
         return self.inner.snapshot()

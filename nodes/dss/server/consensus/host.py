@@ -89,6 +89,7 @@ class Host(GroupViews):
         "_timer",
         "_timer_at_ms",
         "_wal",
+        "applied_groups",
         "engine",
         "events",
         "fatal_error",
@@ -150,6 +151,8 @@ class Host(GroupViews):
         self._applied_listeners: dict[int, list[Callable[[], None]]] = {}
         self.has_applied = asyncio.Event()
         """Set whenever any group has applied entries."""
+        self.applied_groups: set[int] = set()
+        """The groups that have applied entries since the rollback check last emptied this set."""
         self._offloads = 0
         self._preparing = False
         self._spare_at_bytes = SPARE_EVERY_BYTES
@@ -232,6 +235,7 @@ class Host(GroupViews):
         self.events.voted(group, term, candidate)
 
     def applied(self, group: int) -> None:
+        self.applied_groups.add(group)
         self.has_applied.set()
         for listener in self._applied_listeners.get(group, ()):
             listener()

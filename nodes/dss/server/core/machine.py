@@ -120,15 +120,6 @@ class Machine(Protocol):
         """
         ...
 
-    def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> Any | None:
-        """Return a command that records that the Unix time is `wall_ms` at log time `log_ms`.
-
-        `wall_ms` is None if the leader does not know the time. `own_ms` is the leader's own clock
-        ahead of the first proposal of its term, and otherwise 0. Return None if the machine does
-        not use the wall clock, or if it is up to date and `own_ms` is 0.
-        """
-        ...
-
     def snapshot(self) -> bytes:
         """Serialize the whole state, including the feature level, for `restore`.
 
@@ -141,6 +132,20 @@ class Machine(Protocol):
 
     def check_invariants(self) -> None:
         """Raise AssertionError, with diagnostic details, if the state violates an invariant."""
+        ...
+
+
+@runtime_checkable
+class WallClockMachine(Protocol):
+    """A state machine with timers that end at a Unix time."""
+
+    def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> Any | None:
+        """Return a command that records that the Unix time is `wall_ms` at log time `log_ms`.
+
+        `wall_ms` is None if the leader does not know the time. `own_ms` is the leader's own clock
+        ahead of the first proposal of its term, and otherwise 0. Return None if the machine is
+        up to date and `own_ms` is 0.
+        """
         ...
 
 

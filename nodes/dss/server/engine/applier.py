@@ -134,7 +134,8 @@ class Applier:
             # group has no upcoming step that would deliver the Applied event.
             self._engine.mark_dirty(group)
         self._engine.snapshotter.take_if_due(group)
-        self._engine.payloads.spill_if_due(group)
+        if self._engine.payloads.groups:
+            self._engine.payloads.spill_if_due(group)
 
     def _resume_applying(self, group: Group) -> None:
         self.apply(group)

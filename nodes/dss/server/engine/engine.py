@@ -138,7 +138,8 @@ class Engine:
         self.admission: Admission | None = None
         self._rng = rng
         self.hooks = hooks
-        self._dirty: list[Group] = []
+        self._dirty: dict[Group, None] = {}
+        """The groups whose Raft cores the next cycle steps."""
         self.after_sync: list[tuple[str, RaftMessage]] = []
         self._appended: list[Group] = []
         self._to_apply: list[Group] = []
@@ -227,8 +228,7 @@ class Engine:
         self.applier.abandon_group(old)
         if old.receiver is not None:
             old.receiver.abandon()
-        if old.dirty:
-            self._dirty.remove(old)
+        self._dirty.pop(old, None)
         self.ticker.changed_groups.pop(old, None)
         self.wal.reset_group(gid, left_at)
         self.unsynced = True
@@ -271,20 +271,17 @@ class Engine:
     def push(self, group: Group, event: fx.Event) -> None:
         """Queue an event for the group's Raft core, and mark the group as having work to do."""
         group.inbox.append(event)
-        if not group.dirty:
-            group.dirty = True
-            self._dirty.append(group)
+        self._dirty[group] = None
 
     def mark_dirty(self, group: Group) -> None:
         """Make the next call of `begin` run the group's Raft core, even if it has no events."""
-        if not group.dirty:
-            group.dirty = True
-            self._dirty.append(group)
+        self._dirty[group] = None
 
     def receive(self, peer: str, incarnation: str, messages: Sequence[GroupMessage]) -> None:
         """Dispatch messages from an authenticated peer to their groups, in order."""
         groups = self.groups
-        self.ticker.record_contact(peer)
+        if self.settings.quiesce_after:
+            self.ticker.record_contact(peer)
         for message in messages:
             group = groups.get(message.group)
             if group is None:
@@ -302,7 +299,8 @@ class Engine:
                 group, peer, message
             ):
                 continue
-            self.push(group, fx.Receive(peer, message))
+            group.inbox.append(fx.Receive(peer, message))
+            self._dirty[group] = None
             if type(message) is AppendRequest and group.first_leader_commit is None:
                 group.first_leader_commit = message.commit
         if self._dirty:
@@ -367,7 +365,7 @@ class Engine:
             proposal.commands.extend(commands)
             proposal.items.append(items)
             proposal.size += len(items)
-        self.mark_dirty(group)
+        self._dirty[group] = None
         self.hooks.wake()
 
     def _propose_in_parts(
@@ -482,9 +480,8 @@ class Engine:
         self.cycles += 1
         self.applier.submissions_completed = self.space.promised_bytes = 0
         now_ms = self._began_ms = self.hooks.now_ms()
-        dirty, self._dirty = self._dirty, []
+        dirty, self._dirty = self._dirty, {}
         for group in dirty:
-            group.dirty = False
             events, group.inbox = group.inbox, []
             if group.pending:
                 self._take_pending(group, events, now_ms)
@@ -572,7 +569,8 @@ class Engine:
             self.applier.flush()
         if appended:
             self.wal.prepare_write()
-        self.log_budget.enforce_if_due()
+        if self.wal.bytes_written >= self.log_budget.check_at_bytes:
+            self.log_budget.enforce()
         self.cycles_finished = self.cycles
         if self._at_end:
             at_end, self._at_end = self._at_end, []
@@ -587,7 +585,7 @@ class Engine:
         self._execute_effects(group, group.raft.step([event], now_ms), now_ms)
         self.hooks.flush()
 
-    def _take_pending(self, group: Group, events: list[fx.Event], now_ms: int) -> None:
+    def _propose_clock_first(self, group: Group, now_ms: int) -> None:
         own_ms = 0
         if group.clock_term != group.raft.term and group.level >= UNIQUE_IDS_LEVEL:
             group.clock_term = group.raft.term
@@ -599,6 +597,10 @@ class Engine:
             # NULL_SINK would mark the update as a timer command. Each applied update would then
             # allow another timer command, which brings another update, in a growing loop.
             group.pending.insert(0, Proposal([0], [], [update], [item], len(item)))
+
+    def _take_pending(self, group: Group, events: list[fx.Event], now_ms: int) -> None:
+        if group.wall_clock is not None:
+            self._propose_clock_first(group, now_ms)
         for proposal in group.pending:
             ref = self._next_ref
             self._next_ref += 1

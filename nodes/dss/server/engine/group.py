@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from dss.server.core.machine import Machine, Result
+from dss.server.core.machine import Machine, Result, WallClockMachine
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.messages import Configuration, Entry, GroupMessage, SnapshotChunk
 from dss.server.core.raft.raft import Raft
@@ -148,7 +148,6 @@ class Group:
         "changes_by_ref",
         "clock_term",
         "configuration",
-        "dirty",
         "due_in_flight",
         "encoding_snapshot",
         "entries_since_snapshot",
@@ -174,6 +173,7 @@ class Group:
         "synced_upto",
         "to_apply",
         "waits",
+        "wall_clock",
     )
 
     def __init__(
@@ -182,6 +182,8 @@ class Group:
         self.gid = gid
         self.raft = raft
         self.machine = machine
+        self.wall_clock = machine if isinstance(machine, WallClockMachine) else None
+        """The state machine, if it needs the Unix time."""
         self.configuration = configuration  # As of `applied_index`.
         self.members = incarnations(raft.membership.configuration)
         self.clock_term = 0
@@ -196,7 +198,6 @@ class Group:
         self.changes: dict[int, tuple[int, ChangeDone]] = {}
         self.inbox: list[fx.Event] = []
         """The events for the Raft core's next step. `Engine.push` also schedules that step."""
-        self.dirty = False
         self.pending: list[Proposal] = []
         self.proposals_by_ref: dict[int, Proposal] = {}
         self.proposals: dict[int, Proposal] = {}

@@ -21,6 +21,7 @@ snapshotting such groups. Finally, it limits the number of entries that a restar
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -59,7 +60,8 @@ class LogBudget:
     def __init__(self, engine: Engine, limit_bytes: int | None) -> None:
         self._engine = engine
         self._limit_bytes = limit_bytes
-        self._check_at_bytes = 0
+        self.check_at_bytes = math.inf if limit_bytes is None else 0
+        """The engine calls `enforce` once the WAL has written this many bytes."""
         self._idle_bytes = 0
         """The memory of the idle groups' logs, as of `_idle_version`."""
         self._idle_version = 0
@@ -98,17 +100,14 @@ class LogBudget:
 
     def check_soon(self) -> None:
         """Check the memory limit of the Raft logs at the end of the next group commit."""
-        self._check_at_bytes = 0
-
-    def enforce_if_due(self) -> None:
-        if self._limit_bytes is not None and self._engine.wal.bytes_written >= self._check_at_bytes:
-            self.enforce()
+        if self._limit_bytes is not None:
+            self.check_at_bytes = 0
 
     def enforce(self) -> None:
         limit = self._limit_bytes
         if limit is None:
             return
-        self._check_at_bytes = self._engine.wal.bytes_written + limit // CHECKS_PER_BUDGET
+        self.check_at_bytes = self._engine.wal.bytes_written + limit // CHECKS_PER_BUDGET
         excess = self.usage() - limit
         if excess > 0:
             excess -= self._trim_tails(limit // 2)

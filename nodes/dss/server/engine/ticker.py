@@ -46,6 +46,8 @@ class _Visit(msgspec.Struct):
     at_ms: int = NEVER_MS
     applied_index: int = -1
     """The state of the leader's machine whose timers `at_ms` includes, or -1 if there is none."""
+    timer_log_ms: int = NEVER_MS
+    """The log time of the earliest of those timers."""
 
 
 class Ticker:
@@ -71,8 +73,7 @@ class Ticker:
 
     def record_contact(self, peer: str) -> None:
         """Record that a message from `peer` has arrived, which shows that the peer is alive."""
-        if self._engine.settings.quiesce_after:
-            self._idle.contact_ms[peer] = self._engine.hooks.now_ms()
+        self._idle.contact_ms[peer] = self._engine.hooks.now_ms()
 
     def idle_groups(self) -> IdleGroups:
         """Return the current division of the groups into active and idle ones."""
@@ -171,11 +172,11 @@ class Ticker:
 
     def clock_update(self, group: Group, now_ms: int, own_ms: int = 0) -> Any | None:
         """Return the command that corrects the group's wall clock at `now_ms`, if it needs one."""
-        if group.level < TIMERS_LEVEL:
+        if group.wall_clock is None or group.level < TIMERS_LEVEL:
             return None
         offset_ms = self._engine.hooks.wall_offset_ms()
         wall_ms = None if offset_ms is None else now_ms + offset_ms
-        return group.machine.clock_update(group.raft.log_ms(now_ms), wall_ms, own_ms)
+        return group.wall_clock.clock_update(group.raft.log_ms(now_ms), wall_ms, own_ms)
 
     def _propose(self, group: Group, commands: list[Any]) -> None:
         encode = group.machine.codec.encode_item
@@ -233,14 +234,17 @@ class Ticker:
         self.changed_groups.clear()
 
     def _machine_due_ms(self, group: Group, visit: _Visit) -> int:
-        """Return the monotonic time of the next timer of a state machine that this node leads."""
+        """Return the monotonic time of a leader's next timer, unless `visit` already includes it."""
         if group.due_in_flight or self._engine.space.is_exhausted:
             return self._next_poll_ms()
         # Only an applied entry can bring a timer forward.
+        if visit.applied_index < 0:
+            visit.timer_log_ms = NEVER_MS
         visit.applied_index = group.applied_index
         due_ms = due_bound_of(group.machine)
-        if due_ms is None:
+        if due_ms is None or due_ms >= visit.timer_log_ms:
             return NEVER_MS
+        visit.timer_log_ms = due_ms
         now_ms = self._engine.hooks.now_ms()
         return now_ms + due_ms - group.raft.log_ms(now_ms)
 

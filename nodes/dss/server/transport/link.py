@@ -145,18 +145,9 @@ class Link(asyncio.Protocol):
         self.links.link_lost(self)
 
     def data_received(self, data: bytes) -> None:
-        self._split_frames(data)
-        if self.peer is not None:
-            self.multiplexer.on_read(len(data), is_mid_frame=bool(self.buffer))
-
-    def _split_frames(self, data: bytes) -> None:
-        # Usually a read contains only complete frames, so the buffer stays empty.
-        if self.buffer:
-            self.buffer += data
-            if len(self.buffer) < self._needed:
-                return  # copying a large frame after each read would take quadratic time
-            data, self._needed = bytes(self.buffer), 0
-            self.buffer.clear()
+        read_bytes = len(data)
+        if self.buffer:  # Usually a read contains only complete frames, so the buffer stays empty.
+            data = self._take_buffer(data)
         position, end = 0, len(data)
         while end - position >= 4 and self.transport is not None:
             if self.predecessor is not None and self.peer is not None:
@@ -165,7 +156,7 @@ class Link(asyncio.Protocol):
             bound = HANDSHAKE_BYTES_MAX if self.peer is None else internal_limits.FRAME_BYTES_MAX
             if size > bound:
                 self.close(f"frame of {size} bytes exceeds the limit of {bound}")
-                return
+                break
             if end - position - 4 < size:
                 self._needed = 4 + size
                 break
@@ -177,6 +168,17 @@ class Link(asyncio.Protocol):
                 self._handshake(body)
         if position < end and self.transport is not None:
             self.buffer += data[position:]
+        if self.peer is not None and read_bytes:
+            self.multiplexer.on_read(read_bytes, is_mid_frame=bool(self.buffer))
+
+    def _take_buffer(self, data: bytes) -> bytes:
+        """Add `data` to the buffer, and take all of it unless its first frame is incomplete."""
+        self.buffer += data
+        if len(self.buffer) < self._needed:
+            return b""  # copying a large frame after each read would take quadratic time
+        data, self._needed = bytes(self.buffer), 0
+        self.buffer.clear()
+        return data
 
     # --- sending ---
 
@@ -364,7 +366,7 @@ class Link(asyncio.Protocol):
             self.deadline = None
             if not self.transport.is_closing():
                 self.transport.resume_reading()
-            self._split_frames(b"")
+            self.data_received(b"")
 
     def _on_frame(self, body: bytes) -> None:
         try:

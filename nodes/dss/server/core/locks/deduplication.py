@@ -19,6 +19,7 @@ from dss.base.limits import (
     SESSION_RESULTS_BYTES_MAX,
     WAITER_REQUESTS_MAX,
 )
+from dss.server.common.internal_limits import RESULT_BYTES
 from dss.server.core.locks import rejections
 from dss.server.core.locks.commands import (
     KEYED_CODEC,
@@ -29,7 +30,7 @@ from dss.server.core.locks.commands import (
     Release,
     Upgrade,
 )
-from dss.server.core.locks.rejections import problem
+from dss.server.core.locks.rejections import OK, problem
 from dss.server.core.locks.sizes import size_of, size_of_pending_result
 from dss.server.core.locks.state import Session
 from dss.server.core.locks.wait_queues import NO_KEY, RETRYABLE_STATUSES, LockWaitQueues
@@ -71,7 +72,8 @@ class LockDeduplication(LockWaitQueues):
             freed = 0
             for seq in candidates:
                 if seq <= ack and seq in stored:
-                    freed += size_of(stored.pop(seq))
+                    old = stored.pop(seq)
+                    freed += RESULT_BYTES if old is OK else size_of(old)
             session.acked_seq = ack
             session.results_bytes -= freed
             self.results_bytes -= freed
@@ -94,7 +96,7 @@ class LockDeduplication(LockWaitQueues):
         # after capacity became available.
         if result[0] not in RETRYABLE_STATUSES:
             if result[0]:
-                size = size_of(result)
+                size = RESULT_BYTES if result is OK else size_of(result)
                 stored[seq] = result
             else:
                 size = size_of_pending_result(

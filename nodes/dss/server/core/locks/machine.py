@@ -450,9 +450,6 @@ class LockMachine(LockRevocations):
         """See core.machine.Machine.checkpoint. Every wait and grant belongs to a session."""
         return ExpireWaits([]) if self.sessions_by_id or self.keys.until_ms > logged_ms else None
 
-    def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> None:
-        return None
-
     # --- reads --------------------------------------------------------------------------
 
     def describe(self, name: str, log_ms: int) -> dict[str, Any]:

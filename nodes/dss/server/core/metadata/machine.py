@@ -134,9 +134,6 @@ class MetaMachine:
     def checkpoint(self, logged_ms: int) -> None:
         return None
 
-    def clock_update(self, log_ms: int, wall_ms: int | None, own_ms: int = 0) -> None:
-        return None
-
     def snapshot(self) -> bytes:
         return _state_encoder.encode(self.state())
 

@@ -121,13 +121,6 @@ class Progress:
         self.snapshot_offset = offset
         self.snapshot_sent_ms = now_ms
 
-    def can_send(self, count_max: int, bytes_max: int) -> bool:
-        """Return True if the count and bytes of unacknowledged appends are both below their limits.
-
-        The size of the next append is not considered, so it may take the total over `bytes_max`.
-        """
-        return len(self.inflight) < count_max and self.inflight_bytes < bytes_max
-
     def sent(self, last_index: int, size: int) -> None:
         """Record an unacknowledged append request of `size` bytes that ends at `last_index`."""
         self.next = last_index + 1

@@ -109,8 +109,11 @@ class Replication:
         if progress.next <= log.base_index:
             self._begin_snapshot(progress)
             return
-        while progress.next <= log.last_index and progress.can_send(
-            settings.max_inflight, settings.max_inflight_bytes
+        # The size of the next request is not considered, so it may exceed the window's bytes.
+        while (
+            progress.next <= log.last_index
+            and len(progress.inflight) < settings.max_inflight
+            and progress.inflight_bytes < settings.max_inflight_bytes
         ):
             first = progress.next
             last, size = log.batch_from(first, settings.max_append_bytes)

@@ -33,6 +33,7 @@ class Groups(Consensus, Protocol):
 
     node_id: str
     has_applied: asyncio.Event
+    applied_groups: set[int]
 
     def joined_groups(self) -> list[int]: ...
 
@@ -57,6 +58,7 @@ class RollbackCheck(BackgroundService):
         self._installation = installation
         self._doubts = (*doubts, self._rollback, self._foreign_store)
         self._trusted_until_s = 0.0
+        self._announced_id = ""
 
     def readiness(self) -> str | None:
         for doubt in self._doubts:
@@ -85,9 +87,14 @@ class RollbackCheck(BackgroundService):
 
     def announce(self) -> bool:
         """Send the witnesses the new tokens of the groups that this node leads, if it has any."""
-        tokens = self._tokens()
-        led = filter(self._host.is_leader, tokens)
-        return self._witness.announce({group: tokens[group] for group in led})
+        host = self._host
+        if self._announced_id != self._installation.id:
+            # The record of another installation, or of none, lacks the tokens of idle groups too.
+            self._announced_id = self._installation.id
+            host.applied_groups.update(host.joined_groups())
+        led = filter(host.is_leader, sorted(host.applied_groups - {META_GROUP}))
+        host.applied_groups.clear()
+        return self._witness.announce({group: host.machine(group).last_token for group in led})
 
     def _tokens(self) -> dict[int, int]:
         """Return the latest token of each local replica."""
