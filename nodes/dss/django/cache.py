@@ -68,9 +68,9 @@ _chunked_cache: Final = lru_cache(256)(ChunkedCache)
 
 
 @scrub_methods(
-    "__init__", "__contains__", "add", "decr", "decr_version", "delete", "delete_many", "expire",
-    "get", "get_many", "get_or_set", "has_key", "incr", "incr_version", "persist", "set",
-    "set_many", "touch", "ttl", "pttl", "pexpire", "expire_at", "pexpire_at",
+    "__init__", "__contains__", "decr_version", "get_or_set", "aadd", "adecr", "adelete",
+    "adelete_many", "aget", "aget_many", "ahas_key", "aincr", "aincr_version", "aset", "aset_many",
+    "atouch",
 )  # fmt: skip
 @accept_client_argument
 class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
@@ -119,7 +119,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     @property
     def _values(self) -> ChunkedCache:
-        return _chunked_cache(self._dss_client, self._prefix)
+        return _chunked_cache(_clients.get(self._client_key) or self._dss_client, self._prefix)
 
     @property
     def _dss_client(self) -> Client:

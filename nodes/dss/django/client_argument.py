@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final, TypeVar
 
+from dss.base.redaction import scrub
 from dss.django.call_sites import warn_once
 from dss.django.scrubbing import inherited
 
@@ -29,7 +30,10 @@ _REFUSAL: Final = (
 
 
 def accept_client_argument(cls: C) -> C:
-    """Decorate a cache class, so that its methods accept `client=None` and refuse a real client."""
+    """Decorate a cache class, so that its methods accept `client=None` and refuse a real client.
+
+    The methods also scrub their errors, so that they need no second wrapper from `scrubbed`.
+    """
     for name in _POSITIONS:
         if callable(getattr(cls, name, None)):
             setattr(cls, name, _accepting(name, vars(cls).get(name) or inherited(cls, name)))
@@ -41,12 +45,16 @@ def _accepting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(method)
     def call(*args: Any, client: object = None, **kwargs: Any) -> Any:
-        if position < len(args) <= position + 1 + len(later):
-            args, (client, *values) = args[:position], args[position:]
-            kwargs.update(zip(later, values, strict=False))
-        if client is not None:
-            warn_once(_REFUSAL)
-            raise TypeError(f"this call {_REFUSAL}")
-        return method(*args, **kwargs)
+        try:
+            if position < len(args) <= position + 1 + len(later):
+                args, (client, *values) = args[:position], args[position:]
+                kwargs.update(zip(later, values, strict=False))
+            if client is not None:
+                warn_once(_REFUSAL)
+                raise TypeError(f"this call {_REFUSAL}")
+            return method(*args, **kwargs)
+        except BaseException as error:
+            scrub(error)
+            raise
 
     return call

@@ -10,6 +10,7 @@ their classes, so a process with other options sees a miss instead of data that 
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import logging
 import pickle
@@ -20,16 +21,21 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.utils.crypto import salted_hmac
 from django.utils.encoding import force_bytes
 from django.utils.module_loading import import_string
 
+from dss.base.limits import KIB
 from dss.django.options import is_supported
 
 _SALT: Final = "dss.django.DssCache"
 _SIGNATURE_BYTES: Final = 32
 _SECRETS_MAX: Final = 8
 """How many of SECRET_KEY and its fallbacks keep their derived signing key in memory."""
+_BLOCK_BYTES: Final = 64
+"""The block size of SHA-256, to which HMAC pads its key."""
+_RECENT_VALUES_MAX: Final = 1_024
+_RECENT_BYTES_MAX: Final = 2 * KIB
+"""The largest value whose verification is remembered. The two limits allow about 5 MiB."""
 _COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
 """Matches the text form in which a node returns a counter."""
 _DEFAULT_CLASSES: Final = (
@@ -82,12 +88,13 @@ class Codec:
                 return raw
             raw = b""
         key = self._format + key
-        signature, data = raw[:_SIGNATURE_BYTES], raw[_SIGNATURE_BYTES:]
-        expected = _signature(secret or settings.SECRET_KEY, key, data)
-        if not hmac.compare_digest(signature, expected) and not any(
-            hmac.compare_digest(signature, _signature(each, key, data))
-            for each in settings.SECRET_KEY_FALLBACKS
-        ):
+        verify = _verify_recent if len(raw) <= _RECENT_BYTES_MAX else _verify
+        data = verify(secret or settings.SECRET_KEY, key, raw)
+        if data is None:
+            for fallback in settings.SECRET_KEY_FALLBACKS:
+                if (data := verify(fallback, key, raw)) is not None:
+                    break
+        if data is None:
             _log.warning(
                 "a value that was not signed with this SECRET_KEY, or has another format, counts "
                 "as missing"
@@ -119,15 +126,36 @@ def _plugin(options: Mapping[str, Any], name: str) -> Any:
     return factory(options=options)
 
 
+def _verify(secret: str | bytes, key: str, raw: bytes) -> bytes | None:
+    """Return the data of a signed value, or None if its signature is wrong."""
+    data = raw[_SIGNATURE_BYTES:]
+    is_signed = hmac.compare_digest(raw[:_SIGNATURE_BYTES], _signature(secret, key, data))
+    return data if is_signed else None
+
+
+_verify_recent: Final = lru_cache(_RECENT_VALUES_MAX)(_verify)
+"""Spares a popular value its HMAC while the secret, the key and all of its bytes are the same."""
+
+
 def _signature(secret: str | bytes, key: str, data: bytes) -> bytes:
     """Sign the data together with its key, so that a value cannot be copied to another key."""
     name = key.encode()
-    signer = _signer(secret).copy()
-    signer.update(len(name).to_bytes(4) + name + data)
-    return signer.digest()
+    inner, outer = _keyed_hashes(secret)
+    inner = inner.copy()
+    inner.update(len(name).to_bytes(4) + name + data)
+    outer = outer.copy()
+    outer.update(inner.digest())
+    return outer.digest()
 
 
 @lru_cache(_SECRETS_MAX)
-def _signer(secret: str | bytes) -> hmac.HMAC:
-    """Return an HMAC without data, to be copied. Deriving its key costs more than signing."""
-    return salted_hmac(_SALT, b"", secret, algorithm="sha256")  # type: ignore[no-any-return]
+def _keyed_hashes(secret: str | bytes) -> tuple[hashlib._Hash, hashlib._Hash]:
+    """Return the inner and the outer hash of Django's `salted_hmac`, without data, to be copied.
+
+    This is the precomputation of RFC 2104, section 4. Copying an `hmac.HMAC` costs more.
+    """
+    key = hashlib.sha256(force_bytes(_SALT) + force_bytes(secret)).digest()
+    block = key.ljust(_BLOCK_BYTES, b"\0")
+    inner = hashlib.sha256(bytes(byte ^ 0x36 for byte in block))
+    outer = hashlib.sha256(bytes(byte ^ 0x5C for byte in block))
+    return inner, outer

@@ -181,6 +181,30 @@ def test_signature__is_the_one_that_earlier_releases_stored() -> None:
     assert [signing._signature("secret", "k", b"data") for _ in range(2)] == [signed.digest()] * 2
 
 
+@pytest.mark.parametrize("secret", ["s", "é" * 100, b"\xff" * 64], ids=["short", "long", "bytes"])
+@pytest.mark.parametrize("size", [10, 10_000])
+def test_verified_value__is_a_miss_after_any_change(secret: str | bytes, size: int) -> None:
+    data = pickle.dumps([bytes(size)])
+    signed = salted_hmac("dss.django.DssCache", b"\0\0\0\1k" + data, secret, algorithm="sha256")
+    raw = signed.digest() + data
+    decode = signing.Codec({}).decode
+    decode("k", raw, secret).append("a reader's change")
+    assert decode("k", raw, secret) == [bytes(size)]
+    assert decode("other", raw, secret) is signing.MISSING
+    assert decode("k", raw, "other") is signing.MISSING
+    for at in (0, 31, 32, len(raw) - 1):
+        changed = raw[:at] + bytes([raw[at] ^ 1]) + raw[at + 1 :]
+        assert decode("k", changed, secret) is signing.MISSING
+
+
+def test_large_value__is_not_kept_in_memory_after_its_verification() -> None:
+    codec = signing.Codec({})
+    signing._verify_recent.cache_clear()
+    for value in (bytes(10), bytes(10_000)):
+        assert codec.decode("k", codec.encode("k", value)) == value
+    assert signing._verify_recent.cache_info().currsize == 1
+
+
 def test_timeout__may_be_a_timedelta() -> None:
     assert [DssCache._seconds(timedelta(minutes=each)) for each in (2, 0, -1)] == [120, 0, 0]
 
