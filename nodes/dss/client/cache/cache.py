@@ -169,7 +169,7 @@ class Cache:
             return ""
         if claim:
             args["claim"] = claim
-        args |= _item(value, ttl_ms, tags)
+        _add_value(args, value, ttl_ms, tags)
         return f'"{(await self._requests.call("set", args))[1]["version"]}"'
 
     put = set
@@ -183,7 +183,8 @@ class Cache:
         If the response is lost, the call is retried and returns the first attempt's result. It
         raises Indeterminate if the nodes cannot tell whether that attempt was executed.
         """
-        args = {"key": key, "if_none_match": "*", **_item(value, check_ttl(ttl), tags)}
+        args: dict[str, Any] = {"key": key, "if_none_match": "*"}
+        _add_value(args, value, check_ttl(ttl), tags)
         call = self._requests.call if args.get("ttl_ms") == 0 else self._writes.call
         return (await call("set", args, (412,)))[0] != 412
 
@@ -467,7 +468,10 @@ class Cache:
                     raise
                 _log.debug("cache keys count as misses: %s", error.message)
                 continue
-            found |= _values(results, type)
+            values = _values(results, type)
+            found |= values
+            if len(values) == len(results):
+                continue
             left = [r["key"] for r in results if "value" not in r and r.get("code") != "not_found"]
             if not left:
                 continue
@@ -486,15 +490,17 @@ class Cache:
         """
         given = checked_tags(tags)
         size = NAME_BYTES_MAX + sum(map(len, given))
+        ttl_ms = check_ttl(ttl)
 
         def alone(key: str) -> Awaitable[str]:
             return self.set(key, values[key], ttl=ttl, tags=given)
 
         def item(key: str) -> tuple[dict[str, Any], int]:
-            args = {"key": key, **_item(values[key], check_ttl(ttl), given)}
+            args: dict[str, Any] = {"key": key}
+            _add_value(args, values[key], ttl_ms, given)
             return args, len(args["value"]) + size
 
-        if check_ttl(ttl) == 0:  # a TTL of 0 deletes, which `set_many` requests cannot do
+        if ttl_ms == 0:  # a TTL of 0 deletes, which `set_many` requests cannot do
             return checked(await one_by_one(list(values), alone))
         request = Request("set_many", "items", item, _version, alone, idempotent=False)
         return await many(self._requests, request, list(values))
@@ -583,15 +589,13 @@ def versions_by_key(keys: Iterable[str] | Mapping[str, str]) -> dict[str, str]:
     return versions
 
 
-def _item(value: Any, ttl_ms: int | None, tags: Iterable[str]) -> dict[str, Any]:
-    """Return the request arguments for a value with its TTL and tags."""
-    args: dict[str, Any] = {}
+def _add_value(args: dict[str, Any], value: Any, ttl_ms: int | None, tags: Iterable[str]) -> None:
+    """Add a value with its TTL and tags to a request's arguments."""
     if ttl_ms is not None:
         args["ttl_ms"] = ttl_ms
     if given := checked_tags(tags):
         args["tags"] = given
     args["value"], args["content_type"] = stored(value)
-    return args
 
 
 def _values(results: list[dict[str, Any]], type: Any) -> dict[str, Any]:

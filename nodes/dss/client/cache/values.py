@@ -33,6 +33,9 @@ else:  # Before Python 3.13, a type variable cannot have a default.
     V = TypeVar("V", covariant=True)
 
 _JSON: Final = "application/json"
+_BINARY: Final = (bytes, bytearray, memoryview)
+_TTL_S_MIN: Final = CACHE_TTL_MS_MIN / 1_000
+_TTL_S_MAX: Final = CACHE_TTL_MS_MAX / 1_000
 _VERSION: Final = re.compile(r'"(\d{1,19})"')
 
 
@@ -83,7 +86,7 @@ def stored(value: Any, type: Any = None) -> tuple[bytes, str]:
         TypeError, ValueError: JSON cannot represent the value, or it would be read back changed.
         TypeMismatch: the value does not match `type`.
     """
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, _BINARY):
         return bytes(value), BYTES_TYPE
     # Text has no hints, which a member of `Size | str` needs.
     if isinstance(value, str) and not (isinstance(value, Enum) and type and needs_pydantic(type)):
@@ -153,9 +156,10 @@ def check_ttl(ttl: Duration | None, option: str = "ttl") -> int | None:
     if ttl is None:
         return None
     ttl = seconds_of(option, ttl)
-    low, high = CACHE_TTL_MS_MIN / 1_000, CACHE_TTL_MS_MAX / 1_000
-    if ttl != 0 and not low <= ttl <= high:
-        raise Invalid(f"{option} is {low:g} to {high:,.0f} seconds, 0 or None; not {ttl:g}")
+    if ttl != 0 and not _TTL_S_MIN <= ttl <= _TTL_S_MAX:
+        raise Invalid(
+            f"{option} is {_TTL_S_MIN:g} to {_TTL_S_MAX:,.0f} seconds, 0 or None; not {ttl:g}"
+        )
     return round(1_000 * ttl)
 
 
