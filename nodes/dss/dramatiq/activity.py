@@ -128,9 +128,8 @@ def finish(message: Received) -> None:
         outcome = "retried"
     elif message.failed or reason:
         outcome, reason = "failed", reason or message.rejection
-    sent = message._message
     message.consumer.heartbeats.finish(
-        sent.actor_name, sent.message_id, attempt.began_s, outcome, reason
+        message.actor_name, message.message_id, attempt.began_s, outcome, reason
     )
 
 

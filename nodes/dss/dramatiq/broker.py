@@ -20,7 +20,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
@@ -71,6 +71,8 @@ After a full queue has refused such a send, the broker nacks failed messages ins
 """
 TRACEBACK_CHARS: Final = 2_000
 """How many characters of the traceback a retry message keeps if it would otherwise be too large."""
+_QUEUES_KEPT_MAX: Final = 256
+"""How many `Queue` objects a broker reuses, instead of creating one for each request."""
 _NEVER_MERGED: Final = ("eta", "group_completion_uuid", "on_failure", "on_success", "pipe_target")
 """The options of a message that is requeued, or that has successors, which a merge would lose."""
 
@@ -101,6 +103,11 @@ def prefix_of(namespace: str) -> str:
 def _is_no_snooze(record: logging.LogRecord) -> bool:
     """Filter out the record in which Dramatiq logs a snooze as an unhandled exception."""
     return not (record.exc_info and snooze_in(record.exc_info[1]))
+
+
+class _ThreadState(threading.local):
+    finishing: Received | None = None
+    """The message whose `after_process_message` hooks are running in this thread."""
 
 
 class DssBroker(Broker):
@@ -138,16 +145,14 @@ class DssBroker(Broker):
         """The workers that have booted, and are not stopping."""
         self._threads = 1
         self._layouts = Layouts()
+        self._queue_of = lru_cache(_QUEUES_KEPT_MAX)(Client.queue)
         self._prefix = "" if namespace is None else prefix_of(namespace)
         self._lease = lease_seconds(lease)
         self._unknown_retries = check_unknown_retries(unknown_retries)
         self._slots = Slots(self._free_threads, prefetches=True)
         self._running: defaultdict[str, set[str]] = defaultdict(set)
         """The receipts of the messages that an actor has started, by queue."""
-        self._thread = threading.local()
-        """Thread-local state. Its `finishing` attribute is the message whose
-        `after_process_message` hooks are running in this thread.
-        """
+        self._thread = _ThreadState()
         super().__init__(middleware=middleware)
         self.client = client or sync.connect(name="dramatiq")
         self.queues: set[str] = set()
@@ -238,7 +243,7 @@ class DssBroker(Broker):
             if not self._workers:
                 self.client.run(self._end_heartbeats)
             self._slots.is_draining = False
-        outer = getattr(self._thread, "finishing", None)
+        outer = self._thread.finishing
         if args and isinstance(args[0], Received):
             if args[0].is_lost:
                 return
@@ -301,10 +306,11 @@ class DssBroker(Broker):
         """
         self.emit_before("enqueue", message, delay)
         delay_s = max(0, delay or 0) / 1_000
-        finishing: Received | None = getattr(self._thread, "finishing", None)
+        finishing = self._thread.finishing
         if finishing is None:
-            may_merge = not any(map(message.options.get, _NEVER_MERGED))
-            unique_id = unique_id_text(message.options.get("unique_id")) if may_merge else None
+            options = message.options
+            may_merge = "unique_id" in options and not any(map(options.get, _NEVER_MERGED))
+            unique_id = unique_id_text(options["unique_id"]) if may_merge else None
             self._send(message, delay_s, FULL_S, unique_id)
         elif (message.message_id, message.queue_name) == (
             finishing.message_id,
@@ -370,7 +376,7 @@ class DssBroker(Broker):
             finishing.fail()
 
     def _inherited_key(self, message: Message[Any]) -> str | None:
-        finishing: Received | None = getattr(self._thread, "finishing", None)
+        finishing = self._thread.finishing
         if finishing is None or not finishing.received.key:
             return None
 
@@ -421,7 +427,7 @@ class DssBroker(Broker):
         self._tracker.record(message.message_id, self._prefix + message.queue_name, sent_id)
         if unique is not None and unique.match and not unique.may_be_resent:
             unique.log_merge()
-        if not in_worker:
+        if not in_worker and "pipe_target" in message.options:
             self._record_pipeline(message)
 
     def _record_pipeline(self, message: Message[Any]) -> None:
@@ -517,7 +523,7 @@ class DssBroker(Broker):
         """
 
         async def made(client: Client) -> T:
-            queue = client.queue(self._prefix + queue_name)
+            queue = self._queue_of(client, self._prefix + queue_name)
             try:
                 return await work(queue)
             except NotFound:

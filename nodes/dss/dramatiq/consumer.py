@@ -57,13 +57,18 @@ class Received(MessageProxy):
         message = Message.decode(received.data)
         if message.queue_name != queue_name or not isinstance(message.options, dict):
             message = message.copy(queue_name=queue_name)  # raises TypeError for invalid options
-        if (rerun_s := rerun_time_s(received.headers)) is not None:
+        rerun_s = rerun_time_s(received.headers)
+        if rerun_s is not None:
             message = message.copy(message_timestamp=round(1_000 * rerun_s))  # for `max_age`
             for name in _EARLIER_RUN:
                 message.options.pop(name, None)
         super().__init__(message)
         self.received = received
         self.consumer = consumer
+        self.is_repeated = rerun_s is not None or (
+            received.deliveries > received.tries + (received.lost_leases or 0)
+        )
+        """True if the message is a rerun, or may have been redriven."""
         self.is_lost = False
         """True if the lease ended before an actor started. The middleware must not see it."""
         self.retried = False
@@ -77,15 +82,22 @@ class Received(MessageProxy):
         """
 
     @property
-    def label(self) -> TaskLabel:
-        return TaskLabel(str(self.actor_name), str(self.message_id), self.consumer.queue)
+    def _message(self) -> Message[Any]:
+        return self._proxied
+
+    @_message.setter
+    def _message(self, message: Message[Any]) -> None:
+        # Dramatiq reads these fields about 20 times per message, and its `__getattr__` is slow. A
+        # message is immutable, but a middleware may replace it.
+        self._proxied = message
+        self.actor_name = message.actor_name
+        self.message_id = message.message_id
+        self.queue_name = message.queue_name
+        self.options = message.options
 
     @property
-    def is_repeated(self) -> bool:
-        """True if the message is a rerun, or may have been redriven."""
-        received = self.received
-        is_rerun = rerun_time_s(received.headers) is not None
-        return is_rerun or received.deliveries > received.tries + (received.lost_leases or 0)
+    def label(self) -> TaskLabel:
+        return TaskLabel(str(self.actor_name), str(self.message_id), self.consumer.queue)
 
 
 class DssConsumer(Consumer):
@@ -121,7 +133,8 @@ class DssConsumer(Consumer):
         self._queue_name = queue_name
         """Dramatiq's name for the queue, which lacks the namespace."""
         self._running = running
-        self._changed = threading.Condition()
+        self._mutex = threading.RLock()
+        self._changed = threading.Condition(self._mutex)
         self._prefetch = prefetch
         self._apply_settings = apply_settings
         self._timeout_s = timeout_s
@@ -130,7 +143,7 @@ class DssConsumer(Consumer):
         self._unsettled: set[str] = set()
         """The receipts of the messages that occupy a prefetch slot."""
         self._acks: AckBatch | None = None
-        """The batch that takes further acks. `_changed` guards it."""
+        """The batch that takes further acks. `_mutex` guards it."""
         self._has_backlog = False
         """True if the last receive returned as many messages as it requested."""
         self._is_fetching = False
@@ -138,7 +151,7 @@ class DssConsumer(Consumer):
     def __next__(self) -> MessageProxy | None:
         if not self._waiting:
             self._apply_settings()
-            with self._changed:
+            with self._mutex:
                 if not self._changed.wait_for(self._has_capacity, self._timeout_s):
                     return None
                 if not self._subscription.limits:
@@ -149,8 +162,7 @@ class DssConsumer(Consumer):
             self._fetch(count, acks)
             if not self._waiting:
                 return None
-        with self._changed:
-            self._unsettled.add(self._waiting[0].received.receipt)
+        self._unsettled.add(self._waiting[0].received.receipt)  # No thread waits for an addition.
         return self._waiting.popleft()
 
     def _has_capacity(self) -> bool:
@@ -312,7 +324,7 @@ class DssConsumer(Consumer):
 
     def _acknowledge(self, message: MessageProxy) -> None:
         """Add the message to the open batch of acks, and wait until that batch is sent."""
-        with self._changed:
+        with self._mutex:
             acks = self._acks = self._acks or AckBatch(self._subscription)
             acks.messages.append(message.received)
             is_first = len(acks.messages) == 1
@@ -326,13 +338,14 @@ class DssConsumer(Consumer):
             if not acks.is_sent:
                 self._run(lambda _: self._leases.settle(self._leases.ack, message.received))
         finally:
-            self._forget([message])
+            self._running.discard(message.received.receipt)
+            self._subscription.wake()
 
     def _send_acks(self, acks: AckBatch) -> None:
         """Wait briefly for more acks or for the next receive, and then send the batch."""
         changed = self._changed
         try:
-            with changed:
+            with self._mutex:
                 try:
                     if self._is_fetching and self._has_backlog:
                         changed.wait_for(lambda: self._acks is not acks, BACKLOG_LINGER_S)
@@ -378,7 +391,7 @@ class DssConsumer(Consumer):
 
     def _forget(self, messages: Iterable[MessageProxy]) -> None:
         receipts = {message.received.receipt for message in messages}
-        with self._changed:
+        with self._mutex:
             if not self._unsettled.isdisjoint(receipts):
                 self._unsettled -= receipts
                 self._changed.notify_all()

@@ -115,7 +115,9 @@ def _header_s(text: str) -> float:
 
 def snooze_in(error: BaseException | None) -> Snooze | None:
     """Return the snooze that ended a task. For a `TaskGroup` with only snoozes, the longest one."""
-    leaves = [] if error is None else leaves_of(error)
+    if error is None:
+        return None
+    leaves = leaves_of(error)
     snoozes = [leaf for leaf in leaves if isinstance(leaf, Snooze)]
     if len(snoozes) < len(leaves):
         return None

@@ -26,11 +26,14 @@ LAYOUT_S: Final = 5.0
 """How long `partitions` and `ordered` are cached. They change only if the queue is recreated."""
 
 _log = logging.getLogger("dss.client")
+_ID_TYPES: Final = (str, int, UUID)
 
 
 def id_text(option: object) -> str | None:
     """Return a string, integer or UUID as a text that the nodes accept. Ignore other types."""
-    text = str(option) if isinstance(option, str | int | UUID) else ""
+    if not isinstance(option, _ID_TYPES):
+        return None
+    text = str(option)
     if len(text) > DEDUP_ID_CHARS_MAX or text.encode(errors="ignore").decode() != text:
         return _digest(text)
     return text or None

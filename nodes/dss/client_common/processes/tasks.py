@@ -12,8 +12,8 @@ import subprocess
 import sys
 import threading
 from asyncio import CancelledError
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, Final
@@ -47,16 +47,10 @@ class Subprocesses:
         self._terminated: set[Process] = set()
         self._stopping = threading.Lock()
 
-    @contextmanager
-    def tracking(self) -> Iterator[None]:
+    def tracking(self) -> AbstractContextManager[None]:
         """Track what this thread, greenlet or asyncio task starts with `Popen` during the block."""
         _wrap_popen()
-        token = _current.set(self)
-        try:
-            yield
-        finally:
-            with suppress(ValueError):  # A coroutine is garbage-collected in another context.
-                _current.reset(token)
+        return _Tracking(self)
 
     def marking(self) -> AbstractContextManager[None]:
         """Return a context that tracks what any thread starts, and by any means."""
@@ -94,6 +88,22 @@ class Subprocesses:
         if is_stopped and not is_unwinding:
             with self._stopping:
                 raise CancelledError
+
+
+class _Tracking:
+    """Sets `_current` for a block. Every task pays for it, and a generator would cost far more."""
+
+    def __init__(self, subprocesses: Subprocesses) -> None:
+        self._subprocesses = subprocesses
+
+    def __enter__(self) -> None:
+        self._token = _current.set(self._subprocesses)
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            _current.reset(self._token)
+        except ValueError:  # A coroutine is garbage-collected in another context.
+            return
 
 
 @cache
