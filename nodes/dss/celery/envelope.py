@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
 import kombu
+import msgspec
 from kombu.utils import json
 
 from dss.base.heartbeats import SNOOZED_HEADER
@@ -192,11 +193,21 @@ def early_eta(envelope: Envelope) -> float | None:
     return _future_time(envelope.headers.get("eta")) if is_delayed else None
 
 
+def _parse_json(text: bytes) -> Any:
+    """Parse JSON as kombu does. Its slower parser is needed only for its extensions of JSON."""
+    if b"__type__" not in text:  # kombu's mark for a date or another registered type
+        try:
+            return msgspec.json.decode(text)
+        except (msgspec.DecodeError, ValueError):  # such as NaN, or a lone surrogate
+            pass
+    return json.loads(text)
+
+
 def decode(data: bytes) -> Envelope:
     """Decode the body of a DSS message, or raise ValueError."""
     head, _, body = data.partition(b"\n")
     try:
-        fields = json.loads(head)
+        fields = _parse_json(head)
     except Exception as error:  # kombu's decoders for dates and other types raise anything
         raise ValueError(f"its first line is not JSON: {error}") from None
     match fields:

@@ -16,7 +16,9 @@ The solo pool runs a task during its delivery, and a full gevent pool blocks the
 takes long, the waiting messages are released to other workers, and receiving pauses until it ends.
 
 While every consumer has a receive pending, acknowledgements wait for the next receive. They
-then travel in one request, which shares a log write with that receive.
+then travel in one request, which shares a log write with that receive. While each slot of the
+pool has its next task queued, they wait until they free half of the prefetch limit, so that a busy
+worker needs fewer receives. Both waits end after LINGER_S.
 """
 
 from __future__ import annotations
@@ -154,7 +156,8 @@ class Inbox:
         self._outcomes: deque[tuple[Delivery, Outcome]] = deque()
         self._flush_scheduled = False
         self._lingering = False
-        self._linger_timer: asyncio.TimerHandle | None = None
+        """True while `_linger` is scheduled, so that an outcome need not wake the I/O thread."""
+        self._flushed_s = 0.0
         self._blocked = 0
         """The number of consumers that are waiting for capacity."""
         self._delivering: Delivery | None = None
@@ -188,11 +191,25 @@ class Inbox:
         """Settle a message in the background, and free its place in the prefetch window."""
         self._outcomes.append((delivery, outcome))
         # A receive may be waiting for this slot, here or at the node.
-        if self._blocked or self._slots.waiting or delivery.subscription.limits:
+        if (
+            self._slots.waiting
+            or delivery.subscription.limits
+            or (self._blocked and not self._is_stocked(delivery.consumer))
+        ):
             self.schedule_flush()
         elif not self._lingering:
             self._lingering = True
-            self._post(self._linger)
+            self._post(self._loop.call_later, LINGER_S, self._linger)
+
+    def _is_stocked(self, consumer: Consumer) -> bool:
+        """Return True if the next receive can wait for more capacity without idling the pool."""
+        worker = self._worker
+        if worker is None or not consumer.runs_tasks or worker.is_stopping():
+            return False
+        if 2 * len(self._outcomes) >= consumer.window.limit:
+            return False
+        queued = -self._free_slots()
+        return queued >= worker.pool_size()
 
     def schedule_flush(self) -> None:
         """Have the I/O thread send the pending outcomes, and check for capacity."""
@@ -200,21 +217,24 @@ class Inbox:
             self._flush_scheduled = True
             self._post(self._flush)
 
-    def _post(self, callback: Callable[[], None]) -> None:
+    def _post(self, callback: Callable[..., object], *args: object) -> None:
         with suppress(RuntimeError):  # The process is exiting, and has closed its client.
-            self._loop.call_soon_threadsafe(callback)
+            self._loop.call_soon_threadsafe(callback, *args)
 
     # --- settling ---------------------------------------------------------------------------
 
     def _linger(self) -> None:
-        if self._linger_timer is None:
-            self._linger_timer = self._loop.call_later(LINGER_S, self._flush)
+        """Send the pending outcomes once LINGER_S has passed without a flush."""
+        left_s = self._flushed_s + LINGER_S - self._loop.time()
+        if left_s > 0:
+            self._loop.call_later(left_s, self._linger)
+        else:
+            self._lingering = False
+            self._flush()
 
     def _flush(self) -> None:
-        self._flush_scheduled = self._lingering = False
-        if self._linger_timer is not None:
-            self._linger_timer.cancel()
-            self._linger_timer = None
+        self._flush_scheduled = False
+        self._flushed_s = self._loop.time()
         releases = defaultdict(list)
         while self._outcomes:
             delivery, outcome = self._outcomes.popleft()
@@ -330,9 +350,12 @@ class Inbox:
 
         try:
             while True:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(keepalive_s):
-                        await self._until(may_receive)
+                if keepalive_s is None:
+                    await self._until(consumer, may_receive)
+                else:
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(keepalive_s):
+                            await self._until(consumer, may_receive)
                 # A queue that others are waiting for must not wait for messages itself.
                 wait = None if may_receive() and consumer not in passed_over else 0
                 count = READY_MAX if awaits_slot() else max(1, self._capacity(consumer))
@@ -420,7 +443,7 @@ class Inbox:
                 consumer = waiting[0].consumer
                 if self._capacity(consumer) <= 0:
                     async with asyncio.timeout(EXCESS_S):
-                        await self._until(lambda: self._capacity(waiting[0].consumer) > 0)
+                        await self._until(consumer, lambda: self._capacity(waiting[0].consumer) > 0)
                 for _ in range(min(len(waiting), self._capacity(consumer))):
                     if not consumer.no_ack:
                         consumer.window.unsettled.add(waiting[0])
@@ -452,11 +475,11 @@ class Inbox:
             return min(capacity, window.limit - len(window.unsettled))
         return capacity
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        """Send the pending outcomes, and wait for a condition on the capacity."""
+    async def _until(self, consumer: Consumer, condition: Callable[[], bool]) -> None:
+        """Wait for a condition on a consumer's capacity, which pending outcomes may increase."""
         self._blocked += 1
         try:
-            if self._outcomes:
+            if self._outcomes and (condition() or not self._is_stocked(consumer)):
                 self._flush()
             while not condition():
                 await self._capacity_changed.wait()

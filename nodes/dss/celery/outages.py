@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from dss.base.backoff import Backoff
 from dss.celery.settings import OUTAGE
@@ -55,14 +54,18 @@ waiter: Final[ContextVar[Waiter | None]] = ContextVar("dss_celery_waiter", defau
 in_main_loop: Final = ContextVar("dss_celery_in_main_loop", default=False)
 
 
-@contextmanager
-def bound(variable: ContextVar[T], value: T) -> Iterator[None]:
-    """Set a context variable for the duration of a block."""
-    token = variable.set(value)
-    try:
-        yield
-    finally:
-        variable.reset(token)
+class bound(Generic[T]):
+    """Sets a context variable for the duration of a block."""
+
+    def __init__(self, variable: ContextVar[T], value: T) -> None:
+        self._variable = variable
+        self._value = value
+
+    def __enter__(self) -> None:
+        self._token = self._variable.set(self._value)
+
+    def __exit__(self, *_: object) -> None:
+        self._variable.reset(self._token)
 
 
 def wait_out(request: Callable[..., T], /, *args: Any, **options: Any) -> T:

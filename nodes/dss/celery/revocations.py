@@ -122,6 +122,8 @@ class Revocations:
             is_exact: include the revocations of the last second, which the worker otherwise learns
                 from their broadcast.
         """
+        if not (self._summary or is_exact or clock_s() >= self._read_at_s + RECHECK_S):
+            return {}
         while task_ids and (self._probe_at_s is None or clock_s() >= self._probe_at_s):
             try:
                 async with asyncio.timeout(None if self._probe_at_s is None else PROBE_S):
@@ -138,8 +140,6 @@ class Revocations:
 
     async def _look_up(self, task_ids: Sequence[str], is_exact: bool) -> dict[str, float]:
         is_stale = is_exact or clock_s() >= self._read_at_s + RECHECK_S
-        if not (is_stale or self._summary):
-            return {}
         keys = [self._key(one) for one in task_ids]
         found = await self._cache.get_many([self._summary_key, *keys] if is_stale else keys)
         if is_stale:

@@ -99,7 +99,9 @@ def stop_if_lost(request: Any, on_error: Callable[..., Any], failure: Any, **opt
 
 def stop_after_soft_limit(mark: int, outcome: Any) -> None:
     """In a child, stop the subprocesses of a task that its soft time limit has failed."""
-    error = _error_of(outcome[1]) if isinstance(outcome, tuple) and outcome[0] else None
+    if not (isinstance(outcome, tuple) and outcome[0]):
+        return
+    error = _error_of(outcome[1])
     cause = error.exc if isinstance(error, Retry) else getattr(error, "__context__", None)
     raised = [one for one in (error, cause) if isinstance(one, BaseException)]
     if any(isinstance(leaf, SoftTimeLimitExceeded) for one in raised for leaf in leaves_of(one)):
