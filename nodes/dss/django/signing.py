@@ -10,7 +10,6 @@ their classes, so a process with other options sees a miss instead of data that 
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import logging
 import pickle
@@ -21,6 +20,7 @@ from typing import Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.crypto import salted_hmac
 from django.utils.encoding import force_bytes
 from django.utils.module_loading import import_string
 
@@ -31,8 +31,6 @@ _SALT: Final = "dss.django.DssCache"
 _SIGNATURE_BYTES: Final = 32
 _SECRETS_MAX: Final = 8
 """How many of SECRET_KEY and its fallbacks keep their derived signing key in memory."""
-_BLOCK_BYTES: Final = 64
-"""The block size of SHA-256, to which HMAC pads its key."""
 _RECENT_VALUES_MAX: Final = 1_024
 _RECENT_BYTES_MAX: Final = 2 * KIB
 """The largest value whose verification is remembered. The two limits allow about 5 MiB."""
@@ -140,22 +138,12 @@ _verify_recent: Final = lru_cache(_RECENT_VALUES_MAX)(_verify)
 def _signature(secret: str | bytes, key: str, data: bytes) -> bytes:
     """Sign the data together with its key, so that a value cannot be copied to another key."""
     name = key.encode()
-    inner, outer = _keyed_hashes(secret)
-    inner = inner.copy()
-    inner.update(len(name).to_bytes(4) + name + data)
-    outer = outer.copy()
-    outer.update(inner.digest())
-    return outer.digest()
+    signer = _signer(secret).copy()
+    signer.update(len(name).to_bytes(4) + name + data)
+    return signer.digest()
 
 
 @lru_cache(_SECRETS_MAX)
-def _keyed_hashes(secret: str | bytes) -> tuple[hashlib._Hash, hashlib._Hash]:
-    """Return the inner and the outer hash of Django's `salted_hmac`, without data, to be copied.
-
-    This is the precomputation of RFC 2104, section 4. Copying an `hmac.HMAC` costs more.
-    """
-    key = hashlib.sha256(force_bytes(_SALT) + force_bytes(secret)).digest()
-    block = key.ljust(_BLOCK_BYTES, b"\0")
-    inner = hashlib.sha256(bytes(byte ^ 0x36 for byte in block))
-    outer = hashlib.sha256(bytes(byte ^ 0x5C for byte in block))
-    return inner, outer
+def _signer(secret: str | bytes) -> hmac.HMAC:
+    """Return an HMAC without data, to be copied. Deriving its key costs more than signing."""
+    return salted_hmac(_SALT, b"", secret, algorithm="sha256")  # type: ignore[no-any-return]

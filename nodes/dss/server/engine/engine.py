@@ -93,8 +93,8 @@ class Engine:
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "__dict__", "__weakref__", "_dirty", "_next_ref", "_to_apply", "applier", "groups", "hooks",
-        "payloads", "snapshotter", "space", "ticker", "unsynced", "wal",
+        "__dict__", "__weakref__", "_dirty", "_has_sent", "_next_ref", "_to_apply", "applier",
+        "groups", "hooks", "payloads", "snapshotter", "space", "ticker", "unsynced", "wal",
     )  # fmt: skip
 
     def __init__(
@@ -145,6 +145,8 @@ class Engine:
         self._to_apply: list[Group] = []
         self._at_end: list[Callable[[], None]] = []
         self.unsynced = False
+        self._has_sent = False
+        """True if a Raft core's messages may be waiting for `hooks.flush`."""
         self._next_ref = 1
         self.overlap_ms = settings.election_min_ms
         self._began_ms = 0
@@ -492,7 +494,9 @@ class Engine:
             self.ticker.changed_groups[group] = None
             if group.incoming is not None:
                 self.snapshotter.discard_if_rejected(group)
-        self.hooks.flush()  # Send before writing, so that the followers write in parallel.
+        if self._has_sent:  # Send before writing, so that the followers write in parallel.
+            self._has_sent = False
+            self.hooks.flush()
         if self.unsynced:
             self.wal.write()
         # From here on `unsynced` refers to the next sync: groups may be created and snapshots
@@ -616,6 +620,7 @@ class Engine:
         for effect in effects:
             if type(effect) is fx.Send:
                 self.hooks.send(effect.peer, effect.message)
+                self._has_sent = True
             elif type(effect) is fx.SendAfterSync:
                 self.after_sync.append((effect.peer, effect.message))
             elif type(effect) is fx.Append:
@@ -673,6 +678,7 @@ class Engine:
             self.applier.role_changed(group, effect)
         elif isinstance(effect, fx.SendSnapshot):
             self.snapshotter.send_chunk(group, effect)
+            self._has_sent = True
         elif isinstance(effect, fx.StoreChunk):
             self.snapshotter.store_chunk(group, effect)
         elif isinstance(effect, fx.MembersChanged):

@@ -234,7 +234,7 @@ class Ticker:
         self.changed_groups.clear()
 
     def _machine_due_ms(self, group: Group, visit: _Visit) -> int:
-        """Return the monotonic time of a leader's next timer, unless `visit` already includes it."""
+        """Return the monotonic time of a leader's next timer, unless `visit` includes it."""
         if group.due_in_flight or self._engine.space.is_exhausted:
             return self._next_poll_ms()
         # Only an applied entry can bring a timer forward.
