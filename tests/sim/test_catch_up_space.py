@@ -12,6 +12,7 @@ from dss.server.engine.group import NULL_SINK
 from simulation.plan import Plan
 from simulation.raftsim import Simulation
 from simulation.upgrades import NEW
+from simulation.world import NetFaults
 
 QUEUE_SEED = 9
 DISK_BYTES = 400_000
@@ -24,6 +25,7 @@ class Trio:
     def __init__(self):
         plan = Plan.of(QUEUE_SEED)
         plan.nodes, plan.joins_ms, plan.sync_ms = 3, 0.0, 0.0
+        plan.net = NetFaults()
         plan.snapshot_every_entries, plan.log_budget_bytes, plan.chunk_bytes = 100_000, 30_000, 200
         plan.queues.budget_bytes = plan.queues.spill_bytes_min = 10_000
         plan.queues.file_bytes = plan.queues.chunk_bytes = 20_000
