@@ -23,7 +23,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import SimpleNamespace
 from typing import Any, Final
 
 import pytest
@@ -209,9 +208,8 @@ def controlled_clock() -> Iterator[Clock]:
                 asyncio.BaseEventLoop, "run_in_executor", _counting_run_in_executor(clock)
             )
             # A node's periodic work then has the same phase in every run of a test.
-            start_ns = clock.monotonic_ns()
-            since_start = SimpleNamespace(monotonic_ns=lambda: clock.monotonic_ns() - start_ns)
-            patch.setattr(periodic, "time", since_start)
+            start_ms, now_ms = clock.monotonic_ns() // 1_000_000, periodic._now_ms
+            patch.setattr(periodic, "_now_ms", lambda: now_ms() - start_ms)
             _rebind_now_s(clock.clock_gettime)
             yield clock
     finally:

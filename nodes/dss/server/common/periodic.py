@@ -2,17 +2,20 @@
 
 Waking an idle process costs more CPU time than most periodic checks do. Periodic work therefore
 runs at multiples of its interval on the monotonic clock, as Raft's heartbeats do. Work that
-measures the event loop's delays must not, because it would measure the other periodic work. Nor
-must code that the simulator runs, because the alignment reads the real clock.
+measures the event loop's delays must not, because it would measure the other periodic work.
 """
 
 from __future__ import annotations
 
-import time
+import asyncio
 from typing import Final
 
 EARLY_MS_MAX: Final = 2
 """The event loop rounds times to milliseconds, so a timer may fire this much too early."""
+
+
+def _now_ms() -> int:
+    return round(1_000 * asyncio.get_running_loop().time())
 
 
 def aligned_delay_s(interval_s: float) -> float:
@@ -21,6 +24,6 @@ def aligned_delay_s(interval_s: float) -> float:
     The minimum keeps two checks apart after a pause, so that the pause does not count twice.
     """
     interval_ms = int(1_000 * interval_s) or 1
-    now_ms = time.monotonic_ns() // 1_000_000
+    now_ms = _now_ms()
     delay_s = (interval_ms + EARLY_MS_MAX - (now_ms + EARLY_MS_MAX) % interval_ms) / 1_000
     return max(delay_s, interval_s / 2)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dss.server.common.periodic import aligned_delay_s
 from dss.server.common import periodic
 
 
@@ -11,5 +12,5 @@ from dss.server.common import periodic
     ids=["on time", "late", "early", "after a pause"],
 )
 def test_delay__ends_at_a_multiple_but_is_at_least_half_the_interval(monkeypatch, now_ms, delay_ms):
-    monkeypatch.setattr(periodic.time, "monotonic_ns", lambda: now_ms * 1_000_000)
+    monkeypatch.setattr(periodic, "_now_ms", lambda: now_ms)
     assert periodic.aligned_delay_s(0.2) == delay_ms / 1_000
