@@ -2,7 +2,6 @@
 
 import pytest
 
-from dss.server.common.periodic import aligned_delay_s
 from dss.server.common import periodic
 
 
