@@ -1,12 +1,15 @@
-"""Sends a blocking client's frequent writes, and a busy client's excess reads, to each key's home.
+"""Sends a client's frequent writes, and a busy client's excess reads, to each key's home.
 
 Any node accepts any write, but forwards it to the key's home, which costs a round trip. Reads stay
-on the default node, where they hit its copies. A write to a key that this client has read also uses
-the default node, which then keeps the new value for the next read.
+on the default node, where they hit its copies. The first few writes after this client has read a
+key also use the default node, which then keeps the new value for the next read.
+
+Concurrent requests for one key reach it in the order of the calls. While a write is in flight, the
+key's later requests follow it on its stream. If one cannot, such as a batch, it is *held* until the
+write has ended.
 
 If the default node limits a client's throughput, a read *overflows* to the key's home if fewer
-requests wait there. A hot key thus cannot swamp its home. A read stays behind this client's writes
-of its key.
+requests wait there. A hot key thus cannot swamp its home.
 
 While it needs routes, the router polls the default node for the homes, and probes each home
 that the default node considers to be serving. A route expires after VALID_S, so writes soon avoid a
@@ -21,7 +24,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dss.base.errors import DssError, Overloaded
 from dss.base.limits import NAME_BYTES_MAX
@@ -42,6 +45,14 @@ IDLE_S: Final = 10.0
 """An unused connection to a home is closed after this long, when its writes have ended."""
 READ_KEYS_MAX: Final = 4_096
 """How many recently read keys the router remembers."""
+WRITES_AFTER_READ: Final = 4
+"""How many writes of a key stay on the default node after a read. Further writes suggest that the
+copy there is not worth its cost.
+"""
+WRITTEN_KEYS_MIN: Final = 1_024
+"""The router forgets the writes that have ended once it tracks at least this many keys."""
+CANCELLED_POLL_S: Final = 0.01
+"""How often a held request checks whether a write whose caller was cancelled has ended."""
 OVERFLOW_READS: Final = 32
 """The default node keeps this many concurrent reads, because smaller batches cost more CPU."""
 OVERFLOW_CPU: Final = 0.6
@@ -100,6 +111,31 @@ class _Route:
         return False
 
 
+class _Write(NamedTuple):
+    """The last write of a key. `route` is None for the default stream."""
+
+    route: _Route | None
+    stream: Stream
+    request_id: int
+    response: asyncio.Future[Response]
+
+    def is_in_flight(self) -> bool:
+        if not self.response.done():
+            return True
+        # The node may still execute a write whose caller was cancelled.
+        link = self.stream.link
+        return link is not None and self.request_id in link.sent
+
+
+class _Held(NamedTuple):
+    """A request that waits for writes at the homes. `sent` receives its pending response."""
+
+    op: str
+    args: dict[str, Any]
+    on_late_response: LateResponseHandler | None
+    sent: asyncio.Future[Awaitable[Response]]
+
+
 class CacheRouter:
     """The `Interceptor` that chooses the node for the first attempt of each cache request.
 
@@ -126,34 +162,38 @@ class CacheRouter:
         """Each slot's index into the routes, and the routes. Calling threads read this attribute,
         so it is replaced as a whole.
         """
-        self._read_keys: set[int] = set()
-        """The hashes of the recently read keys."""
+        self._read_keys: dict[int, int] = {}
+        """By the hash of a recently read key, how many more writes use the default node."""
+        self._writes: dict[str, _Write] = {}
+        self._writes_max = WRITTEN_KEYS_MIN
+        self._held: list[_Held] = []
+        self._held_keys: set[str] = set()
+        self._poll: asyncio.TimerHandle | None = None
         self._written_s = -REFRESH_S
         self._refresh_at_s = 0.0
         self._refreshing: asyncio.Task[None] | None = None
         self._sample = clock_s(), time.thread_time(), False
         """At the last tick: the time, the CPU time, and whether the reads had a backlog."""
         self._overflow_until_s = 0.0
-        self._writing: set[str | None] | None = None
-        """While reads may overflow, the keys that may have a write in flight. An element None
-        stands for all keys.
-        """
+        self._may_overflow = False
         default.on_tick.append(self._tick)
 
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:
-        """Send a request over the default stream, unless it overflows. See `Transport.request`."""
-        stream, writing = self._default, self._writing
-        if writing is not None:
-            if op not in _READS:
-                writing.add(_key_of(args) if len(writing) < READ_KEYS_MAX else None)
-            elif op == "get" and stream.backlog >= OVERFLOW_READS and None not in writing:
-                key = _key_of(args)
-                home = self._route(key, clock_s() - READ_GRACE_S) if key else None
-                if home is not None and key not in writing and home.backlog < stream.backlog:
-                    stream = home
-        return stream.request(op, args, on_late_response)
+        """Send a request over the best stream that keeps its order. See `Transport.request`."""
+        key = args.get("key")
+        if type(key) is str and key not in self._held_keys and on_late_response is None:
+            if op == "get":
+                response = self._read(key, args)
+            else:
+                response = self._write(op, key, args) if op in _WRITES else None
+            if response is not None:
+                return response
+        keys = _keys_of(args)
+        if self._must_hold(keys):
+            return self._hold(op, args, on_late_response, keys)
+        return self._send_by_default(op, args, on_late_response, keys)
 
     def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
         """Return the stream of the best node for the request. See `Interceptor.stream_for`."""
@@ -163,30 +203,144 @@ class CacheRouter:
                 self._remember([each for each in args["keys"] if type(each) is str])
         elif op == "get":
             self._remember((key,))
-        elif op in _WRITES and len(key) <= NAME_BYTES_MAX and hash(key) not in self._read_keys:
-            return self._stream_to_home(key) or self._default
+        elif op in _WRITES and (route := self._route_for_write(key)) is not None:
+            return route.stream
         return self._default
 
     def _remember(self, keys: Sequence[str]) -> None:
-        if len(self._read_keys) >= READ_KEYS_MAX:
-            self._read_keys.clear()
-        self._read_keys.update(map(hash, keys))
+        read_keys = self._read_keys
+        if len(read_keys) >= READ_KEYS_MAX:
+            read_keys.clear()
+        for key in keys:
+            read_keys[hash(key)] = WRITES_AFTER_READ
 
-    def _stream_to_home(self, key: str) -> Stream | None:
+    def _route_for_write(self, key: str) -> _Route | None:
+        if writes_left := self._read_keys.get(hash(key)):
+            self._read_keys[hash(key)] = writes_left - 1
+            return None
         previous_s, self._written_s = self._written_s, (at_s := clock_s())
         if at_s >= self._refresh_at_s and at_s - previous_s <= REFRESH_S:
             self._refresh_at_s = at_s + REFRESH_S
             self._post(self._start_refresh)
         return self._route(key, at_s)
 
-    def _route(self, key: str, at_s: float) -> Stream | None:
-        if self._table is None:
+    def _route(self, key: str, at_s: float) -> _Route | None:
+        if self._table is None or len(key) > NAME_BYTES_MAX:
             return None
         slots, routes = self._table
         route = routes[slots[slot_of(key)]]
-        return route.stream if route is not None and at_s < route.until_s else None
+        return route if route is not None and at_s < route.until_s else None
 
     # --- on the event loop --------------------------------------------------------------------
+
+    def _read(self, key: str, args: dict[str, Any]) -> Awaitable[Response] | None:
+        """Send a `get`, or return None if it cannot follow the key's write."""
+        stream = self._default
+        if len(self._read_keys) >= READ_KEYS_MAX:
+            self._read_keys.clear()
+        self._read_keys[hash(key)] = WRITES_AFTER_READ
+        if key in self._writes and (last := self._write_in_flight(key)):
+            return last.stream.submit("get", args) if _may_follow(last) else None
+        if self._may_overflow and stream.backlog >= OVERFLOW_READS:
+            route = self._route(key, clock_s() - READ_GRACE_S)
+            if route and route.stream and route.stream.backlog < stream.backlog:
+                stream = route.stream
+        return stream.submit("get", args)
+
+    def _write(self, op: str, key: str, args: dict[str, Any]) -> Awaitable[Response] | None:
+        """Send a write of one key, or return None if it cannot follow the key's previous write."""
+        route = self._route_for_write(key)
+        last = self._writes.get(key)
+        if last is not None and last.route is not route and last.is_in_flight():
+            if not _may_follow(last):
+                return None
+            route = last.route
+        stream = route.stream if route is not None and route.stream else self._default
+        response = stream.submit(op, args)
+        if last is None and len(self._writes) >= self._writes_max:
+            self._forget_ended_writes()
+        self._writes[key] = _Write(route, stream, stream.last_id, response)
+        return response
+
+    def _send_by_default(
+        self,
+        op: str,
+        args: dict[str, Any],
+        on_late_response: LateResponseHandler | None,
+        keys: Sequence[str],
+    ) -> Awaitable[Response]:
+        stream = self._default
+        if op in _READS or op == "claim" or on_late_response is not None:
+            self._remember(keys)
+            return stream.request(op, args, on_late_response)
+        response = stream.submit(op, args)
+        if len(self._writes) >= self._writes_max:
+            self._forget_ended_writes()
+        self._writes.update(dict.fromkeys(keys, _Write(None, stream, stream.last_id, response)))
+        return response
+
+    def _write_in_flight(self, key: str) -> _Write | None:
+        last = self._writes.get(key)
+        if last is None or last.is_in_flight():
+            return last
+        del self._writes[key]
+        return None
+
+    def _forget_ended_writes(self) -> None:
+        self._writes = {key: last for key, last in self._writes.items() if last.is_in_flight()}
+        self._writes_max = max(WRITTEN_KEYS_MIN, 2 * len(self._writes))
+
+    def _must_hold(self, keys: Sequence[str]) -> bool:
+        """Return True if a request on the default stream could overtake an earlier one."""
+        if not self._held_keys.isdisjoint(keys):
+            return True
+        for key in self._writes.keys() & keys:
+            last = self._write_in_flight(key)
+            if last is not None and last.route is not None:
+                self._release_after(last)
+                return True
+        return False
+
+    def _release_after(self, write: _Write) -> None:
+        if not write.response.done():
+            write.response.remove_done_callback(self._release)
+            write.response.add_done_callback(self._release)
+        elif self._poll is None:  # No callback reports the end of a cancelled write.
+            self._poll = asyncio.get_running_loop().call_later(CANCELLED_POLL_S, self._release)
+
+    def _hold(
+        self,
+        op: str,
+        args: dict[str, Any],
+        on_late_response: LateResponseHandler | None,
+        keys: Sequence[str],
+    ) -> Awaitable[Response]:
+        held = _Held(op, args, on_late_response, asyncio.get_running_loop().create_future())
+        self._held.append(held)
+        self._held_keys.update(keys)
+        return _response_of(held)
+
+    def _release(self, ended: object = None) -> None:
+        """Send the held requests that can no longer overtake a write, in their original order."""
+        if self._poll is not None:
+            self._poll.cancel()
+            self._poll = None
+        waiting, self._held = self._held, []
+        self._held_keys.clear()
+        for held in waiting:
+            if held.sent.cancelled():
+                continue
+            keys = _keys_of(held.args)
+            if not self._default.closed and self._must_hold(keys):
+                self._held.append(held)
+                self._held_keys.update(keys)
+                continue
+            try:
+                response = self._send_by_default(held.op, held.args, held.on_late_response, keys)
+            except Exception as error:
+                held.sent.set_exception(error)
+            else:
+                held.sent.set_result(response)
 
     async def close(self) -> None:
         """Disconnect from the homes. The caller must have closed the default stream."""
@@ -195,6 +349,7 @@ class CacheRouter:
             tasks.append(self._refreshing)
         for task in tasks:
             task.cancel()
+        self._release()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _tick(self) -> None:
@@ -204,14 +359,13 @@ class CacheRouter:
             return
         cpu_s, pending = time.thread_time(), self._default.pending()
         has_backlog = sum(op == "get" for op, _ in pending) >= OVERFLOW_READS
-        self._sample, self._writing = (now_s, cpu_s, has_backlog), None
+        self._sample = now_s, cpu_s, has_backlog
         if had_backlog and has_backlog and cpu_s - cpu_before_s < OVERFLOW_CPU * (now_s - before_s):
             self._overflow_until_s = now_s + OVERFLOW_S
-        if now_s < self._overflow_until_s:
-            self._writing = {_key_of(args) for op, args in pending if op not in _READS}
-            if now_s >= self._refresh_at_s:
-                self._refresh_at_s = now_s + REFRESH_S
-                self._start_refresh()
+        self._may_overflow = now_s < self._overflow_until_s
+        if self._may_overflow and now_s >= self._refresh_at_s:
+            self._refresh_at_s = now_s + REFRESH_S
+            self._start_refresh()
 
     def _start_refresh(self) -> None:
         is_idle = self._refreshing is None or self._refreshing.done()
@@ -249,6 +403,18 @@ class CacheRouter:
         return None if url is None or self._health.avoided_s(url) else self._open_stream(url)
 
 
-def _key_of(args: dict[str, Any]) -> str | None:
-    key = args.get("key")
-    return key if type(key) is str and len(key) <= NAME_BYTES_MAX else None
+def _may_follow(write: _Write) -> bool:
+    return write.route is None or clock_s() < write.route.until_s
+
+
+async def _response_of(held: _Held) -> Response:
+    return await (await held.sent)
+
+
+def _keys_of(args: dict[str, Any]) -> list[str]:
+    """Return the keys that a request names. The node refuses those that are not strings."""
+    if "items" in args:
+        keys = [item["key"] for item in args["items"]]
+    else:
+        keys = args.get("keys", (args.get("key"),))
+    return [key for key in keys if type(key) is str]

@@ -64,7 +64,7 @@ detected.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -189,6 +189,10 @@ class Ledger:
             self._acknowledged[slot],
             sent,
         )
+
+    def expected(self, slots: Sequence[int]) -> tuple[str, list[int]]:
+        """Return the first slot's owner, and the newest acknowledged version of each slot."""
+        return self._owners[slots[0]], [self._acknowledged[slot] for slot in slots]
 
     def record_write(self, slot: int, key: str, version: int) -> None:
         """Remember a write or delete that the store has applied, or may apply."""

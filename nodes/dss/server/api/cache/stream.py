@@ -25,7 +25,7 @@ versions. The ops for near caches are in near.py. `set` also takes a `request_id
 
 A read of a value in this node's memory is served synchronously, without a task or an await. Other
 requests go to the key's home node, which coordinates its reads and writes. A callback sends their
-responses.
+responses. A `set` without tags or conditions needs no future either.
 """
 
 from __future__ import annotations
@@ -35,14 +35,15 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
-from dss.base.clock import boottime_ms
+import msgspec
+
 from dss.base.limits import KIB
 from dss.server.api.cache import near, values
 from dss.server.api.cache.execution import Response, finish_audited
 from dss.server.api.cache.keys import check_key
 from dss.server.api.cache.listing import list_keys
 from dss.server.api.cache.near import NearCacheOps
-from dss.server.api.cache.operations import ROUTES, checked_keys, render_lines, render_values
+from dss.server.api.cache.operations import ROUTES, checked_keys, checked_size, render_values
 from dss.server.api.cache.schemas import (
     DEFAULT_CONTENT_TYPE,
     CachedValue,
@@ -50,7 +51,9 @@ from dss.server.api.cache.schemas import (
     GetArgs,
     GetMany,
     ListKeys,
+    SetArgs,
     Version,
+    check_put,
 )
 from dss.server.api.cache.values import is_not_modified
 from dss.server.api.common.permissions import ANY_TOKEN, on_any_name
@@ -62,7 +65,7 @@ from dss.server.core.mesi.effects import FOREVER_MS, CacheResult
 from dss.server.core.mesi.lines import Line
 from dss.server.core.mesi.messages import TAGS
 from dss.server.services.cache import operations, tags
-from dss.server.services.cache.errors import require_success
+from dss.server.services.cache.errors import require_success, to_error
 from dss.server.services.cache.service import CacheService
 
 PATH: Final = "/v1/cache:stream"
@@ -81,6 +84,16 @@ OPERATIONS: Final = stream_table(
 )
 
 
+class _Hit(msgspec.Struct, gc=False):
+    """A successful `KeyResult` of `get_many`. A struct is cheaper to build than a dict."""
+
+    ok: bool
+    key: str
+    version: int
+    value: bytes
+    content_type: str
+
+
 class CacheStream(StreamDispatcher):
     """Handles the cache requests of one WebSocket connection."""
 
@@ -90,10 +103,8 @@ class CacheStream(StreamDispatcher):
         self._near = NearCacheOps(service, connection, self._get_key, self.may_respond)
         super().__init__(connection)
         self._service = service
-        self._now_ms = 0
-        """The current time in ms, cached so that the clock is read at most once per incoming
-        WebSocket message. 0 if it has not been read for this message.
-        """
+        self._has_puts = False
+        """True if the current WebSocket message has queued puts, which the service must flush."""
 
     def ops(self) -> Mapping[str, Op]:
         shared = {
@@ -103,6 +114,7 @@ class CacheStream(StreamDispatcher):
         }
         specialized: dict[str, OpHandler] = {
             "get": self._get,
+            "set": self._set,
             "get_many": self._get_many,
             "keys": self._keys,
             "homes": self._homes,
@@ -116,7 +128,9 @@ class CacheStream(StreamDispatcher):
         super().end()
 
     def after_message(self) -> None:
-        self._now_ms = 0
+        if self._has_puts:
+            self._has_puts = False
+            self._service.flush()
 
     def _start(self, operation: Operation, request_id: int, args: Any, size: int) -> bool:
         """Start a cache operation, and respond to the client when it completes."""
@@ -129,6 +143,25 @@ class CacheStream(StreamDispatcher):
             return self.finish_when_done(request_id, task, lambda done: done)
         future = started if type(started) is asyncio.Future else asyncio.ensure_future(started)
         return self.finish_when_done(request_id, future, partial(operation.render, args))
+
+    def _set(self, request_id: int, args: SetArgs, size: int) -> bool:
+        has_condition = args.if_match is not None or args.if_none_match is not None
+        has_options = args.tags or args.tag_states or args.claim or args.request_id is not None
+        if has_condition or has_options or args.ttl_ms == 0:
+            return self._start(OPERATIONS["set"], request_id, args, size)
+        check_put(args)
+        on_result = partial(self._finish_set, request_id)
+        self._service.start_put(
+            args.key, args.value, args.content_type, args.ttl_ms or 0, on_result
+        )
+        self._has_puts = True
+        return True
+
+    def _finish_set(self, request_id: int, result: CacheResult) -> None:
+        if result.status < 400:
+            self.finish(request_id, result.status, Version(result.version))
+        else:
+            self.fail([request_id], to_error(result))
 
     def _keys(self, request_id: int, args: ListKeys, size: int) -> bool:
         future = asyncio.ensure_future(list_keys(self._service, args, self.connection.caller))
@@ -148,14 +181,13 @@ class CacheStream(StreamDispatcher):
         key = args.key
         check_key(key)
         service = self._service
-        line = service.lookup(key)
+        now_ms = service.now_ms()
+        line = service.core.agent.lookup(key, now_ms)
         if line is not None and TAGS not in line.content_type:
-            size, ttl_left_ms = len(line.value), 0
+            size = len(line.value)
             if size > _HIT_BYTES_MAX and not self.may_respond(request_id, size, "get", args):
                 return True
-            if line.expires_ms < FOREVER_MS:
-                self._now_ms = self._now_ms or boottime_ms()
-                ttl_left_ms = line.expires_ms - self._now_ms
+            ttl_left_ms = line.expires_ms - now_ms if line.expires_ms < FOREVER_MS else 0
             self.connection.respond(request_id, *_render_value(args, line, ttl_left_ms))
             return False
         states = tags.decode_states(args.tag_states)
@@ -190,10 +222,9 @@ class CacheStream(StreamDispatcher):
         lines = service.lookup_many(checked_keys(args))
         plain = [line for line in lines if line is not None and TAGS not in line.content_type]
         if len(plain) == len(lines):
-            response = render_lines(plain)
-            if not self.may_respond(request_id, _total_size(plain), "get_many", args):
+            if not self.may_respond(request_id, _response_size(plain), "get_many", args):
                 return True
-            self.connection.respond(request_id, *response)
+            self.connection.respond(request_id, 200, _render_hits(plain))
             return False
         reads = [
             service.read(key) if line is None else service.result_from(line)
@@ -202,7 +233,7 @@ class CacheStream(StreamDispatcher):
         future = asyncio.ensure_future(operations.finish_reads(self._service, reads))
 
         def render(results: list[CacheResult]) -> Response | None:
-            response, total = render_values(args, results), _total_size(results)
+            response, total = render_values(args, results), _response_size(results)
             return response if self.may_respond(request_id, total, "get_many", args) else None
 
         return self.finish_when_done(request_id, future, render)
@@ -249,5 +280,14 @@ def _render_value(args: GetArgs, value: Line | CacheResult, ttl_left_ms: int) ->
     return 200, CachedValue(value.value, value.version, content_type, ttl_left_ms or None)
 
 
-def _total_size(found: list[Line] | list[CacheResult]) -> int:
-    return sum([len(each.value) for each in found]) + _ITEM_BYTES * len(found)
+def _render_hits(lines: list[Line]) -> dict[str, list[_Hit]]:
+    """Build the same body as `render_values`, for a `get_many` that has only cache hits."""
+    hits = [
+        _Hit(True, line.key, line.version, line.value, line.content_type or DEFAULT_CONTENT_TYPE)
+        for line in lines
+    ]
+    return {"results": hits}
+
+
+def _response_size(found: list[Line] | list[CacheResult]) -> int:
+    return checked_size(found) + _ITEM_BYTES * len(found)

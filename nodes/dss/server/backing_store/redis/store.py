@@ -94,6 +94,7 @@ SWEEP_KEYS_MAX: Final = 2 * internal_limits.MEMORY_BATCH_OPS_MAX
 """The most expired control keys that one sweep deletes. It exceeds the writes of one batch."""
 
 _MOVED: Final = re.compile(r"(?:MOVED )?\d+ (\S*):(\d+)")
+_SLOT_VERSION: Final = struct.Struct("<Hd")
 _CLOSED: Final = "the connection has been closed"
 _GLOB: Final = re.compile(r"[*?\[\]\\]")
 """Matches the characters that must be escaped in a SCAN pattern."""
@@ -402,9 +403,10 @@ class RedisStore(OperationQueue):
         if kind == batching.USAGE:
             return [*self._info, ("DEL", f"{self._prefix}probe")]  # no such key, so no disk write
         if kind == batching.AUDIT:
-            stamps, slots = list(map(self._ledger.stamp, operation.slots)), f"{self._prefix}slot:"
-            packed = b"".join(struct.pack("<Hd", each.slot, each.acknowledged) for each in stamps)
-            return [("EVALSHA", sha, 1, f"{slots}0", slots, stamps[0].owner, packed)]
+            owner, versions = self._ledger.expected(operation.slots)
+            packed = b"".join(map(_SLOT_VERSION.pack, operation.slots, versions))
+            slots = f"{self._prefix}slot:"
+            return [("EVALSHA", sha, 1, f"{slots}0", slots, owner, packed)]
         assert kind == batching.SWEEP, kind
         return [("EVALSHA", sha, 1, self._expiries, self.unix_ms(), SWEEP_KEYS_MAX)]
 

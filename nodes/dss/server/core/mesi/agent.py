@@ -14,6 +14,10 @@ A line has at most one pending request. Operations that arrive meanwhile wait in
 line, and are combined where possible (combining.py). If no node serves the key at the moment but
 one is expected to soon, the request is *parked* (held back) until a node serves the key.
 
+If this node is the key's home and no other node holds the key, a plain put is a *direct write*
+(directory.py). It is pending like any other write, but the node passes it to the directory without
+routing, and a DirectGrant completes it.
+
 A cached copy is readable only under a lease from its home, and all copies from one home share one
 lease. Each request or renewal that the home responds to extends the lease. This node counts the new
 period from the time it *sent* the message, and subtracts a margin for clock drift. The home counts
@@ -43,6 +47,7 @@ from dss.server.core.mesi.conditions import unsupported_by_legacy
 from dss.server.core.mesi.effects import (
     FOREVER_MS,
     CacheResult,
+    DirectGrant,
     Effect,
     LinkDown,
     LinkUp,
@@ -136,6 +141,8 @@ def _table() -> dict[tuple[State, type], Handler]:
                 (Downgrade, Agent._downgraded),
             )
         },
+        (I_M, DirectGrant): Agent._granted_directly,
+        (S_M, DirectGrant): Agent._granted_directly,
     }
 
 
@@ -342,6 +349,49 @@ class Agent:
         elif 0 < line.state <= STABLE_MAX and self._is_expired(line, now_ms):
             self._drop(line, INVALID)
         self._begin(line, RequestBatch(op, now_ms), now_ms)
+
+    def start_direct_write(self, op: Write, now_ms: int) -> GetExclusive | None:
+        """Make a write to one of this node's own keys pending, and return it for the directory.
+
+        Return None, and change nothing, if the write must go through `on_operation`: it is not a
+        plain put, or it may have to wait or be refused.
+        """
+        line = self._lines.get(op.key)
+        if (
+            op.op != PUT
+            or op.if_match is not None
+            or op.if_none_match is not None
+            or op.claim
+            or op.request_id is not None
+            or (line is not None and line.state > STABLE_MAX)
+            or len(self._pending) + len(self._parked) >= limits.CACHE_PENDING_MAX
+            or not self.routes.serves_own_keys()
+        ):
+            return None
+        if line is None:
+            line = self._lines[op.key] = Line(op.key)
+        self.counters.writes += 1
+        request = self._next_request
+        self._next_request += 1
+        message = GetExclusive(
+            op.key, self.epoch, self.boot, request, 0, limits.CACHE_REQUEST_MS,
+            PUT, op.value, op.content_type, op.ttl_ms,
+        )  # fmt: skip
+        lease = self._leases.by_home.get(self.me)
+        if lease is None or now_ms >= lease.end_ms:
+            lease = self._leases.extend(self.me, now_ms, now_ms)
+        batch = RequestBatch(op, now_ms)
+        line.state = I_M if line.state is INVALID else S_M
+        line.pending = PendingRequest(op.key, self.me, message, batch, now_ms, lease)
+        self._pending[request] = line.pending
+        return message
+
+    def on_direct_grant(self, grant: DirectGrant, now_ms: int) -> None:
+        """Complete a direct write, unless it has already failed with a timeout."""
+        if grant.request in self._pending:
+            self._handle(self._lines[grant.key], grant, now_ms)
+        else:
+            self._decline_direct(grant)
 
     def on_message(self, event: Receive, now_ms: int) -> None:
         """Handle a message from a home node: a response, or an order to give up a cached copy.
@@ -613,6 +663,31 @@ class Agent:
         if self._sieve.held_bytes > self._sieve.capacity_bytes:
             self._evict_to_fit(now_ms)
 
+    def _granted_directly(self, line: Line, grant: DirectGrant, now_ms: int) -> None:
+        """Complete a direct write. The line moves to M, or to I if the value may not be cached."""
+        pending = self._close_request(line)
+        put, lease = pending.message, pending.lease
+        assert type(put) is GetExclusive, put
+        assert lease is not None, line.key
+        if line.state is S_M:
+            self._drop(line, INVALID)
+        # An expired lease is never revived, so this one has been valid throughout the write.
+        if self._caching_enabled and now_ms < lease.end_ms and now_ms < grant.expires_ms:
+            line.state = MODIFIED
+            line.expires_ms = grant.expires_ms
+            self._keep(line, grant, put.value, put.content_type, lease)
+        else:
+            line.state = INVALID
+            self._decline_direct(grant)
+        left_ms = max(1, grant.expires_ms - now_ms) if put.ttl_ms else 0
+        status = 201 if grant.created else 200
+        self.effects.append(
+            CacheResult(pending.batch.op.ref, status, "", "", grant.version, b"", "", 0, left_ms)
+        )
+        self._drain(line, now_ms)
+        if self._sieve.held_bytes > self._sieve.capacity_bytes:
+            self._evict_to_fit(now_ms)
+
     def _refused(self, line: Line, refuse: Refuse, now_ms: int) -> None:
         """Fail the cache line's pending request, or resend it if the home node asks for a retry.
 
@@ -824,7 +899,8 @@ class Agent:
         pending = line.pending
         assert pending is not None, (line.key, line.state)
         del self._pending[pending.message.request]
-        self._detector.remove_read(pending)
+        if type(pending.message) is GetShared:
+            self._detector.remove_read(pending)
         line.pending = None
         return pending
 
@@ -910,7 +986,11 @@ class Agent:
             else:
                 self._begin(line, batch, now_ms)
         line.waiting = line.waiting or None
-        self._forget_if_idle(line)
+        if line.state is INVALID:
+            self._forget_if_idle(line)
+
+    def _decline_direct(self, grant: DirectGrant) -> None:
+        self._send(self.me, Evict(grant.key, self.epoch, self.boot, grant.txn))
 
     def _decline(self, peer: str, message: Grant | Refuse, line: Line | None) -> None:
         """Acknowledge a Grant (a home node's response) that matches no pending request.
@@ -989,24 +1069,28 @@ class Agent:
 
     def _install(self, line: Line, grant: Grant, pending: PendingRequest, now_ms: int) -> None:
         message = pending.message
-        written = type(message) is GetExclusive and message.op == PUT
+        source = message if type(message) is GetExclusive and message.op == PUT else grant
         line.state = STATES[grant.state]
-        line.value = message.value if written else grant.value  # type: ignore[union-attr]
-        line.content_type = intern(
-            message.content_type if written else grant.content_type  # type: ignore[union-attr]
-        )
-        line.version = grant.version
-        line.txn = grant.txn
-        line.loading_until_ms = 0
         left_ms = (
             grant.ttl_left_ms if pending.node == self.me else less_margin_ms(grant.ttl_left_ms)
         )
         line.expires_ms = pending.sent_ms + left_ms if grant.ttl_left_ms else FOREVER_MS
-        line.lease = self._leases.by_home[pending.node]
-        line.lease.lines += 1
-        payload_bytes = (
-            len(line.value) + len(line.content_type) + 2 * len(line.key)
-        )  # one is at its home
+        lease = self._leases.by_home[pending.node]
+        self._keep(line, grant, source.value, source.content_type, lease)
+
+    def _keep(
+        self, line: Line, grant: Grant | DirectGrant, value: bytes, content_type: str, lease: Lease
+    ) -> None:
+        """Store a granted value in its cache line, and count it against the capacity."""
+        line.value = value
+        line.content_type = intern(content_type)
+        line.version = grant.version
+        line.txn = grant.txn
+        line.loading_until_ms = 0
+        line.lease = lease
+        lease.lines += 1
+        # The key counts twice, because its home stores it too.
+        payload_bytes = len(value) + len(content_type) + 2 * len(line.key)
         self._sieve.add(line, payload_bytes + CACHE_LINE_OVERHEAD_BYTES)
 
     def _drop(self, line: Line, state: State) -> None:

@@ -46,6 +46,6 @@ class Deadlines(Generic[Item]):
     def due(self, now_ms: int) -> list[Item]:
         """Remove and return the items whose deadline has passed, roughly in deadline order."""
         items: list[Item] = []
-        while self.next_ms() <= now_ms:
+        while self._order and self.next_ms() <= now_ms:
             items += self._steps.pop(heappop(self._order))
         return items

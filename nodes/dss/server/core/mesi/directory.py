@@ -9,6 +9,7 @@ A transaction is a state machine whose phase says what it is waiting for. The us
 
     read:   READING (from the backing store) or FETCHING (from a sharer) -> GRANTED
     write:  READING (if it needs the old value) -> INVALIDATING -> WRITING -> GRANTED
+    direct write:  WRITING_DIRECTLY
 
 The transaction closes when the requester acknowledges the response (GrantAck), or when the
 requester's lease on its cached copies expires. `_table` lists the legal transitions. Stale and
@@ -17,6 +18,11 @@ the current phase indicates a bug.
 
 A write is granted only after the backing store has acknowledged it. State M therefore means
 "exclusive and newest" rather than "dirty", and a crash loses nothing.
+
+A *direct write* is an unconditional put from a client of the home itself, to an idle key that no
+other node holds. It has nothing to read or to invalidate, so it goes straight to the backing store,
+and its success closes the transaction without a GrantAck. It is a transaction like any other: later
+requests queue behind it, a handover waits for it, and a failure takes the usual transitions.
 
 A key's sharers are a superset of the nodes that hold a copy. A sharer is removed when it
 acknowledges an invalidation, evicts the copy, declines the Grant, or lets its lease expire.
@@ -66,6 +72,7 @@ from dss.server.core.mesi.conditions import (
 from dss.server.core.mesi.effects import (
     FOREVER_MS,
     DeleteStore,
+    DirectGrant,
     Effect,
     FenceStore,
     LinkUp,
@@ -128,6 +135,7 @@ from dss.server.core.mesi.states import (
     RESOLVING,
     SHARED,
     WRITING,
+    WRITING_DIRECTLY,
     IllegalTransition,
     Phase,
     State,
@@ -145,6 +153,8 @@ def _table() -> dict[tuple[Phase, type], Handler]:
         (INVALIDATING, InvalidateAck): Directory._acked,
         (WRITING, StoreWritten): Directory._written,
         (WRITING, StoreFailed): Directory._write_failed,
+        (WRITING_DIRECTLY, StoreWritten): Directory._written_directly,
+        (WRITING_DIRECTLY, StoreFailed): Directory._write_failed,
         (EXPIRING, StoreWritten): Directory._expired,
         (EXPIRING, StoreFailed): Directory._write_failed,
         (RESOLVING, StoreRead): Directory._resolved,
@@ -264,7 +274,20 @@ class Directory:
             return INVALID, None, [], IDLE
         live = [peer for peer in entry.sharers if self._is_live(entry, peer, now_ms)]
         owner = live[0] if live and entry.state in (EXCLUSIVE, MODIFIED) else None
-        return entry.state if live else INVALID, owner, sorted(live), entry.phase
+        phase = WRITING if entry.phase is WRITING_DIRECTLY else entry.phase
+        return entry.state if live else INVALID, owner, sorted(live), phase
+
+    def allows_direct_write(self, key: str, now_ms: int) -> bool:
+        """Return True if this node may cache its own `key`, which is idle and has no other copy."""
+        if self.uncached or self.unavailable_reason(now_ms):
+            return False
+        entry = self._entries.get(key)
+        if entry is None:
+            return self._owns(key)
+        sharers = entry.sharers
+        is_held_elsewhere = len(sharers) > (self.me in sharers)
+        # An expired value must be deleted first, so that the write counts as creating the key.
+        return entry.txn is None and not is_held_elsewhere and now_ms < entry.expires_ms
 
     @property
     def entry_count(self) -> int:
@@ -415,6 +438,14 @@ class Directory:
             return
         self._handle(entry, txn, message, event.peer, now_ms)
 
+    def on_direct_write(self, message: GetExclusive, now_ms: int) -> None:
+        """Send a put to the backing store at once. `allows_direct_write` must have allowed it."""
+        entry = self._entries.get(message.key) or self._add_entry(message.key, now_ms)
+        txn = self._open(entry, self.me, self.boot, message)
+        self.load_leases.on_write(entry)
+        self._write(entry, txn, now_ms)
+        entry.phase = WRITING_DIRECTLY
+
     def on_memory(self, event: StoreRead | StoreWritten | StoreFailed, now_ms: int) -> None:
         """Handle the result of a backing store operation, unless the request for it has ended."""
         entry = self._entries.get(event.key)
@@ -469,10 +500,7 @@ class Directory:
         # Extend even while uncached: the ownership lease may be back when the Grant is sent.
         if not self.left:
             self._leases.extend(peer, now_ms)
-        entry = self._entries.get(message.key)
-        if entry is None:
-            self._sweep_entries(now_ms)
-            entry = self._entries[message.key] = Entry(message.key)
+        entry = self._entries.get(message.key) or self._add_entry(message.key, now_ms)
         if entry.txn is None:
             self._begin(entry, peer, window.boot, message, now_ms)
         elif entry.queue is None or len(entry.queue) < limits.CACHE_LINE_QUEUE_MAX:
@@ -481,12 +509,21 @@ class Directory:
         else:
             self._refuse(peer, window.boot, message, 0, 429, "overloaded", BUSY_KEY, RETRY_AFTER_MS)
 
-    def _begin(self, entry: Entry, peer: str, boot: str, message: Request, now_ms: int) -> None:
-        """Start executing a request: open a transaction for its key, and take the first step."""
+    def _add_entry(self, key: str, now_ms: int) -> Entry:
+        self._sweep_entries(now_ms)
+        entry = self._entries[key] = Entry(key)
+        return entry
+
+    def _open(self, entry: Entry, peer: str, boot: str, message: Request) -> Txn:
         assert entry.phase is IDLE, entry.key
         txn = entry.txn = Txn(self._next_txn, peer, boot, message)
         self._next_txn += 1
         self.open_transactions += 1
+        return txn
+
+    def _begin(self, entry: Entry, peer: str, boot: str, message: Request, now_ms: int) -> None:
+        """Start executing a request: open a transaction for its key, and take the first step."""
+        txn = self._open(entry, peer, boot, message)
         for other in tuple(entry.sharers):
             if not self._is_live(entry, other, now_ms):
                 self._remove_sharer(entry, other)
@@ -642,7 +679,8 @@ class Directory:
             txn.outcomes = _outcomes_of(message, txn.record, txn.version)
             log = (log or self._outcomes.new_log(slot)).extended(txn.outcomes)
         txn.record = Record(value, txn.version, kind, expires_ms)
-        kind = with_log(kind, log)
+        if log is not None:
+            kind = with_log(kind, log)
         self.effects.append(
             WriteStore(entry.key, txn.id, slot, txn.version, value, kind, expires_ms)
         )
@@ -752,6 +790,26 @@ class Directory:
         self._remember(entry, txn.outcomes)
         self._learn(entry, txn.record)
         self._grant(entry, txn, MODIFIED, txn.record, now_ms)
+
+    def _written_directly(
+        self, entry: Entry, txn: Txn, event: StoreWritten, peer: str, now_ms: int
+    ) -> None:
+        """Close a direct write's transaction, and let this node keep the value in state M.
+
+        No GrantAck is needed, because the agent receives the DirectGrant before any message of a
+        later transaction. If the agent does not keep the value, it sends an Evict.
+        """
+        if not self._may_grant_copy(txn):
+            self._written(entry, txn, event, peer, now_ms)
+            return
+        self._learn(entry, txn.record)
+        entry.state = MODIFIED
+        entry.sharers[self.me] = (txn.id, 0)  # The home's own copies need no lease number.
+        request, created = txn.message.request, not event.existed
+        self.effects.append(
+            DirectGrant(entry.key, request, txn.id, txn.version, entry.expires_ms, created)
+        )
+        self._finish(entry, now_ms)
 
     def _write_failed(
         self, entry: Entry, txn: Txn, event: StoreFailed, peer: str, now_ms: int
@@ -877,15 +935,18 @@ class Directory:
         else:
             self._grant(entry, txn, SHARED if entry.sharers else EXCLUSIVE, record, now_ms)
 
-    def _grant(
-        self, entry: Entry, txn: Txn, state: State, record: Record | None, now_ms: int
-    ) -> None:
-        if (
+    def _may_grant_copy(self, txn: Txn) -> bool:
+        return not (
             self.withdrawal_reason
             or self.uncached
             or txn.peer in self._leaving
             or txn.id < self._first_trusted_txn
-        ):
+        )
+
+    def _grant(
+        self, entry: Entry, txn: Txn, state: State, record: Record | None, now_ms: int
+    ) -> None:
+        if not self._may_grant_copy(txn):
             self._send_grant(entry, txn, INVALID, record, now_ms)
             self._finish(entry, now_ms)
             return
@@ -973,7 +1034,8 @@ class Directory:
                 self._begin(entry, peer, boot, message, now_ms)
         self._draining = None
         entry.queue = entry.queue or None
-        self._forget_if_idle(entry)
+        if not entry.sharers:
+            self._forget_if_idle(entry)
 
     def _refuse_unavailable(
         self, peer: str, boot: str, message: Request, reason: str, now_ms: int
@@ -1101,11 +1163,11 @@ class Directory:
             if entry is None or entry.txn is not None:
                 continue
             expired = entry.expires_ms <= now_ms
-            for peer in [
-                p for p in entry.sharers if expired or not self._is_live(entry, p, now_ms)
-            ]:
-                self._remove_sharer(entry, peer)
-            self._forget_if_idle(entry)
+            for peer in tuple(entry.sharers):
+                if expired or not self._is_live(entry, peer, now_ms):
+                    self._remove_sharer(entry, peer)
+            if not entry.sharers:
+                self._forget_if_idle(entry)
         del keys[-SWEEP_ENTRIES:]
 
     def _forget_if_idle(self, entry: Entry) -> None:

@@ -376,8 +376,24 @@ class InvalidateNearCopy(msgspec.Struct, frozen=True, gc=False):
     key: str | None
 
 
+class DirectGrant(msgspec.Struct, frozen=True, gc=False):
+    """The directory notifies its own node's agent that a direct write is stored.
+
+    The node is recorded as the holder of the only copy, in state M. Like a message from a node to
+    itself, this effect never leaves `CacheNode.step`.
+    """
+
+    key: str
+    request: int
+    txn: int
+    version: int
+    expires_ms: int
+    created: bool
+
+
 Effect = (
     Send
+    | DirectGrant
     | ReadStore
     | WriteStore
     | DeleteStore

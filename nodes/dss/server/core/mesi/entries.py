@@ -11,7 +11,7 @@ from collections import deque
 from dss.server.core.mesi.effects import FOREVER_MS
 from dss.server.core.mesi.messages import CacheMessage, GetLoadLease, Record, Request
 from dss.server.core.mesi.request_ids import Outcomes, WriteLog
-from dss.server.core.mesi.states import Phase, State
+from dss.server.core.mesi.states import IDLE, INVALID
 
 
 class DedupWindow:
@@ -140,8 +140,8 @@ class Entry:
 
     def __init__(self, key: str) -> None:
         self.key = key
-        self.phase = Phase.IDLE
-        self.state = State.I
+        self.phase = IDLE
+        self.state = INVALID
         self.sharers: dict[str, tuple[int, int]] = {}
         """Maps each node that caches the key to (transaction id, lease number).
 

@@ -11,7 +11,7 @@ from dss.server.core.mesi.combining import RequestBatch
 from dss.server.core.mesi.effects import FOREVER_MS
 from dss.server.core.mesi.eviction import Link
 from dss.server.core.mesi.messages import Request
-from dss.server.core.mesi.states import State
+from dss.server.core.mesi.states import INVALID
 
 
 class Lease:
@@ -97,8 +97,8 @@ class Line(Link):
     def __init__(self, key: str) -> None:
         super().__init__()
         self.key = key
-        self.state = State.I
-        self.previous_state = State.I
+        self.state = INVALID
+        self.previous_state = INVALID
         self.value = b""
         self.content_type = ""
         self.version = 0

@@ -19,6 +19,7 @@ from dss.server.core.mesi.audit import Audit
 from dss.server.core.mesi.directory import Directory
 from dss.server.core.mesi.effects import (
     CacheResult,
+    DirectGrant,
     Effect,
     Event,
     HeartbeatResult,
@@ -230,7 +231,9 @@ class CacheNode:
         if self.near.busy and self.near.defer(event, now_ms):
             return
         kind = type(event)
-        if kind is Read or kind is Write:
+        if kind is Write:
+            self._dispatch_write(event, now_ms)
+        elif kind is Read:
             self.agent.on_operation(event, now_ms)
         elif kind is Receive:
             message = type(event.message)
@@ -283,6 +286,14 @@ class CacheNode:
         else:
             self._handover_idle = False
             self._dispatch_control(event, now_ms)
+
+    def _dispatch_write(self, op: Write, now_ms: int) -> None:
+        """Start a client's write, as a direct write if both the directory and the agent agree."""
+        is_allowed = self.directory.allows_direct_write(op.key, now_ms)
+        if is_allowed and (message := self.agent.start_direct_write(op, now_ms)):
+            self.directory.on_direct_write(message, now_ms)
+        else:
+            self.agent.on_operation(op, now_ms)
 
     def _prolongs_wait(self, event: Receive, now_ms: int) -> bool:
         """Return True if a request would extend the lease of a peer that receives nothing.
@@ -387,6 +398,8 @@ class CacheNode:
         for effect in local:  # `_take` extends the list during the loop
             if type(effect) is Send and effect.peer == self.me:
                 self._dispatch(Receive(self.me, self.boot, effect.message), now_ms)
+            elif type(effect) is DirectGrant:
+                self.agent.on_direct_grant(effect, now_ms)
             elif type(effect) is CacheResult and effect.ref in self.loads.reading:
                 self.loads.on_read(effect, now_ms)
             else:

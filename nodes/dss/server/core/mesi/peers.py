@@ -65,8 +65,11 @@ class Peers:
         return any(peer.is_responsive for peer in others)
 
     def next_deadline_ms(self) -> int:
-        responsive = (name for name, peer in self.processes.items() if peer.is_responsive)
-        return min(map(self._silent_at_ms, responsive), default=FOREVER_MS)
+        due_ms = FOREVER_MS
+        for peer in self.processes.values():
+            if peer.is_responsive:
+                due_ms = min(due_ms, self._silent_at_ms(peer))
+        return due_ms
 
     def on_link_up(self, event: LinkUp, now_ms: int) -> None:
         peer = self.processes[event.peer]
@@ -88,7 +91,7 @@ class Peers:
             peer.acked_ms = now_ms
         else:
             peer.checked_ms = now_ms
-        if not peer.is_responsive and now_ms < self._silent_at_ms(name):
+        if not peer.is_responsive and now_ms < self._silent_at_ms(peer):
             peer.is_responsive = True
             self._agent.on_responsive(name, now_ms)
 
@@ -102,10 +105,9 @@ class Peers:
 
     def on_tick(self, now_ms: int) -> None:
         for name, peer in self.processes.items():
-            if peer.is_responsive and now_ms >= self._silent_at_ms(name):
+            if peer.is_responsive and now_ms >= self._silent_at_ms(peer):
                 peer.is_responsive = False
                 self._agent.on_silent(name, now_ms)
 
-    def _silent_at_ms(self, name: str) -> int:
-        peer = self.processes[name]
-        return min(peer.checked_ms, peer.acked_ms) + self.lease_ms(name)
+    def _silent_at_ms(self, peer: PeerProcess) -> int:
+        return min(peer.checked_ms, peer.acked_ms) + max(self._agent.lease_ms, peer.lease_ms)

@@ -20,6 +20,7 @@ class Routes:
     """
 
     def __init__(self, me: str, boot: str, discovery_until_ms: int) -> None:
+        self._me = me
         self.boots: dict[str, str] = {me: boot}
         self.reachable: dict[str, bool] = {me: True}
         self.silent: dict[str, int] = {}
@@ -50,6 +51,11 @@ class Routes:
     def node_of(self, home: str) -> str:
         """Return the node to which requests for the keys of `home` should be sent."""
         return self._successors.get(home, home)
+
+    def serves_own_keys(self) -> bool:
+        """Return True if this node's requests for its own keys go to its own directory."""
+        me = self._me
+        return self.reachable[me] and not self.has_yielded and me not in self._successors
 
     def homes_at(self, node: str) -> list[str]:
         """Return the other homes whose keys are routed to `node`."""

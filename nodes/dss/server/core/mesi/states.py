@@ -47,7 +47,7 @@ INVALID, SHARED, EXCLUSIVE, MODIFIED, I_S, I_M, S_M = STATES
 class Phase(IntEnum):
     """The step that a request has reached at its key's home node.
 
-    The member names appear in the HTTP API.
+    The member names appear in the HTTP API, which reports WRITING_DIRECTLY as WRITING.
     """
 
     IDLE = 0
@@ -68,9 +68,13 @@ class Phase(IntEnum):
     """The response has been sent. Waiting for the requester to acknowledge it (GrantAck), or for
     the requester's lease on its cached copies to expire.
     """
+    WRITING_DIRECTLY = 8
+    """Waiting for the backing store to execute a direct write (see directory.py)."""
 
 
-IDLE, READING, FETCHING, INVALIDATING, WRITING, EXPIRING, RESOLVING, GRANTED = tuple(Phase)
+IDLE, READING, FETCHING, INVALIDATING, WRITING, EXPIRING, RESOLVING, GRANTED, WRITING_DIRECTLY = (
+    Phase
+)
 
 
 class IllegalTransition(AssertionError):

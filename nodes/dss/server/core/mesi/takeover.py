@@ -124,7 +124,7 @@ class TakeoverMonitor:
     # --- queries ----------------------------------------------------------------------------
 
     def next_deadline_ms(self) -> int:
-        return min((home.due_ms for home in self._homes.values()), default=FOREVER_MS)
+        return min([home.due_ms for home in self._homes.values()], default=FOREVER_MS)
 
     @property
     def needs_leases(self) -> bool:

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from dss.base import limits
@@ -126,38 +126,32 @@ class BackingStoreDriver:
 
         The state machine receives the result later, as an event.
         """
-        kind = type(effect)
-        if kind is AcquireSlots:
-            self._tasks.spawn(self._acquire_slots(), "cache-acquire-slots")
-            return
-        if kind is TakeOverSlots:
-            self._tasks.spawn(self._take_over_slots(effect), "cache-take-over")
-            return
-        if kind is Heartbeat:
-            heartbeat = self._memory.fence(effect.slot, "", effect.version)
-            heartbeat.add_done_callback(partial(self._on_heartbeat, effect))
-            return
-        if kind is ProbeSlot:
-            self._tasks.spawn(self._probe_owner(effect), "cache-probe")
-            return
-        memory, key, slot = self._memory, effect.key, effect.slot
-        if kind is ReadStore:
-            memory.read(slot, key).add_done_callback(partial(self._on_read, effect))
-            return
-        if kind is FenceStore:
-            fenced = memory.fence(slot, key, effect.version)
-            fenced.add_done_callback(partial(self._on_read, effect))
-            return
-        if kind is DeleteStore:
-            future = memory.delete(slot, key, effect.version)
-        else:
-            assert kind is WriteStore, effect
+        kind, memory = type(effect), self._memory
+        if kind is WriteStore:
             expires = effect.expires_ms
             if expires:
                 expires += memory.unix_ms() - now_ms
             stored = Stored(effect.value, effect.version, effect.content_type, expires)
-            future = memory.write(slot, key, stored)
-        future.add_done_callback(partial(self._on_written, effect))
+            written = memory.write(effect.slot, effect.key, stored)
+            written.add_done_callback(partial(self._on_written, effect))
+        elif kind is ReadStore:
+            memory.read(effect.slot, effect.key).add_done_callback(partial(self._on_read, effect))
+        elif kind is DeleteStore:
+            deleted = memory.delete(effect.slot, effect.key, effect.version)
+            deleted.add_done_callback(partial(self._on_written, effect))
+        elif kind is FenceStore:
+            fenced = memory.fence(effect.slot, effect.key, effect.version)
+            fenced.add_done_callback(partial(self._on_read, effect))
+        elif kind is Heartbeat:
+            heartbeat = memory.fence(effect.slot, "", effect.version)
+            heartbeat.add_done_callback(partial(self._on_heartbeat, effect))
+        elif kind is ProbeSlot:
+            self._tasks.spawn(self._probe_owner(effect), "cache-probe")
+        elif kind is TakeOverSlots:
+            self._tasks.spawn(self._take_over_slots(effect), "cache-take-over")
+        else:
+            assert kind is AcquireSlots, effect
+            self._tasks.spawn(self._acquire_slots(), "cache-acquire-slots")
 
     async def _acquire_slots(self) -> None:
         """Acquire ownership of this node's hash slots in the backing store, retrying until done."""
@@ -218,11 +212,13 @@ class BackingStoreDriver:
         """
         if not (slots := list(islice(self._unrefreshed, SLOTS_PER_REFRESH))):
             homes = (self._node_id, *replaced_homes)
-            self._unrefreshed = (slot for home in homes for slot in self._slots_of(home))
+            self._unrefreshed = chain.from_iterable(map(self._slots_of, homes))
             slots = list(islice(self._unrefreshed, SLOTS_PER_REFRESH))
         try:
             slots = slots and list(await self._memory.suspect_slots(slots))
         except StoreUnavailable:
+            return
+        if not slots:
             return
         reads = [self._memory.read(slot, "") for slot in slots]
         results = zip(slots, await asyncio.gather(*reads, return_exceptions=True), strict=True)

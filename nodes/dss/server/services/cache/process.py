@@ -2,8 +2,9 @@
 
 Events (client misses and writes, peer messages, backing store results) collect in an inbox. The
 first event schedules a callback, `_cycle`, which passes all of them to the core at once. All
-resulting messages for one peer are sent as one batch. The store's response to the only open
-transaction starts a cycle immediately.
+resulting messages for one peer are sent as one batch. A cycle starts immediately if there is
+nothing to batch with: for the puts of one stream message at an idle node, and for the store's
+response to the only open transaction.
 
 A *restart* here replaces the core inside the running process. The new core has a new boot id, so
 peers treat it as a new process. A restart happens when the peer list changes, or when another node
@@ -44,10 +45,11 @@ from dss.server.core.mesi.effects import (
     StoreRead,
     StoreWritten,
     Tick,
+    Write,
 )
 from dss.server.core.mesi.handover import Stage
 from dss.server.core.mesi.lines import Line
-from dss.server.core.mesi.messages import CacheMessage
+from dss.server.core.mesi.messages import PUT, CacheMessage
 from dss.server.core.mesi.node import CacheNode
 from dss.server.core.ring.ring import Ring
 from dss.server.services.cache.agreement import POLL_INTERVAL_S, PeerListAgreement, make_peer_list
@@ -71,6 +73,7 @@ TIMER_SLACK_MS: Final = 10
 """While events keep arriving, the core's deadlines are checked at this interval. Finding the next
 deadline after every event would add a tenth to the CPU time of a write.
 """
+OnResult = Callable[[CacheResult], None]
 _PEER_EVENTS: Final = (LinkUp, LinkDown, Receive)
 SHUTTING_DOWN: Final = CacheResult(
     0, 503, "unavailable", "the node is stopping", retry_after_ms=500
@@ -104,11 +107,12 @@ class CacheProcess:
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "_agent", "_agreement", "_below_level_4", "_clock_ms", "_configured_nodes", "_failure",
-        "_inbox", "_lease_ms", "_level", "_loop", "_next_ref", "_pending", "_rejecting",
-        "_restart_task", "_scheduled", "_stopped", "_store_driver", "_target_nodes", "_tasks",
-        "_timer", "_timer_ms", "_transport", "capacity_bytes", "core", "memory", "near", "node_id",
-        "older_nodes", "peers", "ring", "waits",
+        "_agent", "_agreement", "_below_level_4", "_callbacks", "_clock_ms", "_configured_nodes",
+        "_events_ms", "_failure", "_inbox", "_in_callbacks", "_lease_ms", "_level", "_loop",
+        "_next_ref", "_pending", "_rejecting", "_restart_task", "_scheduled", "_stopped",
+        "_store_driver", "_target_nodes", "_tasks", "_timer", "_timer_ms", "_transport",
+        "capacity_bytes", "core", "memory", "near", "node_id", "older_nodes", "peers", "ring",
+        "waits",
     )  # fmt: skip
 
     def __init__(
@@ -155,6 +159,11 @@ class CacheProcess:
         self._inbox: list[Event] = []
         self._scheduled = False
         self._pending: dict[int, asyncio.Future[CacheResult]] = {}
+        self._callbacks: dict[int, OnResult] = {}
+        """Like `_pending`, for the requests whose result is passed to a function."""
+        self._in_callbacks = False
+        self._events_ms = 0
+        """The time of the last cycle that had events."""
         self._next_ref = 1
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = FOREVER_MS
@@ -411,6 +420,9 @@ class CacheProcess:
             if not future.done():
                 future.set_result(result)
         self._pending.clear()
+        for on_result in self._callbacks.values():
+            self._loop.call_soon(on_result, result)
+        self._callbacks.clear()
 
     @property
     def supports_tags_and_leases(self) -> bool:
@@ -444,6 +456,29 @@ class CacheProcess:
         self._pending[ref] = future
         return ref, future
 
+    def start_put(
+        self, key: str, value: bytes, content_type: str, ttl_ms: int, on_result: OnResult
+    ) -> None:
+        """Queue an unconditional put, which needs no future. The caller must then call `flush`.
+
+        `on_result` is never called before this method returns. A `ttl_ms` of 0 means no expiry.
+        """
+        if self._stopped or self._failure or self._rejecting:
+            self._loop.call_soon(on_result, RESTARTING if self._rejecting else SHUTTING_DOWN)
+            return
+        ref = self._next_ref
+        self._next_ref += 1
+        self._callbacks[ref] = on_result
+        self._inbox.append(Write(ref, key, PUT, value, content_type, ttl_ms))
+
+    def flush(self) -> None:
+        """Start the queued puts: at once if the core is idle, or else with this iteration's."""
+        is_busy = self._scheduled or self._in_callbacks or self._agent.pending_count
+        if is_busy or not self._agreement.started:
+            self._schedule()
+        else:
+            self._cycle()
+
     def now_ms(self) -> int:
         return self._clock_ms()
 
@@ -463,9 +498,11 @@ class CacheProcess:
     def _on_store_event(self, event: Event) -> None:
         """Handle a result of the backing store, at once if this home has no other transaction."""
         self._inbox.append(event)
+        if self._scheduled:
+            return
         # The driver emits these two events from the callbacks of futures, so never during a cycle.
         is_response = type(event) is StoreWritten or type(event) is StoreRead
-        is_alone = self.core.directory.open_transactions == 1 and not self._scheduled
+        is_alone = self.core.directory.open_transactions == 1
         if is_response and is_alone and self._agreement.started:
             self._cycle()
         else:
@@ -527,24 +564,50 @@ class CacheProcess:
             stalled_s = self._transport.stalled_s
             events.append(Tick(tuple(n for n in self.peers if stalled_s(n) < IN_TRANSIT_S)))
         try:
-            self._execute(self.core.step(events, now_ms), now_ms)
+            results = self._execute(self.core.step(events, now_ms), now_ms)
         except Exception as error:
             self._fail(error)
             return
-        if self._timer is None or not had_events or self.core.near.busy:
-            self._set_timer(self.core.next_deadline_ms(), now_ms)
+        self._plan_tick(now_ms, had_events=had_events)
+        if self.core.directory.withdrawal_reason:
+            self._recover_if_replaced()
+        if results:
+            self._call_back(results)
+
+    def _plan_tick(self, now_ms: int, *, had_events: bool) -> None:
+        """Set the timer to the core's next deadline, or to TIMER_SLACK_MS under load."""
+        is_frequent = had_events and now_ms - self._events_ms < TIMER_SLACK_MS
         if had_events:
+            self._events_ms = now_ms
+        if not is_frequent or self._timer is None or self.core.near.busy:
+            self._set_timer(self.core.next_deadline_ms(), now_ms)
+        if is_frequent and now_ms + TIMER_SLACK_MS < self._timer_ms:
             self._set_timer(now_ms + TIMER_SLACK_MS, now_ms)
-        serving = self.core.handover.stage is Stage.SERVING
-        if self.core.directory.withdrawal_reason and serving and self._restart_task is None:
+
+    def _recover_if_replaced(self) -> None:
+        if self.core.handover.stage is Stage.SERVING and self._restart_task is None:
             self._restart_task = self._tasks.spawn(self._recover_from_failover(), "cache-restart")
 
-    def _execute(self, effects: list[Effect], now_ms: int) -> None:
+    def _call_back(self, results: list[CacheResult]) -> None:
+        """Pass the results of puts to their callbacks, which may queue further requests."""
+        self._in_callbacks = True
+        try:
+            for result in results:
+                if (on_result := self._callbacks.pop(result.ref, None)) is not None:
+                    on_result(result)
+        finally:
+            self._in_callbacks = False
+
+    def _execute(self, effects: list[Effect], now_ms: int) -> list[CacheResult]:
+        """Run the core's effects, and return the results that belong to callbacks."""
         outboxes: dict[str, list[CacheMessage]] = {}
-        pending = self._pending
+        results = []
         for effect in effects:
             if type(effect) is CacheResult:
-                future = pending.pop(effect.ref, None)
+                if effect.ref in self._callbacks:
+                    results.append(effect)
+                    continue
+                future = self._pending.pop(effect.ref, None)
                 if future is not None and not future.done():
                     future.set_result(effect)
                 elif effect.claim:  # the client has disconnected, so release its load lease
@@ -559,6 +622,7 @@ class CacheProcess:
         for peer, messages in outboxes.items():
             for body in _encode_batches(messages):
                 self._transport.cast(peer, CAST, body)
+        return results
 
     def _set_timer(self, due_ms: int, now_ms: int) -> None:
         """Make sure that a cycle runs no later than `due_ms`. Running early is harmless."""
