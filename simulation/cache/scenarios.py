@@ -50,6 +50,14 @@ _COUNTERS: Final = (
     (ClientOp(C, "incr"), ClientOp(C, "get")),
 )
 _FILL_AND_DELETE: Final = (_LOADERS[1], (ClientOp(B, "delete"),))
+_AT_HOME: Final = (ClientOp(A, "put", b"0"),)
+"""After this setup only the home holds the key, so its next put is a direct write."""
+_DIRECT_AND_READ: Final = ((ClientOp(A, "put", b"a"),), (ClientOp(C, "get"), ClientOp(C, "get")))
+_DIRECT_AND_ALL: Final = (
+    (ClientOp(A, "put", b"a"), ClientOp(A, "get")),
+    (ClientOp(A, "get"), ClientOp(A, "put", b"d")),
+    (ClientOp(B, "get"), ClientOp(B, "put", b"b")),
+)
 
 
 def _taken_over(
@@ -62,6 +70,23 @@ def _taken_over(
     )
 
 
+DIRECT: Final = (
+    Scenario("direct writes", _DIRECT_AND_ALL, before=_AT_HOME),
+    Scenario("a direct write and loaders", (*_LOADERS[:2], _DIRECT_AND_READ[0])),
+    Scenario("a direct write and conditions", (*_CONDITIONS[:2], _WRITERS[0]), before=_AT_HOME),
+    Scenario("a direct write finds no capacity", _DIRECT_AND_ALL, capacity_bytes=1),
+    Scenario("a direct write fails", _DIRECT_AND_READ, Budget(failures=1), _AT_HOME),
+    Scenario("a direct write is lost", _DIRECT_AND_READ, Budget(data_losses=1), _AT_HOME),
+    Scenario("a direct write and a near copy", _DIRECT_AND_READ, Budget(near_copies=2), _AT_HOME),
+    Scenario(
+        "a direct write and a restart", _DIRECT_AND_READ, Budget(restarts=1), _AT_HOME, ordered=True
+    ),
+    Scenario(
+        "a direct write and a handover", _DIRECT_AND_READ, Budget(stops=1), _AT_HOME, ordered=True
+    ),
+    _taken_over("a direct write and a takeover", _WRITERS[:1], Budget(cuts=1), *_AT_HOME),
+)
+"""The scenarios in which a client of the home writes while no other node holds the key."""
 QUICK: Final = (
     Scenario("reads, writes and a delete", _ALL_DO_ALL, before=EVERYWHERE),
     Scenario("conditions", _CONDITIONS, before=SHARED),
@@ -80,6 +105,7 @@ QUICK: Final = (
     ),
     Scenario("a client of the home has a copy", _WRITERS, Budget(near_copies=2), EVERYWHERE),
     _taken_over("the home is cut off", _WRITE, Budget(cuts=1), *EVERYWHERE),
+    *DIRECT,
 )
 LONG: Final = (
     Scenario("the home is stopped", _WRITE_AND_READ, Budget(stops=1), SHARED, ordered=True),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -24,7 +25,7 @@ from dss.server.core.mesi.states import Phase, State
 from dss.server.core.mesi.takeover import Takeover, TakeoverMonitor
 from helpers.marks import slow_after
 from simulation.cache.model import Scenario
-from simulation.cache.scenarios import LONG, QUICK
+from simulation.cache.scenarios import DIRECT, LONG, QUICK
 from simulation.cache.search import search
 from simulation.zoo.search import BROKEN_PATCH_ERRORS
 
@@ -32,10 +33,16 @@ SCENARIOS = {scenario.name: scenario for scenario in (*QUICK, *LONG)}
 
 
 @pytest.mark.parametrize("scenario", slow_after(2, QUICK), ids=lambda scenario: scenario.name)
-def test_every_order__is_coherent_and_linearizable_and_terminates(scenario: Scenario) -> None:
+def test_every_order__is_coherent_and_linearizable_and_terminates(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written = Mock(wraps=Directory._written_directly)
+    monkeypatch.setitem(directory.TABLE, (Phase.WRITING_DIRECTLY, directory.StoreWritten), written)
     found = search(scenario)
     assert found.complete
     assert found.worlds > found.ends > 0
+    if scenario in DIRECT:
+        assert b"a" in {call.args[2].message.value for call in written.call_args_list}
 
 
 def write_granted_before_it_is_stored(patch: pytest.MonkeyPatch) -> None:
@@ -92,6 +99,58 @@ def unknown_write_is_treated_as_not_applied(patch: pytest.MonkeyPatch) -> None:
         self._finish_not_applied(entry, txn, event, args[-1])
 
     patch.setitem(directory.TABLE, (Phase.WRITING, directory.StoreFailed), buggy)
+
+
+def direct_write_ignores_other_copies(patch: pytest.MonkeyPatch) -> None:
+    def buggy(self: Directory, key: str, now_ms: int) -> bool:
+        return key in self._entries and self._entries[key].txn is None
+
+    patch.setattr(Directory, "allows_direct_write", buggy)
+
+
+def read_overtakes_a_direct_write(patch: pytest.MonkeyPatch) -> None:
+    """Serve the home's old copy while the write is pending."""
+    start = Agent.start_direct_write
+
+    def buggy(self: Agent, op: Any, now_ms: int) -> Any:
+        message = start(self, op, now_ms)
+        if message and self._lines[op.key].state is State.S_M:
+            self._lines[op.key].state = State.M
+        return message
+
+    patch.setattr(Agent, "start_direct_write", buggy)
+    patch.setattr(Agent, "check_invariants", lambda self: None)
+    patch.setitem(agent.TABLE, (State.M, agent.DirectGrant), Agent._granted_directly)
+
+
+def load_lease_survives_a_direct_write(patch: pytest.MonkeyPatch) -> None:
+    on_direct_write = Directory.on_direct_write
+
+    def buggy(self: Directory, message: Any, now_ms: int) -> None:
+        with pytest.MonkeyPatch.context() as inner:
+            load_lease_survives_a_delete(inner)
+            on_direct_write(self, message, now_ms)
+
+    patch.setattr(Directory, "on_direct_write", buggy)
+
+
+def unknown_direct_write_is_not_fenced(patch: pytest.MonkeyPatch) -> None:
+    def buggy(self: Directory, entry: Entry, txn: Txn, event: Any, *args: Any) -> None:
+        if not event.unknown:
+            self._write_failed(entry, txn, event, *args)
+            return
+        self._finish_refused(entry, txn, 504, "indeterminate", "", args[-1])
+
+    patch.setitem(directory.TABLE, (Phase.WRITING_DIRECTLY, directory.StoreFailed), buggy)
+
+
+def copy_of_a_direct_write_is_not_tracked(patch: pytest.MonkeyPatch) -> None:
+    def buggy(self: Directory, entry: Entry, *args: Any) -> None:
+        self._written_directly(entry, *args)
+        if entry.txn is None:
+            self._remove_sharer(entry, self.me)
+
+    patch.setitem(directory.TABLE, (Phase.WRITING_DIRECTLY, directory.StoreWritten), buggy)
 
 
 def restarted_home_serves_at_once(patch: pytest.MonkeyPatch) -> None:
@@ -173,6 +232,12 @@ def successor_confirms_ownership_during_takeover(patch: pytest.MonkeyPatch) -> N
         (duplicate_request_is_executed_twice, "a message is duplicated"),
         (duplicate_request_is_executed_twice, "a takeover duplicates a message"),
         (unknown_write_is_treated_as_not_applied, "the store fails"),
+        (direct_write_ignores_other_copies, "direct writes"),
+        (read_overtakes_a_direct_write, "direct writes"),
+        (load_lease_survives_a_direct_write, "a direct write and loaders"),
+        (unknown_direct_write_is_not_fenced, "a direct write fails"),
+        (copy_of_a_direct_write_is_not_tracked, "direct writes"),
+        (write_does_not_wait_for_clients, "a direct write and a near copy"),
         (lease_counts_from_the_response, "leases expire"),
         (restarted_home_serves_at_once, "the home restarts"),
         (write_does_not_wait_for_clients, "a client has a copy"),

@@ -1,7 +1,8 @@
-"""The blocking client sends frequent cache writes straight to each key's home node."""
+"""The clients send frequent cache writes straight to each key's home node."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import threading
@@ -11,12 +12,13 @@ from contextlib import ExitStack
 
 import pytest
 
-from dss.client import sync
+from dss.client import connect, sync
 from dss.client.transport.cache_router import VALID_S
 from dss.server.core.ring.ring import Ring
 from helpers.processes.cache_nodes import CacheNodes
 from helpers.processes.dss_up import request
 from helpers.processes.fault_proxy import HOLD, FaultProxy
+from helpers.waiting import run
 
 RING = Ring(["cache-1", "cache-2"])
 KEY = next(key for key in map(str, range(100)) if RING.home(key) == "cache-2")
@@ -100,6 +102,24 @@ def test_read_modify_write__stays_on_the_default_node(start, many):
             client.cache.delete(KEY)
             client.cache.set(KEY, value + "+")
         assert stats(nodes, "cache-2")["writes"] == before
+
+
+@pytest.mark.slow
+def test_asyncio_client__writes_at_the_home_in_call_order_and_reads_its_writes(start):
+    nodes = start()
+
+    async def main():
+        async with connect(nodes.url("cache-1")) as client:
+            cache = client.cache
+            while stats(nodes, "cache-2")["writes"] < 500:
+                versions = await asyncio.gather(*(cache.set(KEY, n) for n in range(20)))
+                assert versions == sorted(versions)
+                await asyncio.gather(cache.set(KEY, "first"), cache.set_many({KEY: "second"}))
+                assert await cache.get(KEY) == "second"
+                for number in range(10):
+                    await cache.set(KEY, number)
+
+    run(main(), 60)
 
 
 @pytest.mark.slow

@@ -24,7 +24,9 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+import msgspec
 
 from dss.base.errors import DssError, Overloaded
 from dss.base.limits import NAME_BYTES_MAX
@@ -111,7 +113,7 @@ class _Route:
         return False
 
 
-class _Write(NamedTuple):
+class _Write(msgspec.Struct, frozen=True):
     """The last write of a key. `route` is None for the default stream."""
 
     route: _Route | None
@@ -127,7 +129,7 @@ class _Write(NamedTuple):
         return link is not None and self.request_id in link.sent
 
 
-class _Held(NamedTuple):
+class _Held(msgspec.Struct, frozen=True):
     """A request that waits for writes at the homes. `sent` receives its pending response."""
 
     op: str
@@ -171,24 +173,27 @@ class CacheRouter:
         self._poll: asyncio.TimerHandle | None = None
         self._written_s = -REFRESH_S
         self._refresh_at_s = 0.0
+        self._routed_until_s = 0.0
         self._refreshing: asyncio.Task[None] | None = None
         self._sample = clock_s(), time.thread_time(), False
         """At the last tick: the time, the CPU time, and whether the reads had a backlog."""
         self._overflow_until_s = 0.0
         self._may_overflow = False
+        self._is_routing = False
+        """True while a route may be valid or has a write in flight, so reads must be tracked."""
         default.on_tick.append(self._tick)
 
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:
         """Send a request over the best stream that keeps its order. See `Transport.request`."""
+        if not self._is_routing and op in _READS:
+            return self._default.request(op, args, on_late_response)
         key = args.get("key")
         if type(key) is str and key not in self._held_keys and on_late_response is None:
-            if op == "get":
-                response = self._read(key, args)
-            else:
-                response = self._write(op, key, args) if op in _WRITES else None
-            if response is not None:
+            if op == "get" and (stream := self._stream_for_read(key)) is not None:
+                return stream.submit(op, args)
+            if op in _WRITES and (response := self._write(op, key, args)) is not None:
                 return response
         keys = _keys_of(args)
         if self._must_hold(keys):
@@ -233,19 +238,19 @@ class CacheRouter:
 
     # --- on the event loop --------------------------------------------------------------------
 
-    def _read(self, key: str, args: dict[str, Any]) -> Awaitable[Response] | None:
-        """Send a `get`, or return None if it cannot follow the key's write."""
-        stream = self._default
+    def _stream_for_read(self, key: str) -> Stream | None:
+        """Return the stream for a `get`, or None if it cannot follow the key's write."""
         if len(self._read_keys) >= READ_KEYS_MAX:
             self._read_keys.clear()
         self._read_keys[hash(key)] = WRITES_AFTER_READ
         if key in self._writes and (last := self._write_in_flight(key)):
-            return last.stream.submit("get", args) if _may_follow(last) else None
-        if self._may_overflow and stream.backlog >= OVERFLOW_READS:
+            return last.stream if _may_follow(last) else None
+        stream = self._default
+        if self._may_overflow and (backlog := stream.backlog) >= OVERFLOW_READS:
             route = self._route(key, clock_s() - READ_GRACE_S)
-            if route and route.stream and route.stream.backlog < stream.backlog:
-                stream = route.stream
-        return stream.submit("get", args)
+            if route and route.stream and route.stream.backlog < backlog:
+                return route.stream
+        return stream
 
     def _write(self, op: str, key: str, args: dict[str, Any]) -> Awaitable[Response] | None:
         """Send a write of one key, or return None if it cannot follow the key's previous write."""
@@ -366,6 +371,14 @@ class CacheRouter:
         if self._may_overflow and now_s >= self._refresh_at_s:
             self._refresh_at_s = now_s + REFRESH_S
             self._start_refresh()
+        if self._is_routing and not (self._may_overflow or self._held or self._uses_routes(now_s)):
+            self._is_routing = False
+
+    def _uses_routes(self, now_s: float) -> bool:
+        if now_s < self._routed_until_s:
+            return True
+        self._forget_ended_writes()
+        return any(last.route is not None for last in self._writes.values())
 
     def _start_refresh(self) -> None:
         is_idle = self._refreshing is None or self._refreshing.done()
@@ -373,7 +386,8 @@ class CacheRouter:
             self._refreshing = asyncio.create_task(self._refresh(), name="dss-cache-homes")
 
     async def _refresh(self) -> None:
-        until_s = clock_s() + VALID_S
+        until_s = self._routed_until_s = clock_s() + VALID_S
+        self._is_routing = True
         try:
             status, homes = await self._default.request("homes", {})
         except DssError:

@@ -1,6 +1,6 @@
 """The operation queue that the Redis and SQLite backing stores share.
 
-The queue batches operations and completes their futures. It sends this process's identity with each
+The queue batches operations and reports their outcomes. It sends this process's identity with each
 operation (`ledger.Stamp`), so that the store can check that the process owns the key's hash slot.
 """
 
@@ -11,12 +11,16 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
+
+import msgspec
 
 from dss.server.backing_store.ledger import Ledger, Stamp
 from dss.server.backing_store.listing import KeyQuery
 from dss.server.backing_store.ports import (
     KeyPage,
+    OnWritten,
     Owner,
     OwnershipLost,
     Pair,
@@ -97,70 +101,43 @@ def unix_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class Operation:
-    """One queued or in-flight backing store operation, with the future for its result."""
+class Operation(msgspec.Struct, eq=False):
+    """One queued or in-flight backing store operation, and the receiver of its outcome."""
 
-    __slots__ = (
-        "acknowledged",
-        "future",
-        "key",
-        "kind",
-        "owner",
-        "predecessor",
-        "query",
-        "slot",
-        "slots",
-        "stamp",
-        "stored",
-        "uses_reserve",
-        "version",
-    )
+    kind: str
+    slot: int = 0
+    key: str = ""
+    version: int = 0
+    stored: Stored | None = None
+    on_done: Callable[[Any], None] | None = None
+    """Is called with the result or the exception, and is then reset to None."""
+    owner: tuple[str, int] = ("", 0)
+    """For ACQUIRE, the name of the process that acquires the slots, and its hash ring epoch."""
+    slots: tuple[int, ...] = ()
+    predecessor: str | None = None
+    query: KeyQuery | None = None
+    """For KEYS, the listing to perform."""
+    uses_reserve: bool = False
+    """True for the retry of a write of control state that a full store has refused."""
+    acknowledged: dict[int, int] | None = None
+    """For a takeover, this process's newest write to each slot during an earlier failover."""
+    stamp: Stamp | None = None
+    """The sending process's name, and the version numbers of its writes to the key's hash slot.
 
-    def __init__(
-        self,
-        kind: str,
-        slot: int = 0,
-        key: str = "",
-        version: int = 0,
-        stored: Stored | None = None,
-        owner: tuple[str, int] = ("", 0),
-        slots: tuple[int, ...] = (),
-        predecessor: str | None = None,
-        query: KeyQuery | None = None,
-    ) -> None:
-        self.kind = kind
-        self.slot = slot
-        self.key = key
-        self.version = version
-        self.stored = stored
-        self.uses_reserve = False
-        """True for the retry of a write of control state that a full store has refused."""
-        self.owner = owner
-        """For ACQUIRE, the name of the process that acquires the hash slots, and its hash ring
-        epoch.
-        """
-        self.slots = slots
-        self.predecessor = predecessor
-        self.acknowledged: dict[int, int] | None = None
-        """For a takeover, this process's newest write to each slot during an earlier failover."""
-        self.query = query
-        """For KEYS, the listing to perform."""
-        self.stamp: Stamp | None = None
-        """The sending process's name, and the version numbers of its writes to the key's hash slot.
+    The store checks them to detect that the slot has a new owner or has lost data.
 
-        The store checks them to detect that the slot has a new owner or has lost data.
-
-        This field is set when the operation is sent. It stays None for the UNSTAMPED kinds.
-        """
-        self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    This field is set when the operation is sent. It stays None for the UNSTAMPED kinds.
+    """
 
     def succeed(self, result: Any) -> None:
-        if not self.future.done():
-            self.future.set_result(result)
+        on_done, self.on_done = self.on_done, None
+        if on_done is not None:
+            on_done(result)
 
     def fail(self, error: Exception) -> None:
-        if not self.future.done():
-            self.future.set_exception(error)
+        on_done, self.on_done = self.on_done, None
+        if on_done is not None:
+            on_done(error)
 
     def abandon(self, reason: str, *, begun: bool) -> None:
         """Fail an operation that got no reply from the backing store.
@@ -172,6 +149,15 @@ class Operation:
             self.fail(StoreUnknown(reason))
         else:
             self.fail(StoreUnavailable(reason))
+
+
+def _resolve(future: asyncio.Future[Any], outcome: Any) -> None:
+    if future.done():
+        return
+    if isinstance(outcome, Exception):
+        future.set_exception(outcome)
+    else:
+        future.set_result(outcome)
 
 
 class OperationQueue:
@@ -299,6 +285,12 @@ class OperationQueue:
         self.losses_detected += 1
 
     def _put(self, operation: Operation) -> asyncio.Future[Any]:
+        future = asyncio.get_running_loop().create_future()
+        operation.on_done = partial(_resolve, future)
+        self._enqueue(operation)
+        return future
+
+    def _enqueue(self, operation: Operation) -> None:
         if len(self._waiting) >= WAITING_OPS_MAX:
             operation.fail(StoreUnavailable("the backing store is too slow: its queue is full"))
         else:
@@ -306,7 +298,6 @@ class OperationQueue:
             if not operation.key:
                 self._urgent_slots.add(operation.slot)
             self._wake()
-        return operation.future
 
     # --- ports.BackingStore -----------------------------------------------------------------
 
@@ -329,6 +320,9 @@ class OperationQueue:
 
     def write(self, slot: int, key: str, stored: Stored) -> asyncio.Future[bool]:
         return self._put(Operation(WRITE, slot, key, stored.version, stored))
+
+    def start_write(self, slot: int, key: str, stored: Stored, on_done: OnWritten) -> None:
+        self._enqueue(Operation(WRITE, slot, key, stored.version, stored, on_done))
 
     def delete(self, slot: int, key: str, version: int) -> asyncio.Future[bool]:
         return self._put(Operation(DELETE, slot, key, version))

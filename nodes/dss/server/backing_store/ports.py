@@ -15,7 +15,7 @@ values count as missing, and so do values that may be older than an acknowledged
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -146,6 +146,9 @@ class MarkHolder(Protocol):
         """Store `new` and return True, if the current marking is `old`."""
 
 
+OnWritten = Callable[[bool | Exception], None]
+
+
 class BackingStore(Protocol):
     """The backing store of one cluster's cache."""
 
@@ -210,6 +213,14 @@ class BackingStore(Protocol):
 
         `stored.version` must be higher than the version of every earlier write by this process to
         `slot`, the key's hash slot. Raises StoreUnavailable, StoreUnknown or OwnershipLost.
+        """
+        ...
+
+    def start_write(self, slot: int, key: str, stored: Stored, on_done: OnWritten) -> None:
+        """Store a value like `write`, but pass the result or the error to `on_done`.
+
+        This saves a future. `on_done` runs while the store completes a batch, or before this method
+        returns, so it must neither raise nor call the store.
         """
         ...
 

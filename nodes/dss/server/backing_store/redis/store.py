@@ -222,7 +222,6 @@ class RedisStore(OperationQueue):
         if self._used_at >= self._sweep_at and self._can_sweep:
             self._sweep_at = self._used_at + SWEEP_EVERY_S
             batch.append(Operation(batching.SWEEP))
-            batch[-1].future.cancel()  # No caller waits for the result.
         now_ms = self.unix_ms()
         parts = group_operations(batch, self._prefix, now_ms, can_sweep=self._can_sweep)
         commands: list[Command] = []

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections import deque
 
+import msgspec
+
 from dss.server.core.mesi.effects import FOREVER_MS
 from dss.server.core.mesi.messages import CacheMessage, GetLoadLease, Record, Request
 from dss.server.core.mesi.request_ids import Outcomes, WriteLog
@@ -44,41 +46,25 @@ class DedupWindow:
         return True
 
 
-class Txn:
+class Txn(msgspec.Struct, eq=False, gc=False):
     """A transaction: the one request that a home node is executing for a key, and its progress."""
 
-    __slots__ = (
-        "boot",
-        "created",
-        "id",
-        "log",
-        "message",
-        "outcomes",
-        "peer",
-        "postponed_ms",
-        "record",
-        "retry_ms",
-        "version",
-        "waiting",
-    )
-
-    def __init__(self, txn_id: int, peer: str, boot: str, message: Request) -> None:
-        self.id = txn_id
-        self.peer = peer
-        self.boot = boot
-        self.message = message
-        self.record: Record | None = None
-        self.log: WriteLog | None = None
-        """The write log of the value that was read from the backing store, if it has one."""
-        self.outcomes: Outcomes = ()
-        """The outcomes that the requests with an id have if this transaction's write succeeds."""
-        self.version = 0
-        self.created = False
-        self.waiting: dict[str, CacheMessage] = {}
-        """The peers that have not replied yet, each with the message to retransmit to it."""
-        self.retry_ms = FOREVER_MS
-        self.postponed_ms = 0
-        """For how long the next retransmission has waited for a congested link."""
+    id: int
+    peer: str
+    boot: str
+    message: Request
+    record: Record | None = None
+    log: WriteLog | None = None
+    """The write log of the value that was read from the backing store, if it has one."""
+    outcomes: Outcomes = ()
+    """The outcomes that the requests with an id have if this transaction's write succeeds."""
+    version: int = 0
+    created: bool = False
+    waiting: dict[str, CacheMessage] = {}
+    """The peers that have not replied yet, each with the message to retransmit to it."""
+    retry_ms: int = FOREVER_MS
+    postponed_ms: int = 0
+    """For how long the next retransmission has waited for a congested link."""
 
 
 class Waiter:

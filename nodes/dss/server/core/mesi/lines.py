@@ -40,37 +40,20 @@ class ParkedRequest:
         self.until_ms = until_ms
 
 
-class PendingRequest:
+class PendingRequest(msgspec.Struct, eq=False, gc=False):
     """A request that was sent to the node that serves its key, and awaits the response."""
 
-    __slots__ = (
-        "batch",
-        "deadline_ms",
-        "key",
-        "lease",
-        "message",
-        "node",
-        "sent_ms",
-        "voided_by",
-    )
+    key: str
+    node: str
+    message: Request
+    batch: RequestBatch
+    sent_ms: int
+    lease: Lease | None
+    voided_by: int = 0
 
-    def __init__(
-        self,
-        key: str,
-        node: str,
-        message: Request,
-        batch: RequestBatch,
-        sent_ms: int,
-        lease: Lease | None,
-    ) -> None:
-        self.key = key
-        self.node = node
-        self.message = message
-        self.batch = batch
-        self.sent_ms = sent_ms
-        self.deadline_ms = sent_ms + message.wait_ms
-        self.lease = lease
-        self.voided_by = 0
+    @property
+    def deadline_ms(self) -> int:
+        return self.sent_ms + self.message.wait_ms
 
 
 class Line(Link):

@@ -79,6 +79,7 @@ _TO_AGENT = frozenset((Grant, Refuse, Invalidate, Downgrade, LeaseGrant))
 _HANDOVER = frozenset(get_args(HandoverMessage))
 _AUDIT = frozenset(get_args(AuditMessage))
 _TAKEOVER = frozenset(get_args(TakeoverMessage))
+_STORE_RESULTS = frozenset((StoreRead, StoreWritten, StoreFailed))
 _REQUESTS = frozenset((GetShared, GetExclusive, GetLoadLease, EndLoadLease))
 
 
@@ -256,7 +257,7 @@ class CacheNode:
                 self.directory.on_message(event, now_ms)
             else:
                 self.handover.directory_of(event.message.key).on_message(event, now_ms)
-        elif kind in (StoreRead, StoreWritten, StoreFailed):
+        elif kind in _STORE_RESULTS:
             directory = (
                 self.directory if self._handover_idle else self.handover.directory_of(event.key)
             )

@@ -132,13 +132,12 @@ class BackingStoreDriver:
             if expires:
                 expires += memory.unix_ms() - now_ms
             stored = Stored(effect.value, effect.version, effect.content_type, expires)
-            written = memory.write(effect.slot, effect.key, stored)
-            written.add_done_callback(partial(self._on_written, effect))
+            memory.start_write(effect.slot, effect.key, stored, partial(self._on_written, effect))
         elif kind is ReadStore:
             memory.read(effect.slot, effect.key).add_done_callback(partial(self._on_read, effect))
         elif kind is DeleteStore:
             deleted = memory.delete(effect.slot, effect.key, effect.version)
-            deleted.add_done_callback(partial(self._on_written, effect))
+            deleted.add_done_callback(partial(self._on_deleted, effect))
         elif kind is FenceStore:
             fenced = memory.fence(effect.slot, effect.key, effect.version)
             fenced.add_done_callback(partial(self._on_read, effect))
@@ -308,14 +307,15 @@ class BackingStoreDriver:
             record = Record(stored.value, stored.version, stored.content_type, expires)
         self._emit(StoreRead(effect.key, effect.txn, record))
 
-    def _on_written(self, effect: WriteStore | DeleteStore, future: asyncio.Future[bool]) -> None:
-        if future.cancelled():
-            return
-        error = future.exception()
-        if error is not None:
-            self._on_failure(effect.key, effect.txn, error)
+    def _on_written(self, effect: WriteStore | DeleteStore, outcome: bool | BaseException) -> None:
+        if isinstance(outcome, BaseException):
+            self._on_failure(effect.key, effect.txn, outcome)
         else:
-            self._emit(StoreWritten(effect.key, effect.txn, future.result()))
+            self._emit(StoreWritten(effect.key, effect.txn, outcome))
+
+    def _on_deleted(self, effect: DeleteStore, future: asyncio.Future[bool]) -> None:
+        if not future.cancelled():
+            self._on_written(effect, future.exception() or future.result())
 
     def _on_failure(self, key: str, txn: int, error: BaseException) -> None:
         reason = error.message if isinstance(error, DssError) else str(error)

@@ -4,7 +4,7 @@ Events (client misses and writes, peer messages, backing store results) collect 
 first event schedules a callback, `_cycle`, which passes all of them to the core at once. All
 resulting messages for one peer are sent as one batch. A cycle starts immediately if there is
 nothing to batch with: for the puts of one stream message at an idle node, and for the store's
-response to the only open transaction.
+response to a lone read.
 
 A *restart* here replaces the core inside the running process. The new core has a new boot id, so
 peers treat it as a new process. A restart happens when the peer list changes, or when another node
@@ -43,7 +43,6 @@ from dss.server.core.mesi.effects import (
     ReleaseLoadLease,
     Send,
     StoreRead,
-    StoreWritten,
     Tick,
     Write,
 )
@@ -108,7 +107,7 @@ class CacheProcess:
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
         "_agent", "_agreement", "_below_level_4", "_callbacks", "_clock_ms", "_configured_nodes",
-        "_events_ms", "_failure", "_inbox", "_in_callbacks", "_lease_ms", "_level", "_loop",
+        "_events_ms", "_failure", "_in_callbacks", "_inbox", "_lease_ms", "_level", "_loop",
         "_next_ref", "_pending", "_rejecting", "_restart_task", "_scheduled", "_stopped",
         "_store_driver", "_target_nodes", "_tasks", "_timer", "_timer_ms", "_transport",
         "capacity_bytes", "core", "memory", "near", "node_id", "older_nodes", "peers", "ring",
@@ -496,14 +495,13 @@ class CacheProcess:
         self._schedule()
 
     def _on_store_event(self, event: Event) -> None:
-        """Handle a result of the backing store, at once if this home has no other transaction."""
+        """Queue a result of the backing store. Handle the only open transaction's read at once."""
         self._inbox.append(event)
         if self._scheduled:
             return
-        # The driver emits these two events from the callbacks of futures, so never during a cycle.
-        is_response = type(event) is StoreWritten or type(event) is StoreRead
-        is_alone = self.core.directory.open_transactions == 1
-        if is_response and is_alone and self._agreement.started:
+        # The driver emits StoreRead from the callback of a future, so never during a cycle.
+        is_alone = type(event) is StoreRead and self.core.directory.open_transactions == 1
+        if is_alone and self._agreement.started:
             self._cycle()
         else:
             self._schedule()
@@ -635,9 +633,14 @@ class CacheProcess:
         self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
+        """Run a cycle if a deadline has passed. Otherwise just wait for the next deadline."""
         self._timer = None
         self._timer_ms = FOREVER_MS
-        self._schedule()
+        now_ms, due_ms = self._clock_ms(), self.core.next_deadline_ms()
+        if due_ms <= now_ms:
+            self._schedule()
+        else:
+            self._set_timer(due_ms, now_ms)
 
     def _fail(self, error: Exception) -> None:
         """Stop serving after an internal error in the coherence state machine.

@@ -294,3 +294,19 @@ def test_sdk__all_operations_use_only_the_stream(tmp_path: Path) -> None:
         assert b'route="/v1/cache/{key}"' not in seen
 
     run_with_cache_streams(tmp_path, scenario)
+
+
+def test_node_stops_serving__a_pending_set_gets_504_and_a_later_one_503(tmp_path: Path) -> None:
+    async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
+        service, key = setting.made.nodes["cache-1"].service, setting.made.key_at("cache-1")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(service.memory, "start_write", lambda *args: None)
+            pending = asyncio.create_task(one.one("set", key=key, value=b"1"))
+            await until(lambda: service.core.directory.open_transactions)
+        service.reset("a test resets the cache")
+        status, body = await pending
+        assert (status, body["code"]) == (504, "indeterminate")
+        status, body = await one.one("set", key=key, value=b"2")
+        assert (status, body["code"]) == (503, "unavailable")
+
+    run_with_cache_streams(tmp_path, scenario)

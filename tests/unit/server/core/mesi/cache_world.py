@@ -32,6 +32,7 @@ import heapq
 import random
 import sqlite3
 import weakref
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, get_args
@@ -60,7 +61,7 @@ from dss.server.core.mesi.messages import (
 )
 from dss.server.core.mesi.node import CacheNode
 from dss.server.core.mesi.owners import SlotOwner
-from dss.server.core.mesi.states import State
+from dss.server.core.mesi.states import Phase, State
 
 LEASE_MS = 400
 INFINITY = 1 << 60
@@ -347,6 +348,8 @@ class SimNode:
         if self.core.needs_leases:
             lease_ms = 3 * LEASE_MS if world.mixed_leases else LEASE_MS
             events = [*events, fx.LeasesRecorded(tuple((n, lease_ms) for n in world.names), clock)]
+        for event in events:
+            self.count_direct_write(event)
         for effect in self.core.step(events, clock):
             self.execute(effect)
         if world.takeover_enabled and self.core.directory.withdrawal_reason:
@@ -362,6 +365,21 @@ class SimNode:
         self.core.check_invariants()
         assert not self.core.agent.counters.unknown, f"{self.name} has an unknown copy"
         world.check()
+
+    def count_direct_write(self, event: Any) -> None:
+        """Record the circumstances in which a direct write ends, for the tests' coverage checks."""
+        if self.core is None or not isinstance(event, fx.StoreWritten | fx.StoreFailed):
+            return
+        entry = self.core.directory._entries.get(event.key)
+        if entry is None or entry.phase is not Phase.WRITING_DIRECTLY:
+            return
+        counts = self.world.direct_writes
+        counts["stored"] += isinstance(event, fx.StoreWritten)
+        counts["unknown"] += isinstance(event, fx.StoreFailed) and event.unknown
+        counts["with queued requests"] += bool(entry.queue)
+        directory = self.core.directory
+        counts["during a handover"] += directory.left
+        counts["without the ownership lease"] += directory.uncached and not directory.left
 
     def execute(self, effect: Any) -> None:
         world = self.world
@@ -536,6 +554,7 @@ class World:
         self._last: dict[tuple[str, str], int] = {}
         self.seen: dict[str, dict[bytes, int]] = {key: {} for key in self.keys}
         self.states: dict[State, int] = {}
+        self.direct_writes: Counter[str] = Counter()
         self.memory = SimMemory()
         self.copies = [self.memory.copy()]
         self.forgetful = False

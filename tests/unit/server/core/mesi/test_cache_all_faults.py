@@ -47,6 +47,7 @@ def simulate_all_faults(seed: int) -> Counter[str]:
     seen["near reads"] = sum(reader.hits for reader in world.readers)
     seen["loads stored"] = len(world.loaders.stored)
     seen["loads refused"] = world.loaders.refused
+    seen["direct writes"] = world.direct_writes["stored"]
     return seen
 
 

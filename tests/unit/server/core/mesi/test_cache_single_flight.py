@@ -143,14 +143,16 @@ def test_loaded_value_is_being_written_at_a_successor__its_key_still_counts_as_l
             await made.stop("cache-1")
             two = made.nodes["cache-2"].service
             number = (await claim(two, key)).claim
-            writing, go, write = asyncio.Event(), asyncio.Event(), two.memory.write
+            writing, go, write = asyncio.Event(), asyncio.Event(), two.memory.start_write
 
-            async def slow_write(*args: Any) -> bool:
+            async def slow_write(*args: Any) -> None:
                 writing.set()
                 await go.wait()
-                return await write(*args)
+                write(*args)
 
-            monkeypatch.setattr(two.memory, "write", lambda *a: asyncio.create_task(slow_write(*a)))
+            monkeypatch.setattr(
+                two.memory, "start_write", lambda *args: asyncio.create_task(slow_write(*args))
+            )
             stored = two.write(key, PUT, b"old", claim=number)
             await writing.wait()
             assert [name.key for name in (await two.diagnostics.loading_keys("", "")).names] == [

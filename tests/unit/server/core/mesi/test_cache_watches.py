@@ -10,6 +10,7 @@ from cache_seeds import seeds
 from cache_world import World
 
 from dss.server.core.mesi import effects as fx
+from dss.server.core.mesi.directory import Directory
 from dss.server.core.mesi.watches import WatchTable
 from helpers.marks import slow_after
 
@@ -62,4 +63,17 @@ def test_faults__some_watches_keep_waiting():
 
 def test_planted_bug__a_write_that_fires_no_watch_is_found(monkeypatch):
     monkeypatch.setattr(WatchTable, "on_write", lambda self, key: None)
+    assert any(simulate_watches(seed).missed for seed in range(50))
+
+
+@pytest.mark.slow
+def test_planted_bug__a_direct_write_that_fires_no_watch_is_found(monkeypatch):
+    on_direct_write = Directory.on_direct_write
+
+    def buggy(self, message, now_ms):
+        with monkeypatch.context() as patch:
+            patch.setattr(WatchTable, "on_write", lambda self, key: None)
+            on_direct_write(self, message, now_ms)
+
+    monkeypatch.setattr(Directory, "on_direct_write", buggy)
     assert any(simulate_watches(seed).missed for seed in range(50))
