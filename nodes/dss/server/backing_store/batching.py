@@ -352,6 +352,12 @@ class OperationQueue:
         is_long = waiting * (starts_s[-1] - starts_s[0]) > BACKLOG_S * sum(sizes[:-1])
         return waiting >= internal_limits.MEMORY_BATCH_OPS_MAX or (is_overloaded and is_long)
 
+    def cork(self) -> None:
+        """Do nothing, because only Redis responds fast enough for a loop iteration to matter."""
+
+    def call_after_batch(self, callback: Callable[[], None]) -> bool:
+        return False
+
     def is_transferring(self) -> bool:
         return False
 

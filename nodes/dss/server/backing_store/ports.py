@@ -283,6 +283,16 @@ class BackingStore(Protocol):
         """
         ...
 
+    def cork(self) -> None:
+        """Promise to call `flush` in this callback, so that the store need not schedule one."""
+
+    def call_after_batch(self, callback: Callable[[], None]) -> bool:
+        """Call `callback` as soon as the store has completed the current batch's operations.
+
+        Return False, and do nothing, if the store is not completing a batch or has no such hook.
+        """
+        ...
+
     def flush(self) -> None:
         """Start the queued operations now if possible, without waiting for more to batch."""
 

@@ -17,7 +17,7 @@ import asyncio
 import re
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -148,6 +148,9 @@ class RedisStore(OperationQueue):
         with a call of `_send_next`.
         """
         self._flush_due = False
+        self._is_corked = False
+        self._after_batch: list[Callable[[], None]] | None = None
+        """The callbacks of `call_after_batch`, or None unless a batch is being completed."""
         self._tasks = TaskSet()
 
     async def start(self) -> None:
@@ -193,9 +196,20 @@ class RedisStore(OperationQueue):
             self._is_busy = True
             # This iteration's operations form one batch, unless the caller flushes them earlier.
             self._flush_due = True
-            self._loop.call_soon(self.flush)
+            if not self._is_corked:
+                self._loop.call_soon(self.flush)
+
+    def cork(self) -> None:
+        self._is_corked = True
+
+    def call_after_batch(self, callback: Callable[[], None]) -> bool:
+        if self._after_batch is None:
+            return False
+        self._after_batch.append(callback)
+        return True
 
     def flush(self) -> None:
+        self._is_corked = False
         if self._flush_due:
             self._flush_due = False
             self._send_next()
@@ -246,6 +260,16 @@ class RedisStore(OperationQueue):
             self._pipeline.fail("the primary has changed")
 
     def _on_replies(self, counts: Counts, replies: list[Any], problem: str) -> None:
+        callbacks: list[Callable[[], None]] = []
+        self._after_batch = callbacks
+        try:
+            self._complete_batch(counts, replies, problem)
+        finally:
+            self._after_batch = None
+            for callback in callbacks:
+                callback()
+
+    def _complete_batch(self, counts: Counts, replies: list[Any], problem: str) -> None:
         """Complete a batch's operations, and continue with the next batch."""
         is_demoted = False
         for operation, reply in _match(counts, replies):

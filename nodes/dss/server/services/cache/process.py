@@ -4,7 +4,7 @@ Events (client misses and writes, peer messages, backing store results) collect 
 first event schedules a callback, `_cycle`, which passes all of them to the core at once. All
 resulting messages for one peer are sent as one batch. A cycle starts immediately if there is
 nothing to batch with: for the puts of one stream message at an idle node, and for the store's
-response to a lone read.
+response to a lone read or to a batch of writes.
 
 A *restart* here replaces the core inside the running process. The new core has a new boot id, so
 peers treat it as a new process. A restart happens when the peer list changes, or when another node
@@ -43,6 +43,7 @@ from dss.server.core.mesi.effects import (
     ReleaseLoadLease,
     Send,
     StoreRead,
+    StoreWritten,
     Tick,
     Write,
 )
@@ -495,14 +496,15 @@ class CacheProcess:
         self._schedule()
 
     def _on_store_event(self, event: Event) -> None:
-        """Queue a result of the backing store. Handle the only open transaction's read at once."""
+        """Queue a result of the backing store. Start its cycle in this iteration if possible."""
         self._inbox.append(event)
-        if self._scheduled:
+        if self._scheduled or not self._agreement.started:
             return
         # The driver emits StoreRead from the callback of a future, so never during a cycle.
-        is_alone = type(event) is StoreRead and self.core.directory.open_transactions == 1
-        if is_alone and self._agreement.started:
+        if type(event) is StoreRead and self.core.directory.open_transactions == 1:
             self._cycle()
+        elif type(event) is StoreWritten and self.memory.call_after_batch(self._cycle):
+            self._scheduled = True
         else:
             self._schedule()
 
@@ -600,6 +602,7 @@ class CacheProcess:
         """Run the core's effects, and return the results that belong to callbacks."""
         outboxes: dict[str, list[CacheMessage]] = {}
         results = []
+        self.memory.cork()
         for effect in effects:
             if type(effect) is CacheResult:
                 if effect.ref in self._callbacks:
@@ -649,6 +652,7 @@ class CacheProcess:
         be trusted.
         """
         log.critical("coherence core: %s", error, exc_info=error)
+        self._loop.call_soon(self.memory.flush)  # The error may have left the store corked.
         cause = f"{type(error).__name__}: {error}".split("\n")[0]
         self._stop_serving(f"the cache has stopped after an internal error: {cause}")
 
