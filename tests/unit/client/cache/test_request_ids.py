@@ -26,7 +26,7 @@ def no_margin(monkeypatch):
 def lose_next_response(client, meanwhile=None):
     """Make the client's next request fail with Indeterminate after the node has executed it."""
     channel = client.cache._requests.channel
-    transport = channel._http if channel._http_until_s else channel.stream
+    transport = channel._http if channel._http_until_s else channel.policy.interceptor
 
     async def request(*args):
         del transport.request
