@@ -4,7 +4,7 @@ Any node accepts any write, but forwards it to the key's home, which costs a rou
 on the default node, where they hit its copies. The first few writes after this client has read a
 key also use the default node, which then keeps the new value for the next read.
 
-Concurrent requests for one key reach it in the order of the calls. While a write is in flight, the
+No request on the event loop overtakes an earlier write of its key. While a write is in flight, the
 key's later requests follow it on its stream. If one cannot, such as a batch, it is *held* until the
 write has ended.
 
