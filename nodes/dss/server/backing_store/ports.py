@@ -15,7 +15,7 @@ values count as missing, and so do values that may be older than an acknowledged
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -146,6 +146,9 @@ class MarkHolder(Protocol):
         """Store `new` and return True, if the current marking is `old`."""
 
 
+OnWritten = Callable[[bool | Exception], None]
+
+
 class BackingStore(Protocol):
     """The backing store of one cluster's cache."""
 
@@ -213,6 +216,14 @@ class BackingStore(Protocol):
         """
         ...
 
+    def start_write(self, slot: int, key: str, stored: Stored, on_done: OnWritten) -> None:
+        """Store a value like `write`, but pass the result or the error to `on_done`.
+
+        This saves a future. `on_done` runs while the store completes a batch, or before this method
+        returns, so it must neither raise nor call the store.
+        """
+        ...
+
     def delete(self, slot: int, key: str, version: int) -> Future[bool]:
         """Delete a key. Return True if it had a value. Raises the same errors as `write`."""
         ...
@@ -269,6 +280,16 @@ class BackingStore(Protocol):
         Raises:
             StoreUnavailable: the store is down, or the Redis user may not run SCAN.
             Invalid: `after` is not the cursor of an earlier page.
+        """
+        ...
+
+    def cork(self) -> None:
+        """Promise to call `flush` in this callback, so that the store need not schedule one."""
+
+    def call_after_batch(self, callback: Callable[[], None]) -> bool:
+        """Call `callback` as soon as the store has completed the current batch's operations.
+
+        Return False, and do nothing, if the store is not completing a batch or has no such hook.
         """
         ...
 

@@ -17,7 +17,7 @@ import asyncio
 import re
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -94,6 +94,7 @@ SWEEP_KEYS_MAX: Final = 2 * internal_limits.MEMORY_BATCH_OPS_MAX
 """The most expired control keys that one sweep deletes. It exceeds the writes of one batch."""
 
 _MOVED: Final = re.compile(r"(?:MOVED )?\d+ (\S*):(\d+)")
+_SLOT_VERSION: Final = struct.Struct("<Hd")
 _CLOSED: Final = "the connection has been closed"
 _GLOB: Final = re.compile(r"[*?\[\]\\]")
 """Matches the characters that must be escaped in a SCAN pattern."""
@@ -147,6 +148,9 @@ class RedisStore(OperationQueue):
         with a call of `_send_next`.
         """
         self._flush_due = False
+        self._is_corked = False
+        self._after_batch: list[Callable[[], None]] | None = None
+        """The callbacks of `call_after_batch`, or None unless a batch is being completed."""
         self._tasks = TaskSet()
 
     async def start(self) -> None:
@@ -192,9 +196,20 @@ class RedisStore(OperationQueue):
             self._is_busy = True
             # This iteration's operations form one batch, unless the caller flushes them earlier.
             self._flush_due = True
-            self._loop.call_soon(self.flush)
+            if not self._is_corked:
+                self._loop.call_soon(self.flush)
+
+    def cork(self) -> None:
+        self._is_corked = True
+
+    def call_after_batch(self, callback: Callable[[], None]) -> bool:
+        if self._after_batch is None:
+            return False
+        self._after_batch.append(callback)
+        return True
 
     def flush(self) -> None:
+        self._is_corked = False
         if self._flush_due:
             self._flush_due = False
             self._send_next()
@@ -221,7 +236,6 @@ class RedisStore(OperationQueue):
         if self._used_at >= self._sweep_at and self._can_sweep:
             self._sweep_at = self._used_at + SWEEP_EVERY_S
             batch.append(Operation(batching.SWEEP))
-            batch[-1].future.cancel()  # No caller waits for the result.
         now_ms = self.unix_ms()
         parts = group_operations(batch, self._prefix, now_ms, can_sweep=self._can_sweep)
         commands: list[Command] = []
@@ -246,6 +260,16 @@ class RedisStore(OperationQueue):
             self._pipeline.fail("the primary has changed")
 
     def _on_replies(self, counts: Counts, replies: list[Any], problem: str) -> None:
+        callbacks: list[Callable[[], None]] = []
+        self._after_batch = callbacks
+        try:
+            self._complete_batch(counts, replies, problem)
+        finally:
+            self._after_batch = None
+            for callback in callbacks:
+                callback()
+
+    def _complete_batch(self, counts: Counts, replies: list[Any], problem: str) -> None:
         """Complete a batch's operations, and continue with the next batch."""
         is_demoted = False
         for operation, reply in _match(counts, replies):
@@ -402,9 +426,10 @@ class RedisStore(OperationQueue):
         if kind == batching.USAGE:
             return [*self._info, ("DEL", f"{self._prefix}probe")]  # no such key, so no disk write
         if kind == batching.AUDIT:
-            stamps, slots = list(map(self._ledger.stamp, operation.slots)), f"{self._prefix}slot:"
-            packed = b"".join(struct.pack("<Hd", each.slot, each.acknowledged) for each in stamps)
-            return [("EVALSHA", sha, 1, f"{slots}0", slots, stamps[0].owner, packed)]
+            owner, versions = self._ledger.expected(operation.slots)
+            packed = b"".join(map(_SLOT_VERSION.pack, operation.slots, versions))
+            slots = f"{self._prefix}slot:"
+            return [("EVALSHA", sha, 1, f"{slots}0", slots, owner, packed)]
         assert kind == batching.SWEEP, kind
         return [("EVALSHA", sha, 1, self._expiries, self.unix_ms(), SWEEP_KEYS_MAX)]
 

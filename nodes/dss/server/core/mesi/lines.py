@@ -11,7 +11,7 @@ from dss.server.core.mesi.combining import RequestBatch
 from dss.server.core.mesi.effects import FOREVER_MS
 from dss.server.core.mesi.eviction import Link
 from dss.server.core.mesi.messages import Request
-from dss.server.core.mesi.states import State
+from dss.server.core.mesi.states import INVALID
 
 
 class Lease:
@@ -40,37 +40,20 @@ class ParkedRequest:
         self.until_ms = until_ms
 
 
-class PendingRequest:
+class PendingRequest(msgspec.Struct, eq=False, gc=False):
     """A request that was sent to the node that serves its key, and awaits the response."""
 
-    __slots__ = (
-        "batch",
-        "deadline_ms",
-        "key",
-        "lease",
-        "message",
-        "node",
-        "sent_ms",
-        "voided_by",
-    )
+    key: str
+    node: str
+    message: Request
+    batch: RequestBatch
+    sent_ms: int
+    lease: Lease | None
+    voided_by: int = 0
 
-    def __init__(
-        self,
-        key: str,
-        node: str,
-        message: Request,
-        batch: RequestBatch,
-        sent_ms: int,
-        lease: Lease | None,
-    ) -> None:
-        self.key = key
-        self.node = node
-        self.message = message
-        self.batch = batch
-        self.sent_ms = sent_ms
-        self.deadline_ms = sent_ms + message.wait_ms
-        self.lease = lease
-        self.voided_by = 0
+    @property
+    def deadline_ms(self) -> int:
+        return self.sent_ms + self.message.wait_ms
 
 
 class Line(Link):
@@ -97,8 +80,8 @@ class Line(Link):
     def __init__(self, key: str) -> None:
         super().__init__()
         self.key = key
-        self.state = State.I
-        self.previous_state = State.I
+        self.state = INVALID
+        self.previous_state = INVALID
         self.value = b""
         self.content_type = ""
         self.version = 0

@@ -19,6 +19,7 @@ from dss.server.core.mesi.audit import Audit
 from dss.server.core.mesi.directory import Directory
 from dss.server.core.mesi.effects import (
     CacheResult,
+    DirectGrant,
     Effect,
     Event,
     HeartbeatResult,
@@ -78,6 +79,7 @@ _TO_AGENT = frozenset((Grant, Refuse, Invalidate, Downgrade, LeaseGrant))
 _HANDOVER = frozenset(get_args(HandoverMessage))
 _AUDIT = frozenset(get_args(AuditMessage))
 _TAKEOVER = frozenset(get_args(TakeoverMessage))
+_STORE_RESULTS = frozenset((StoreRead, StoreWritten, StoreFailed))
 _REQUESTS = frozenset((GetShared, GetExclusive, GetLoadLease, EndLoadLease))
 
 
@@ -230,7 +232,9 @@ class CacheNode:
         if self.near.busy and self.near.defer(event, now_ms):
             return
         kind = type(event)
-        if kind is Read or kind is Write:
+        if kind is Write:
+            self._dispatch_write(event, now_ms)
+        elif kind is Read:
             self.agent.on_operation(event, now_ms)
         elif kind is Receive:
             message = type(event.message)
@@ -253,7 +257,7 @@ class CacheNode:
                 self.directory.on_message(event, now_ms)
             else:
                 self.handover.directory_of(event.message.key).on_message(event, now_ms)
-        elif kind in (StoreRead, StoreWritten, StoreFailed):
+        elif kind in _STORE_RESULTS:
             directory = (
                 self.directory if self._handover_idle else self.handover.directory_of(event.key)
             )
@@ -283,6 +287,14 @@ class CacheNode:
         else:
             self._handover_idle = False
             self._dispatch_control(event, now_ms)
+
+    def _dispatch_write(self, op: Write, now_ms: int) -> None:
+        """Start a client's write, as a direct write if both the directory and the agent agree."""
+        is_allowed = self.directory.allows_direct_write(op.key, now_ms)
+        if is_allowed and (message := self.agent.start_direct_write(op, now_ms)):
+            self.directory.on_direct_write(message, now_ms)
+        else:
+            self.agent.on_operation(op, now_ms)
 
     def _prolongs_wait(self, event: Receive, now_ms: int) -> bool:
         """Return True if a request would extend the lease of a peer that receives nothing.
@@ -387,6 +399,8 @@ class CacheNode:
         for effect in local:  # `_take` extends the list during the loop
             if type(effect) is Send and effect.peer == self.me:
                 self._dispatch(Receive(self.me, self.boot, effect.message), now_ms)
+            elif type(effect) is DirectGrant:
+                self.agent.on_direct_grant(effect, now_ms)
             elif type(effect) is CacheResult and effect.ref in self.loads.reading:
                 self.loads.on_read(effect, now_ms)
             else:
