@@ -36,7 +36,7 @@ class CycleScheduler:
         self._loop = loop
         self._engine = engine
         self._run_cycle = run_cycle
-        self._is_requested = False
+        self.is_requested = False
         self._linger_iterations = 0
         """The event loop iterations that remain until the requested cycle starts."""
         self._has_lingered = False
@@ -46,8 +46,8 @@ class CycleScheduler:
 
     def wake(self) -> None:
         """Request a cycle. It never starts during this call."""
-        if not self._is_requested:
-            self._is_requested, self._requested_s = True, self._loop.time()
+        if not self.is_requested:
+            self.is_requested, self._requested_s = True, self._loop.time()
             if self._engine.applier.submissions_completed >= LINGER_FROM_SUBMISSIONS:
                 self._linger_iterations = LINGER_ITERATIONS
             self._loop.call_soon(self._start)
@@ -66,7 +66,7 @@ class CycleScheduler:
             return
         if self._lone_proposals < LONE_PROPOSALS:
             self._has_lingered, self._linger_iterations = True, LINGER_ITERATIONS
-        elif self._is_requested and not self._linger_iterations:
+        elif self.is_requested and not self._linger_iterations:
             self._linger_iterations = 1  # `_start` is scheduled ahead of the woken tasks.
 
     def _start(self) -> None:
@@ -75,5 +75,5 @@ class CycleScheduler:
             self._loop.call_soon(self._start)
         else:
             self._linger_iterations = 0
-            self._is_requested = self._has_lingered = False
+            self.is_requested = self._has_lingered = False
             self._run_cycle()

@@ -469,11 +469,21 @@ class Host(GroupViews):
     def _received(self, peer: Peer, messages: list[GroupMessage]) -> None:
         if self._stopped:
             return
+        # A cycle waits for the next loop iteration so that more writes can share its sync. If one
+        # group does all the writing, its leader's link is the only source of further entries, and
+        # an acknowledgement needs no sync.
+        is_alone = (
+            self.engine.has_sole_writer
+            and self.links.is_read_complete
+            and not (self._scheduler.is_requested or self._syncing or self.sync_policy.threaded)
+        )
         try:
-            self.engine.receive(peer.node_id, peer.incarnation, messages)
+            self.engine.receive(peer.node_id, peer.incarnation, messages, wake=not is_alone)
         # For example, the disk fails when a snapshot starts to arrive.
         except Exception as error:
             self.on_fatal_error(error)
+        if is_alone and self.engine.pending:
+            self._cycle()
 
     # --- ports.Consensus ----------------------------------------------------------------
 

@@ -63,6 +63,8 @@ from dss.server.storage.wal import GroupState, Wal
 
 log = logging.getLogger("dss.raft")
 
+SOLE_WRITER_SYNCS: Final = 8
+"""After this many syncs in a row for one group only, no other is expected to share the next."""
 _NEED_SYNC: Final = (fx.Append, fx.SaveState, fx.SendAfterSync)
 
 
@@ -84,6 +86,7 @@ class Engine:
 
     Attributes:
         admission: a function that may refuse a command before this node, as leader, proposes it.
+        has_sole_writer: True if the recent syncs were all for the entries of the same group.
         overlap_ms: how long after the start of a sync `overlap` may be called. The node then falls
             silent, so that its groups elect leaders whose disks work.
 
@@ -94,7 +97,8 @@ class Engine:
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
         "__dict__", "__weakref__", "_dirty", "_has_sent", "_next_ref", "_to_apply", "applier",
-        "groups", "hooks", "payloads", "snapshotter", "space", "ticker", "unsynced", "wal",
+        "groups", "has_sole_writer", "hooks", "payloads", "snapshotter", "space", "ticker",
+        "unsynced", "wal",
     )  # fmt: skip
 
     def __init__(
@@ -142,6 +146,9 @@ class Engine:
         """The groups whose Raft cores the next cycle steps."""
         self.after_sync: list[tuple[str, RaftMessage]] = []
         self._appended: list[Group] = []
+        self._last_appended: list[Group] = []
+        self._sole_writer_syncs = 0
+        self.has_sole_writer = False
         self._to_apply: list[Group] = []
         self._at_end: list[Callable[[], None]] = []
         self.unsynced = False
@@ -279,8 +286,14 @@ class Engine:
         """Make the next call of `begin` run the group's Raft core, even if it has no events."""
         self._dirty[group] = None
 
-    def receive(self, peer: str, incarnation: str, messages: Sequence[GroupMessage]) -> None:
-        """Dispatch messages from an authenticated peer to their groups, in order."""
+    def receive(
+        self, peer: str, incarnation: str, messages: Sequence[GroupMessage], *, wake: bool = True
+    ) -> None:
+        """Dispatch messages from an authenticated peer to their groups, in order.
+
+        Args:
+            wake: False if the caller runs a cycle next.
+        """
         groups = self.groups
         if self.settings.quiesce_after:
             self.ticker.record_contact(peer)
@@ -305,7 +318,7 @@ class Engine:
             self._dirty[group] = None
             if type(message) is AppendRequest and group.first_leader_commit is None:
                 group.first_leader_commit = message.commit
-        if self._dirty:
+        if wake and self._dirty:
             self.hooks.wake()
 
     def _drop_from_non_member(self, group: Group, peer: str, incarnation: str) -> None:
@@ -573,6 +586,10 @@ class Engine:
             self.applier.flush()
         if appended:
             self.wal.prepare_write()
+            is_same = len(appended) == 1 and appended == self._last_appended
+            self._last_appended = appended
+            self._sole_writer_syncs = self._sole_writer_syncs + 1 if is_same else 0
+            self.has_sole_writer = self._sole_writer_syncs >= SOLE_WRITER_SYNCS
         if self.wal.bytes_written >= self.log_budget.check_at_bytes:
             self.log_budget.enforce()
         self.cycles_finished = self.cycles

@@ -163,6 +163,7 @@ class Link(asyncio.Protocol):
             body = data[position + 4 : position + 4 + size]
             position += 4 + size
             if self.peer is not None:
+                self.links.is_read_complete = position == end
                 self._on_frame(body)
             else:
                 self._handshake(body)

@@ -107,6 +107,8 @@ class Links:
         }
         self._dirty: dict[Link, None] = {}
         self._flush_due = False
+        self.is_read_complete = False
+        """True while the last frame of a read from a socket is being dispatched."""
         self._on_link: list[Callable[[str, bool, str], None]] = []
         self._calls = PendingCalls(self.loop, self.stalled_s)
         self._dispatcher = Dispatcher(me.id, self, self._calls, self._warn_once)

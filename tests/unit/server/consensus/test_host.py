@@ -8,8 +8,17 @@ import pytest
 
 from dss.base.errors import DssError, NoQuorum
 from dss.server.consensus.cycle_scheduler import LONE_PROPOSALS
-from dss.server.core.raft.messages import Configuration, Member, SnapshotChunk
+from dss.server.core.raft.messages import (
+    NOOP,
+    AppendRequest,
+    Configuration,
+    Entry,
+    Member,
+    SnapshotChunk,
+)
+from dss.server.engine.engine import SOLE_WRITER_SYNCS
 from dss.server.storage.wal import Wal
+from dss.server.transport.wire import encode_frames
 from helpers.in_process.raft_nodes import GROUP, Sink, run_with_hosts
 from helpers.waiting import until
 from simulation.disk import SimFiles, _Inode
@@ -66,6 +75,51 @@ async def with_lone_client(host):
     for number in range(LONE_PROPOSALS):
         await host.call(GROUP, Add(number))
     await until(lambda: not host.engine.pending)
+
+
+async def follower_of_a_sole_writer(world):
+    """Return a follower that has synced only one group, and its link to the leader."""
+    follower = world.followers[0]
+    for number in range(SOLE_WRITER_SYNCS + 2):
+        await world.leader.host.call(GROUP, Add(number))
+        await until(lambda: follower.host.log_end(GROUP) == world.leader.host.log_end(GROUP))
+    await until(lambda: not follower.host.engine.pending)
+    return follower.host, follower.links.up[world.leader.name]
+
+
+def append_frames(host, count):
+    """Return frames that each append one more entry to the log of `host`."""
+    raft = host.engine.groups[GROUP].raft
+    last, term = raft.last_index, raft.term
+    frames = []
+    for index in range(last + 1, last + 1 + count):
+        entry = Entry(index, term, NOOP, raft.log.last_log_ms, b"")
+        frames.append(encode_frames([AppendRequest(GROUP, term, index - 1, term, 0, (entry,))]))
+    return b"".join(frames)
+
+
+@pytest.mark.parametrize(
+    ("frames", "obstacle", "syncs_at_once"),
+    [(1, None, 1), (3, None, 0), (1, "another writer", 0), (1, "slow disk", 0)],
+)
+def test_entries_arrive__they_share_one_sync_which_waits_only_if_more_may_join(
+    frames, obstacle, syncs_at_once
+):
+    async def scenario(world):
+        host, link = await follower_of_a_sole_writer(world)
+        if obstacle == "another writer":
+            voters = Configuration((Member(host.node_id, host.incarnation),))
+            host.create_group(GROUP + 1, voters, Tally())
+            await until(lambda: host.is_leader(GROUP + 1) and not host.engine.pending)
+        host.sync_policy.threaded = obstacle == "slow disk"
+        wal, raft = host.engine.wal, host.engine.groups[GROUP].raft
+        before, cycles, last = wal.syncs, host.engine.cycles, raft.last_index + frames
+        link.data_received(append_frames(host, frames))
+        assert host.engine.cycles - cycles == wal.syncs - before == syncs_at_once
+        await until(lambda: raft.last_index == last and wal.syncs > before)
+        assert wal.syncs - before == 1
+
+    run_with_hosts(scenario)
 
 
 def test_lone_client__does_not_linger_until_calls_overlap():
