@@ -494,7 +494,9 @@ class Engine:
             self.ticker.changed_groups[group] = None
             if group.incoming is not None:
                 self.snapshotter.discard_if_rejected(group)
-        if self._has_sent:  # Send before writing, so that the followers write in parallel.
+        # Send before writing, so that the followers write in parallel. The links may also hold
+        # other messages, such as a forwarded request, which a sync on the event loop would delay.
+        if self._has_sent or self.unsynced:
             self._has_sent = False
             self.hooks.flush()
         if self.unsynced:

@@ -220,7 +220,8 @@ def test_follower__sends_its_acknowledgement_right_after_the_sync(monkeypatch):
     follower = follower_that_was_sent_an_entry()
     done = order_of(follower, monkeypatch)
     follower.cycle()
-    assert done == ["write", "sync", "send", "flush"]
+    # The first flush sends what else the links hold, such as a forwarded request.
+    assert done == ["flush", "write", "sync", "send", "flush"]
 
 
 @pytest.mark.parametrize("voters", [1, 3])
