@@ -309,6 +309,17 @@ def _durable(disk):
     return after
 
 
+def test_entry_is_applied__the_rollback_check_finds_its_group():
+    async def scenario(world):
+        host = world.leader.host
+        await host.call(GROUP, Add(1))
+        host.applied_groups.clear()
+        await host.call(GROUP, Add(2))
+        assert host.applied_groups == {GROUP}
+
+    run_with_hosts(scenario)
+
+
 def test_reads_on_the_leader__see_what_was_acknowledged_before():
     async def scenario(world):
         leader = world.leader

@@ -89,3 +89,26 @@ def test_idle_node__ticks_only_to_send_and_notices_silence_at_the_next_interval(
         engine.tick()
     assert ticks_ms == [20, 40, 60, 70 + silent_from_ms]
     assert leader.sent == [NODE_HEARTBEAT] * (8 if silent_from_ms else 6)
+
+
+def set_timer(world, leader, after_ms):
+    """Apply an entry that leaves the machine's earliest timer `after_ms` away. Return its time."""
+    due_ms = world.now + after_ms
+    leader.machine.due_ms = leader.group.raft.log_ms(due_ms)
+    leader.propose(Sink(), 1)
+    world.run()
+    assert leader.group.applied_index == leader.group.raft.log.last_index
+    return due_ms
+
+
+@pytest.mark.parametrize("timers_ms", [(300, 150), (150, 300), (300, 3), (3, 300), (300, 300, 4)])
+def test_entries_replace_the_earliest_timer__the_last_one_fires_on_time(timers_ms):
+    world, leader = quiescent_world()
+    world.run(20 - world.now % 20)  # No heartbeat causes a visit between the entries.
+    for after_ms in timers_ms:
+        due_ms = set_timer(world, leader, after_ms)
+    with mock.patch.object(leader.machine, "due", return_value=[]) as due:
+        world.run(due_ms - world.now - 1)
+        assert not due.called
+        world.run()
+        assert due.called

@@ -143,6 +143,18 @@ def test_expiry_lost_with_a_leader_whose_time_ran_ahead__is_due_again_in_time():
     assert world.machine.due(3_000) == [ExpireSessions([(sid(1), 0)])]
 
 
+def test_waits_end_before_their_deadlines__the_leader_wakes_for_only_the_first():
+    world = World(sessions=4, ttl_ms=10_000)
+    world.token(1)
+    for number in (2, 3, 4):
+        world.wait(number, wait_ms=1_000 * number)
+    world.end(2)
+    world.end(3)
+    assert world.machine.due_bound_ms() == 2_000
+    assert world.machine.due(2_000) == []
+    assert world.machine.due_bound_ms() == 4_000
+
+
 def test_many_sessions_due_at_once__end_in_bounded_batches():
     count = EXPIRY_BATCH_MAX + 1
     machine = LockMachine()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from hashlib import blake2b
 from typing import Any
@@ -211,9 +212,12 @@ class Run:
 
     def expire(self) -> None:
         """Apply the expiries that are due. The model takes their order and checks their timing."""
+        bound_ms = self.machine.due_bound_ms()
         commands = self.machine.due(self.now_ms)
         if not commands:
+            assert (self.machine.due_bound_ms() or math.inf) > self.now_ms, "the leader would spin"
             return
+        assert bound_ms <= self.now_ms, "the leader would sleep through an expiry"
         self.index += 1
         assert self.apply(commands) == [(200, {})] * len(commands)
         for command in commands:
