@@ -2,7 +2,7 @@
 
 Waking an idle process costs more CPU time than most periodic checks do. Periodic work therefore
 runs at multiples of its interval on the monotonic clock, as Raft's heartbeats do. Work that
-measures the event loop's delays must not, because it would measure the other periodic work.
+measures short delays of the event loop must not, because it would measure the other periodic work.
 """
 
 from __future__ import annotations
