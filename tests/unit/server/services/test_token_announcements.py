@@ -1,6 +1,7 @@
 """A leader announces its groups' tokens, although it reads only the groups that have changed."""
 
 import random
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -87,5 +88,22 @@ def test_one_group_grants__the_idle_groups_are_not_read(tmp_path):
         groups.grant(GROUPS[0])
         assert check.announce()
         assert groups.read == {GROUPS[0]}
+
+    run(scenario())
+
+
+def test_token_is_ahead_of_the_clock__it_is_announced_once_the_clock_has_passed_it(
+    tmp_path, monkeypatch
+):
+    async def scenario():
+        groups, installation, check = make_check(tmp_path)
+        installation.adopt("5f3a9c0e7b21d846")
+        groups.change_role(GROUPS[0])
+        groups.tokens[GROUPS[0]] = token = time.time_ns() // 1_000 + 10**9
+        check.announce()
+        assert installation.tokens == {}
+        monkeypatch.setattr(time, "time_ns", lambda: 1_000 * token)
+        check.announce()
+        assert installation.tokens == {GROUPS[0]: token}
 
     run(scenario())

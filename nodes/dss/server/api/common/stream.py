@@ -261,10 +261,8 @@ class StreamConnection:
 
     def flush(self) -> None:
         """Send all queued responses as one message, or as several if they exceed the size limit."""
-        responses = self._responses
-        if responses:
-            self._responses = []
-            self._send(responses)
+        if self._responses:
+            self._send_responses()
             if self.draining:
                 self._close_if_idle()
 

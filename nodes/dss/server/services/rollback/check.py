@@ -93,8 +93,13 @@ class RollbackCheck(BackgroundService):
             self._announced_id = self._installation.id
             host.applied_groups.update(host.joined_groups())
         led = filter(host.is_leader, sorted(host.applied_groups - {META_GROUP}))
+        tokens = {group: host.machine(group).last_token for group in led}
+        has_news = self._witness.announce(tokens)
         host.applied_groups.clear()
-        return self._witness.announce({group: host.machine(group).last_token for group in led})
+        # The witness ignores a token that is ahead of its clock, so that group is checked again.
+        recorded = self._installation.tokens
+        host.applied_groups.update([g for g, token in tokens.items() if token > recorded.get(g, 0)])
+        return has_news
 
     def _tokens(self) -> dict[int, int]:
         """Return the latest token of each local replica."""
