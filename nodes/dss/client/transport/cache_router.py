@@ -6,7 +6,7 @@ key also use the default node, which then keeps the new value for the next read.
 
 No request on the event loop overtakes an earlier write of its key. While a write is in flight, the
 key's later requests follow it on its stream. If one cannot, such as a batch, it is *held* until the
-write has ended.
+write has ended. No write overtakes a read or a `forget` that is pending on the default stream.
 
 If the default node limits a client's throughput, a read *overflows* to the key's home if fewer
 requests wait there. A hot key thus cannot swamp its home.
@@ -46,7 +46,7 @@ BACKOFF_S: Final = 10.0
 IDLE_S: Final = 10.0
 """An unused connection to a home is closed after this long, when its writes have ended."""
 READ_KEYS_MAX: Final = 4_096
-"""How many recently read keys the router remembers."""
+"""How many recently read keys the router remembers, besides those with a pending read."""
 WRITES_AFTER_READ: Final = 4
 """How many writes of a key stay on the default node after a read. Further writes suggest that the
 copy there is not worth its cost.
@@ -64,6 +64,7 @@ OVERFLOW_S: Final = 5.0
 READ_GRACE_S: Final = 1.0
 """How much longer than VALID_S reads use a route. They can be retried, and busy nodes are slow."""
 _READS: Final = frozenset(("get", "get_many", "wait", "keys", "homes", "node"))
+_KEY_READS: Final = frozenset(("get", "get_many", "wait", "claim"))
 _WRITES: Final = frozenset(("set", "delete", "incr", "touch"))
 
 
@@ -124,9 +125,9 @@ class _Write(msgspec.Struct, frozen=True):
     def is_in_flight(self) -> bool:
         if not self.response.done():
             return True
-        # The node may still execute a write whose caller was cancelled.
-        link = self.stream.link
-        return link is not None and self.request_id in link.sent
+        # The node may still execute a write whose caller was cancelled. If the stream has dropped
+        # that write unsent, the key's previous write may still be in flight.
+        return self.response.cancelled() and self.stream.has_pending_up_to(self.request_id)
 
 
 class _Held(msgspec.Struct, frozen=True):
@@ -166,11 +167,15 @@ class CacheRouter:
         """
         self._read_keys: dict[int, int] = {}
         """By the hash of a recently read key, how many more writes use the default node."""
+        self._read_keys_max = READ_KEYS_MAX
+        self._forgets: set[asyncio.Future[Response]] = set()
+        """The pending `forget` requests. Any key may have their tags, so no write is routed."""
         self._writes: dict[str, _Write] = {}
         self._writes_max = WRITTEN_KEYS_MIN
         self._held: list[_Held] = []
         self._held_keys: set[str] = set()
         self._poll: asyncio.TimerHandle | None = None
+        self._is_release_scheduled = False
         self._written_s = -REFRESH_S
         self._refresh_at_s = 0.0
         self._routed_until_s = 0.0
@@ -193,7 +198,8 @@ class CacheRouter:
         if type(key) is str and key not in self._held_keys and on_late_response is None:
             if op == "get" and (stream := self._stream_for_read(key)) is not None:
                 return stream.submit(op, args)
-            if op in _WRITES and (response := self._write(op, key, args)) is not None:
+            is_routable = op in _WRITES and not self._forgets
+            if is_routable and (response := self._write(op, key, args)) is not None:
                 return response
         keys = _keys_of(args)
         if self._must_hold(keys):
@@ -202,6 +208,9 @@ class CacheRouter:
 
     def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
         """Return the stream of the best node for the request. See `Interceptor.stream_for`."""
+        # A calling thread has one request at a time, so it has no pending read to keep.
+        if len(self._read_keys) >= self._read_keys_max:
+            self._read_keys.clear()
         key = args.get("key")
         if type(key) is not str:
             if op == "get_many":
@@ -214,8 +223,6 @@ class CacheRouter:
 
     def _remember(self, keys: Sequence[str]) -> None:
         read_keys = self._read_keys
-        if len(read_keys) >= READ_KEYS_MAX:
-            read_keys.clear()
         for key in keys:
             read_keys[hash(key)] = WRITES_AFTER_READ
 
@@ -240,8 +247,8 @@ class CacheRouter:
 
     def _stream_for_read(self, key: str) -> Stream | None:
         """Return the stream for a `get`, or None if it cannot follow the key's write."""
-        if len(self._read_keys) >= READ_KEYS_MAX:
-            self._read_keys.clear()
+        if len(self._read_keys) >= self._read_keys_max:
+            self._forget_ended_reads()
         self._read_keys[hash(key)] = WRITES_AFTER_READ
         if key in self._writes and (last := self._write_in_flight(key)):
             return last.stream if _may_follow(last) else None
@@ -276,13 +283,28 @@ class CacheRouter:
     ) -> Awaitable[Response]:
         stream = self._default
         if op in _READS or op == "claim" or on_late_response is not None:
+            if len(self._read_keys) >= self._read_keys_max:
+                self._forget_ended_reads()
             self._remember(keys)
             return stream.request(op, args, on_late_response)
         response = stream.submit(op, args)
+        if op == "forget":
+            self._forgets.add(response)
+            response.add_done_callback(self._forgets.discard)
         if len(self._writes) >= self._writes_max:
             self._forget_ended_writes()
         self._writes.update(dict.fromkeys(keys, _Write(None, stream, stream.last_id, response)))
         return response
+
+    def _forget_ended_reads(self) -> None:
+        self._read_keys.clear()
+        self._remember_pending_reads()
+        self._read_keys_max = READ_KEYS_MAX + 2 * len(self._read_keys)
+
+    def _remember_pending_reads(self) -> None:
+        for op, args in self._default.pending():
+            if op in _KEY_READS:
+                self._remember(_keys_of(args))
 
     def _write_in_flight(self, key: str) -> _Write | None:
         last = self._writes.get(key)
@@ -308,8 +330,8 @@ class CacheRouter:
 
     def _release_after(self, write: _Write) -> None:
         if not write.response.done():
-            write.response.remove_done_callback(self._release)
-            write.response.add_done_callback(self._release)
+            write.response.remove_done_callback(self._schedule_release)
+            write.response.add_done_callback(self._schedule_release)
         elif self._poll is None:  # No callback reports the end of a cancelled write.
             self._poll = asyncio.get_running_loop().call_later(CANCELLED_POLL_S, self._release)
 
@@ -325,8 +347,15 @@ class CacheRouter:
         self._held_keys.update(keys)
         return _response_of(held)
 
-    def _release(self, ended: object = None) -> None:
+    def _schedule_release(self, response: asyncio.Future[Response]) -> None:
+        """Scan the held requests once for all the writes that end in this loop iteration."""
+        if not self._is_release_scheduled:
+            self._is_release_scheduled = True
+            response.get_loop().call_soon(self._release)
+
+    def _release(self) -> None:
         """Send the held requests that can no longer overtake a write, in their original order."""
+        self._is_release_scheduled = False
         if self._poll is not None:
             self._poll.cancel()
             self._poll = None
@@ -387,7 +416,9 @@ class CacheRouter:
 
     async def _refresh(self) -> None:
         until_s = self._routed_until_s = clock_s() + VALID_S
-        self._is_routing = True
+        if not self._is_routing:  # Reads have not been tracked so far.
+            self._is_routing = True
+            self._remember_pending_reads()
         try:
             status, homes = await self._default.request("homes", {})
         except DssError:

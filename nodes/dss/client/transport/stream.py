@@ -175,6 +175,12 @@ class Stream:
         """Return the requests that are queued or in flight."""
         return [(request.op, request.args) for request in (*self._sent.values(), *self._waiting)]
 
+    def has_pending_up_to(self, request_id: int) -> bool:
+        """Return True if this request or an earlier one is still queued or in flight."""
+        if self._waiting and self._waiting[0].id <= request_id:
+            return True
+        return any(sent_id <= request_id for sent_id in self._sent)
+
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:

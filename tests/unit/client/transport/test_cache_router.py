@@ -15,6 +15,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import Closed
 from dss.client.transport import cache_router
 from dss.client.transport.cache_router import WRITES_AFTER_READ, CacheRouter
+from dss.client.transport.stream import Stream
 from helpers.instant_timers import instant
 
 HOMES = {
@@ -38,7 +39,10 @@ class FakeStream:
         return len(self.queue)
 
     def pending(self):
-        return []
+        return [(op, args) for _, op, args in self.queue]
+
+    def has_pending_up_to(self, request_id):
+        return bool(self.queue) and self.queue[0][0] <= request_id
 
     def submit(self, op, args, on_late_response=None):
         if self.closed:
@@ -169,3 +173,102 @@ async def test_close__fails_a_held_request():
     await setting.router.close()
     with pytest.raises(Closed):
         await held
+
+
+async def executed_ops(setting, key):
+    """Let the home run ahead of the default node, and return the order of the ops on `key`."""
+    for stream in (setting.home, setting.default, setting.default):
+        while stream.queue:
+            stream.execute()
+        await asyncio.sleep(0.02)
+    await setting.router.close()
+    return [op for op, args in setting.executed if args.get("key", key) == key]
+
+
+@pytest.mark.parametrize("op", ["set", "incr"])
+@instant
+async def test_write_after_a_pending_forget__does_not_overtake_it(op):
+    setting = Setting()
+    await setting.write_until_routed()
+    setting.router.request("forget", {"tags": ["t"]})
+    setting.router.request(op, {"key": "k"})
+    assert await executed_ops(setting, "k") == ["forget", op]
+
+
+@instant
+async def test_write_after_a_completed_forget__goes_to_the_home():
+    setting = Setting()
+    await setting.write_until_routed()
+    await setting.call("forget", None)
+    await setting.call("incr", "k")
+    assert setting.home.counts["incr"] == 1
+    await setting.router.close()
+
+
+@pytest.mark.parametrize("op", ["get", "get_many"])
+@instant
+async def test_more_reads_than_are_remembered__no_write_overtakes_a_pending_one(op, monkeypatch):
+    monkeypatch.setattr(cache_router, "READ_KEYS_MAX", 2)
+    setting = Setting()
+    await setting.write_until_routed()
+    setting.router.request("get", {"key": "k"})
+    for key in "abcdefgh":
+        setting.router.request(op, {"key": key, "keys": [key]})
+    setting.router.request("delete", {"key": "k"})
+    assert await executed_ops(setting, "k") == ["get", "delete"]
+
+
+@instant
+async def test_read_from_before_the_first_route__is_not_overtaken():
+    setting = Setting()
+    setting.router.request("set", {"key": "other"})
+    setting.router.request("set", {"key": "other"})
+    setting.router.request("get", {"key": "k"})
+    await asyncio.sleep(0.01)
+    setting.router.request("delete", {"key": "k"})
+    assert await executed_ops(setting, "k") == ["get", "delete"]
+
+
+@instant
+async def test_write_cancelled_before_it_was_sent__the_previous_write_is_not_overtaken():
+    setting = Setting()
+    await setting.write_until_routed()
+    setting.router.request("set", {"key": "k"})
+    setting.router.request("incr", {"key": "k"}).cancel()
+    del setting.home.link.sent[setting.home.queue.pop()[0]]  # The stream drops the request.
+    held = asyncio.ensure_future(setting.router.request("delete_many", {"keys": ["k"]}))
+    setting.default.execute()
+    assert await executed_ops(setting, "k") == ["set", "delete_many"]
+    await held
+
+
+@instant
+async def test_stream__reports_queued_and_sent_requests_up_to_an_id():
+    stream = Stream(["http://127.0.0.1:1"])
+    stream._start_connecting = lambda: None
+    stream.submit("set", {})
+    stream.submit("set", {}).cancel()
+    assert [stream.has_pending_up_to(number) for number in range(3)] == [False, True, True]
+    stream._take_batch(10)
+    assert [stream.has_pending_up_to(number) for number in range(3)] == [False, True, True]
+    stream._sent.clear()
+    assert not stream.has_pending_up_to(2)
+
+
+@instant
+async def test_many_held_requests__are_scanned_once_per_batch_of_responses(monkeypatch):
+    setting = Setting()
+    await setting.write_until_routed()
+    keys = list(map(str, range(200)))
+    for key in keys:
+        setting.router.request("set", {"key": key})
+    held = asyncio.gather(*(setting.router.request("get_many", {"keys": [key]}) for key in keys))
+    scans = Mock(wraps=cache_router._keys_of)
+    monkeypatch.setattr(cache_router, "_keys_of", scans)
+    for _ in range(4):
+        for _ in range(50):
+            setting.home.execute()
+        await asyncio.sleep(0.001)
+    assert scans.call_count <= 4 * len(keys)
+    await executed_ops(setting, "")
+    await held
