@@ -87,8 +87,14 @@ class _Route:
         self._renewal = boot_id, until_s
         self._renewal_requested.set()
 
+    def _expire(self) -> None:
+        self.until_s = 0.0
+
     async def _run(self, open_stream: Callable[[], Awaitable[Stream | None]]) -> None:
         stream = self.stream = await open_stream()
+        if stream is not None:
+            # A write to a home that has stopped would be retried, and later calls would pass it.
+            stream.on_broken = self._expire
         try:
             while stream is not None and await self._probe(stream):
                 try:
@@ -96,7 +102,7 @@ class _Route:
                         await self._renewal_requested.wait()
                 except TimeoutError:
                     return
-            self.until_s = 0.0
+            self._expire()
             await asyncio.sleep(AVOID_S)  # The router replaces only a route that has ended.
         finally:
             if stream is not None:

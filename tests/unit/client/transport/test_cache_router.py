@@ -31,6 +31,7 @@ class FakeStream:
     def __init__(self, boot_id, executed):
         self.on_tick, self.opened, self.closed, self.last_id = [], True, False, 0
         self.link = SimpleNamespace(sent={})
+        self.on_broken = lambda: None
         self.queue, self.counts = deque(), Counter()
         self._homes, self._executed = {**HOMES, "boot_id": boot_id}, executed
 
@@ -272,3 +273,13 @@ async def test_many_held_requests__are_scanned_once_per_batch_of_responses(monke
     assert scans.call_count <= 4 * len(keys)
     await executed_ops(setting, "")
     await held
+
+
+@instant
+async def test_connection_to_the_home_breaks__the_next_write_uses_the_default_node():
+    setting = Setting()
+    await setting.write_until_routed()
+    setting.home.on_broken()
+    await setting.call("incr", "k")
+    assert (setting.default.counts["incr"], setting.home.counts["incr"]) == (1, 0)
+    await setting.router.close()
