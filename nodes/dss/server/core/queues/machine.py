@@ -156,6 +156,14 @@ class QueueMachine(Restores, Receives, Settlements, Controls):
         handlers = self._handlers
         return [handlers[type(command)](command) for command in commands]
 
+    def replay(self, index: int, log_ms: int, commands: Sequence[Any]) -> None:
+        """Do as `apply` for an entry whose results no request waits for, as on a follower."""
+        self._is_replaying = True
+        try:
+            self.apply(index, log_ms, commands)
+        finally:
+            self._is_replaying = False
+
     def take_wakes(self) -> list[Wake]:
         return []
 

@@ -49,8 +49,10 @@ class Partition:
         self.payloads = PayloadBuffer()
         self.attaches_payloads = True
         """If False, a receive's result marks all payloads as unread. That saves work on a follower,
-        which discards its results. Not replicated.
+        whose results are seldom read. Not replicated.
         """
+        self._is_replaying = False
+        """True while an entry is applied whose results no request waits for."""
         self._sequence = 0
         """The newest message's sequence number. All queues of the partition share this counter, and
         a number is never reused.

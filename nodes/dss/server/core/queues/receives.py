@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, count, repeat
 from operator import add
 from typing import Final
@@ -67,68 +67,81 @@ class Receives(DeadLetters):
         kind = PROVISIONAL if command.provisional and self.level >= PROVISIONAL_LEVEL else COUNTED
         flow, index, lease = queue.flow, queue.messages, (until_ms, secret, kind)
         wanted = command.max if flow is None else min(command.max, flow.allowance(self._log_ms))
+        delivered: list[Delivered] = []
+        result = None if self._is_replaying and command.mark not in self._abandoned else delivered
         if not isinstance(index, FairIndex):
-            delivered = self._lease_in_order(queue, wanted, command.bytes_max, lease)
+            leased = self._lease_in_order(queue, wanted, command.bytes_max, lease, result)
         else:
             if wanted and flow is not None and self.level >= KEY_CONTROL_LEVEL:
                 flow.share_rate(command.max, self._log_ms)
-            delivered = self._lease_fairly(queue, index, wanted, command.bytes_max, lease)
-        if delivered and flow is not None:
+            leased = self._lease_fairly(queue, index, wanted, command.bytes_max, lease, result)
+        if leased and flow is not None:
             if flow.meter.rate is not None and self.level >= KEY_CONTROL_LEVEL:
                 headroom = flow.meter.headroom(flow.bucket, self._log_ms)
-                queue.refunds.charge(WHOLE_QUEUE, [one.sequence for one in delivered], headroom)
-            flow.take(len(delivered), self._log_ms)
+                queue.refunds.charge(WHOLE_QUEUE, leased, headroom)
+            flow.take(len(leased), self._log_ms)
             self._schedule_refill(queue.name)
-        self.effort += len(delivered)
+        self.effort += len(leased)
         if delivered and command.mark in self._abandoned:
             del self._abandoned[command.mark]
             self._orphaned.append((queue.name, delivered))
         return 200, delivered
 
     def _lease_in_order(
-        self, queue: Queue, wanted: int, bytes_left: int, lease: Lease
-    ) -> list[Delivered]:
+        self,
+        queue: Queue,
+        wanted: int,
+        bytes_left: int,
+        lease: Lease,
+        result: list[Delivered] | None,
+    ) -> list[int]:
+        """Return the sequence numbers of the leased messages, and describe them in `result`."""
         until_ms, secret, kind = lease
-        delivered: list[Delivered] = []
-        while len(delivered) < wanted:
-            span = self._next_unexpired(queue, wanted - len(delivered))
+        leased: list[int] = []
+        while len(leased) < wanted:
+            span = self._next_unexpired(queue, wanted - len(leased))
             if span is None:
                 break
             sizes = self._sizes(span)
             # The first message is delivered whatever its size.
-            fit = max(bisect_right(sizes, bytes_left), 0 if delivered else 1)
+            fit = max(bisect_right(sizes, bytes_left), 0 if leased else 1)
             if not fit:
                 break
             if fit < len(sizes):
                 span = span.head(fit)
             queue.messages.lease(span, until_ms, secret, kind)
-            delivered += self._deliver(queue, span, secret, kind)
+            leased += self._deliver(queue, span, lease, result)
             bytes_left -= sizes[fit - 1]
-        return delivered
+        return leased
 
     def _lease_fairly(
-        self, queue: Queue, index: FairIndex, wanted: int, bytes_left: int, lease: Lease
-    ) -> list[Delivered]:
-        _, secret, kind = lease
+        self,
+        queue: Queue,
+        index: FairIndex,
+        wanted: int,
+        bytes_left: int,
+        lease: Lease,
+        result: list[Delivered] | None,
+    ) -> list[int]:
         refunds = queue.refunds if self.level >= KEY_CONTROL_LEVEL else None
-        delivered: list[Delivered] = []
-        while len(delivered) < wanted and (key := index.fair.next_key()) is not None:
+        leased: list[int] = []
+        while len(leased) < wanted and (key := index.fair.next_key()) is not None:
             # Check each message only if it may be too large, or its TTL timer may be overdue.
-            fit = min(wanted - len(delivered), bytes_left // index.largest)
+            fit = min(wanted - len(leased), bytes_left // index.largest)
             if fit < 1 or (self._timers.log.bound_ms() or NEVER_MS) <= self._log_ms:
                 fit, record = 1, index[key.next_sequence]
                 if 0 < record.expires_ms <= self._log_ms:
                     if self._expire_early(queue, record.sequence):
                         continue
                     break
-                if delivered and record.size + record.metadata_size > bytes_left:
+                if leased and record.size + record.metadata_size > bytes_left:
                     break
             rows = index.lease_next(fit, lease, self._log_ms, refunds)
-            delivered += self._deliver(queue, rows, secret, kind)
-            if len(delivered) < wanted:
+            leased += self._deliver(queue, rows, lease, result)
+            if len(leased) < wanted:
                 bytes_left -= sum(rows.values(blocks.SIZE)) + sum(rows.values(blocks.METADATA_SIZE))
-        self.effort += ROW_EFFORT * len(delivered)
-        return delivered
+        self.effort += ROW_EFFORT * len(leased)
+        return leased
 
     def _next_unexpired(self, queue: Queue, limit: int) -> Span | None:
         """Return up to `limit` adjacent messages that are next in delivery order, or None.
@@ -166,8 +179,11 @@ class Receives(DeadLetters):
             sizes = map(add, sizes, span.values(blocks.METADATA_SIZE))
         return list(accumulate(sizes))
 
-    def _deliver(self, queue: Queue, span: Span | Rows, secret: int, kind: int) -> list[Delivered]:
-        """Count newly leased messages, give them fencing tokens, and describe them."""
+    def _deliver(
+        self, queue: Queue, span: Span | Rows, lease: Lease, result: list[Delivered] | None
+    ) -> Sequence[int]:
+        """Count newly leased messages, give them fencing tokens, and describe them in `result`."""
+        _, secret, kind = lease
         sequences, attempts = span.values(blocks.SEQUENCE), span.values(blocks.TRIES)
         deliveries = span.deliveries(attempts)
         if queue.unique_ids.sequences:
@@ -178,6 +194,8 @@ class Receives(DeadLetters):
         if self.level >= QUEUES_LEVEL:
             tokens = count(self._token + 1)
             self._token += len(sequences)
+        if result is None:
+            return sequences
         messages = [_UNREAD] * len(sequences)
         if self.attaches_payloads or self.level < PAYLOAD_FILES_LEVEL:
             payloads = self.payloads.get(sequences)
@@ -199,7 +217,8 @@ class Receives(DeadLetters):
                 if failure_id:
                     headers = queue.messages.failures[failure_id].headers
                     delivered[at] = _with_headers(delivered[at], messages[at], headers)
-        return delivered
+        result += delivered
+        return sequences
 
     def abandon_receive(self, mark: int) -> None:
         """Record that this node no longer waits for the receive command whose id is `mark`.

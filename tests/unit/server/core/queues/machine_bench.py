@@ -24,7 +24,8 @@ class Bench:
     """A queue state machine with one queue, `jobs`. The test sets the time through `now_ms`.
 
     Each command also runs on a copy that was just restored from the machine's snapshot. Both must
-    produce the same result and the same state.
+    produce the same result and the same state. So must the replay of a receive, except for the
+    result.
     """
 
     def __init__(self, level: int = 3, **settings: Any) -> None:
@@ -38,7 +39,11 @@ class Bench:
         codec = self.machine.codec
         payload = join_items(1, [codec.encode_item(1, command)])
         copy = restored(self.machine)
+        follower = restored(self.machine) if isinstance(command, Receive) else None
         [result] = self.machine.apply(1, self.now_ms, codec.decode(payload))
+        if follower is not None:
+            follower.replay(1, self.now_ms, codec.decode(payload))
+            assert follower.snapshot() == self.machine.snapshot()
         assert copy.apply(1, self.now_ms, codec.decode(payload)) == [result]
         assert copy.snapshot() == self.machine.snapshot()
         for machine in (self.machine, copy):

@@ -409,3 +409,13 @@ def test_receipt__round_trips_and_malformed_ones_are_refused() -> None:
     for text in ("", "1-2", "1-2-x", "-1-2-3", "1-2-3-4", "1-2-" + "9" * 70, f"1-2-{2**63}"):
         with pytest.raises(Invalid, match="is not a receipt"):
             parse_receipt(text)
+
+
+def test_replayed_receive_that_was_abandoned__its_messages_are_orphaned() -> None:
+    machine = QueueMachine(0)
+    send = Send("q", 1, (Message(b"a"), Message(b"b")))
+    machine.replay(1, 1, [Configure("q", 1, 1, QueueSettings()), send])
+    machine.abandon_receive(7)
+    machine.replay(2, 1, [Receive("q", 1, mark=6), Receive("q", 1, mark=7)])
+    [(queue, [orphan])] = machine.take_orphaned()
+    assert (queue, orphan.sequence) == ("q", 2)
