@@ -99,7 +99,9 @@ class SimConsensus(GroupViews):
     def submit(self, *args: Any) -> None:
         raise AssertionError("the workload proposes to the simulated groups directly")
 
-    def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
+    def call(
+        self, group: int, command: msgspec.Struct, on_result: object = None
+    ) -> Awaitable[tuple[int, Any]]:
         raise AssertionError("the workload proposes to the simulated groups directly")
 
 

@@ -365,7 +365,12 @@ class FakeConsensus:
             result = tuple(msgspec.msgpack.decode(_encode(result)))  # type: ignore[assignment]
         return result
 
-    def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
+    def call(
+        self,
+        group: int,
+        command: msgspec.Struct,
+        on_result: Callable[[tuple[int, Any]], None] | None = None,
+    ) -> Awaitable[tuple[int, Any]]:
         self.machine(group)
         future: asyncio.Future[tuple[int, Any]] = self.world.loop.create_future()
 
@@ -373,6 +378,8 @@ class FakeConsensus:
             result = self._apply(group, command)
             if not future.done():
                 future.set_result(result)
+            if on_result is not None:
+                on_result(result)
 
         self.world.loop.call_soon(run)
         return future

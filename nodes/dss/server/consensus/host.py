@@ -498,15 +498,22 @@ class Host(GroupViews):
                 return
         self.forwarder.submit(group, request_ids, items, commands, sink)
 
-    def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
+    def call(
+        self,
+        group: int,
+        command: msgspec.Struct,
+        on_result: Callable[[tuple[int, Any]], None] | None = None,
+    ) -> Awaitable[tuple[int, Any]]:
         local = self.engine.groups.get(group)
         if local is None:
             raise self.no_quorum(group)
         if self.linger_on_call:
             self._scheduler.linger(overlaps=bool(self._calls.pending))
-        rid, future = self._calls.open()
+        rid, future = self._calls.open(on_result)
         item = local.machine.codec.encode_item(rid, command)
         self.submit(group, (rid,), item, (command,), self._calls)
+        if future.done():  # The command was refused.
+            self._calls.flush()
         return future
 
     def create_group(self, group: int, configuration: Configuration, machine: Machine) -> None:

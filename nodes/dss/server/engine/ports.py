@@ -78,8 +78,18 @@ class Consensus(Protocol):
             commands: the same commands in decoded form, in the same order.
         """
 
-    def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
-        """Propose one command and return its (status, body), which may describe an error."""
+    def call(
+        self,
+        group: int,
+        command: msgspec.Struct,
+        on_result: Callable[[tuple[int, Any]], None] | None = None,
+    ) -> Awaitable[tuple[int, Any]]:
+        """Propose one command and return its (status, body), which may describe an error.
+
+        Args:
+            on_result: also gets the result, without waiting for the next event loop iteration. If
+                the command is refused, that can happen before this method returns.
+        """
         ...
 
     def read(self, group: int) -> Awaitable[None]:

@@ -50,6 +50,37 @@ def test_calls_a_few_loop_iterations_apart__share_an_entry_only_with_linger(
     run_with_hosts(scenario)
 
 
+def test_call_with_a_callback__gets_the_result_before_the_future_wakes_its_task():
+    async def scenario(world):
+        for member in (world.leader, world.followers[0]):
+            results = []
+            future = member.host.call(GROUP, Add(1), results.append)
+            assert [await future] == results
+
+    run_with_hosts(scenario)
+
+
+def test_call_with_a_callback__gets_a_refusal():
+    async def scenario(world):
+        host, results = world.leader.host, []
+        host.set_admission(lambda group, command: (429, {}))
+        await host.call(GROUP, Add(1), results.append)
+        assert results == [(429, {})]
+
+    run_with_hosts(scenario)
+
+
+def test_callback_of_a_call_raises__other_calls_and_the_node_continue(caplog):
+    async def scenario(world):
+        host, results = world.leader.host, []
+        host.call(GROUP, Add(1), lambda result: 1 / 0)
+        assert [await host.call(GROUP, Add(2), results.append)] == results
+        assert (await host.call(GROUP, Add(3)))[0] == 200
+        assert "unexpected_error" in caplog.text
+
+    run_with_hosts(scenario)
+
+
 async def entries_for_two_calls(host, iterations):
     """Make two calls some loop iterations apart, and return how many log entries they take."""
     raft = host.engine.groups[GROUP].raft

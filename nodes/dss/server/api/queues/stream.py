@@ -273,6 +273,7 @@ class QueueStream(StreamDispatcher):
 
     def after_message(self) -> None:
         """Start executing the request batches collected from one incoming WebSocket message."""
+        self._sends.after_message()
         if not self._batches:
             return
         batches, self._batches = self._batches, {}

@@ -3,11 +3,15 @@
 A command has a fixed cost on every replica, which many producers with a message or two each would
 otherwise pay separately. No send waits: a batch takes requests only until its task starts, in the
 next event loop iteration. Each request gets the same response as it would without batching.
+
+A lone producer has no requests to merge with. Its batch therefore starts at the end of its
+WebSocket message, and gets its response when the log entry is applied, without a task.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -19,7 +23,7 @@ from dss.server.api.queues import compact as queue_compact
 from dss.server.api.queues import schemas as queue_schemas
 from dss.server.api.queues.stream_schemas import check_queue_name
 from dss.server.services.queues.service import QueueService
-from dss.server.services.queues.types import AnyMessage, Outcome
+from dss.server.services.queues.types import AnyMessage, Outcome, SentRange
 
 _REFUSALS: Final = (Overloaded.status, Conflict.status, Invalid.status)
 """The statuses of a batch that is too large, or has an option that needs a higher feature level."""
@@ -51,6 +55,10 @@ class SendBatches:
     def __init__(self, service: QueueService) -> None:
         self._service = service
         self._open: dict[str, _Batch] = {}
+        self._lone: tuple[str, _Batch] | None = None
+        """A queue and its batch, which starts at the end of the current WebSocket message."""
+        self._last_stream_id = 0
+        """The `id` of the stream that has sent last. A reference would keep a closed one alive."""
 
     def add(self, queue: str, request: SendRequest, size: int) -> None:
         """Add a request of `size` bytes to the queue's batch. Raise Invalid for a bad name."""
@@ -61,13 +69,44 @@ class SendBatches:
             or batch.bytes + size > BODY_BYTES_MAX
         ):
             check_queue_name(queue)
+            self.after_message()  # The new batch must not overtake an earlier one.
+            is_lone = not self._open and id(request.stream) == self._last_stream_id
             batch = self._open[queue] = _Batch()
-            request.stream.spawn((), self._send(queue, batch))
+            if is_lone:
+                self._lone = queue, batch
+            else:
+                request.stream.spawn((), self._send(queue, batch))
+        self._last_stream_id = id(request.stream)
         batch.requests.append(request)
         batch.messages += request.messages
         batch.bytes += size
 
-    async def _send(self, queue: str, batch: _Batch) -> None:
+    def after_message(self) -> None:
+        """Start a lone producer's batch. Call this after the requests of each WebSocket message."""
+        if self._lone is None:
+            return
+        (queue, batch), self._lone = self._lone, None
+        try:
+            on_sent = partial(self._on_sent, queue, batch)
+            has_started = self._service.try_send(queue, batch.messages, on_sent)
+        except Exception:  # Nothing was proposed. The task gets the same error, and responds.
+            has_started = False
+        if has_started:
+            del self._open[queue]
+        else:
+            batch.requests[0].stream.spawn((), self._send(queue, batch))
+
+    def _on_sent(
+        self, queue: str, batch: _Batch, sent: SentRange | Awaitable[Sequence[Outcome]]
+    ) -> None:
+        if isinstance(sent, SentRange):
+            _respond(batch.requests, sent)
+        else:
+            batch.requests[0].stream.spawn((), self._send(queue, batch, sent))
+
+    async def _send(
+        self, queue: str, batch: _Batch, started: Awaitable[Sequence[Outcome]] | None = None
+    ) -> None:
         """Send a batch's messages together, and respond.
 
         If the messages are invalid or too many for the queue, send each request on its own
@@ -76,7 +115,7 @@ class SendBatches:
         if self._open.get(queue) is batch:
             del self._open[queue]
         try:
-            outcomes = await self._service.send(queue, batch.messages)
+            outcomes = await (started or self._service.send(queue, batch.messages))
         except Exception as error:
             refused = _fail(batch, error)
         else:

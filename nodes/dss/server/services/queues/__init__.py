@@ -19,7 +19,8 @@ are batched in seven places, from the client to the disk:
 3. The SDK's stream writes the requests of one iteration as one WebSocket message.
 4. The node's stream handler (api/queues/stream.py) merges the requests of one WebSocket message
    that have the same operation, queue and options into one call of this service. Sends, acks and
-   extensions are also merged across connections (stream_sends.py, stream_settlements.py).
+   extensions are also merged across connections (stream_sends.py, stream_settlements.py). A lone
+   producer's send has nothing to merge with, so it starts without a task.
 5. An ack that arrives together with a long poll is piggybacked: it waits up to 2 ms for another
    proposal (scheduler.py).
 6. On a queue node, the first proposal delays the next engine cycle (one pass of Raft log writing

@@ -31,7 +31,7 @@ from dss.base.errors import Indeterminate
 from dss.server.core.queues.commands import QueueSettings, Receive, Send, SendWithOptions
 from dss.server.core.queues.settlements import AnyAck
 from dss.server.services.queues.polls import Polls
-from dss.server.services.queues.replicas.partitions import Partitions, ResultFuture
+from dss.server.services.queues.replicas.partitions import OnResult, Partitions, ResultFuture
 
 LINGER_S: Final = 0.002
 """The longest that an ack waits to share another command's log write. If writes are rarer than
@@ -143,7 +143,11 @@ class Scheduler:
         partitions.before_propose = self._piggyback.flush
 
     def propose_send(
-        self, partition: int, command: AnySend, settings: QueueSettings
+        self,
+        partition: int,
+        command: AnySend,
+        settings: QueueSettings,
+        on_result: OnResult | None = None,
     ) -> ResultFuture:
         """Propose a send. If this node leads the partition, let long polls lease its messages.
 
@@ -158,7 +162,7 @@ class Scheduler:
             or self._partitions.machines[partition].throttled(command.queue)
         ):
             count = countOf(map(_delay_ms, command.messages), 0)
-        return self._propose(partition, command, count)
+        return self._propose(partition, command, count, on_result)
 
     def propose_ack(self, partition: int, command: AnyAck, slots: int) -> ResultFuture:
         """Propose an ack that frees `slots` of a concurrency limit, and let long polls take them.
@@ -172,10 +176,16 @@ class Scheduler:
         partitions = self._partitions
         return partitions.machines[partition].throttled(queue) if partition in partitions.led else 0
 
-    def _propose(self, partition: int, command: AnySend | AnyAck, count: int) -> ResultFuture:
+    def _propose(
+        self,
+        partition: int,
+        command: AnySend | AnyAck,
+        count: int,
+        on_result: OnResult | None = None,
+    ) -> ResultFuture:
         """Propose a command that is expected to make `count` more messages deliverable."""
         if not count:
-            return self._partitions.submit(partition, command)
+            return self._partitions.submit(partition, command, on_result)
         key, now_s = (partition, command.queue), asyncio.get_running_loop().time()
         in_flight = self._in_flight.get(key)
         if in_flight is None:
@@ -184,7 +194,7 @@ class Scheduler:
             in_flight = self._in_flight[key] = InFlightSends()
         expected = in_flight.expect(count, now_s)
         self.became_ready(command.queue, partition)
-        future = expected.future = self._partitions.submit(partition, command)
+        future = expected.future = self._partitions.submit(partition, command, on_result)
         return future
 
     def _discard_idle(self, now_s: float) -> None:

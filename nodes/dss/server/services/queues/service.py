@@ -6,7 +6,7 @@ Acks are safe to retry: a second ack of the same receipt is reported as stale.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from dss.base.errors import Conflict, DssError, Unavailable
@@ -49,14 +49,21 @@ from dss.server.services.queues.scheduler import Scheduler
 from dss.server.services.queues.send.admission import Admission
 from dss.server.services.queues.send.queue_limits import QueueLimits
 from dss.server.services.queues.send.request_limits import limit_requests
-from dss.server.services.queues.send.sender import Sender
+from dss.server.services.queues.send.sender import OnSent, Sender
 from dss.server.services.queues.send.unique_tasks import UniqueTasks
 from dss.server.services.queues.tasks.actions import Actions
 from dss.server.services.queues.tasks.lookups import Lookups
 from dss.server.services.queues.tasks.retry_holds import RetryHolds
 from dss.server.services.queues.tasks.situations import Situations
 from dss.server.services.queues.tasks.upkeep import Upkeep
-from dss.server.services.queues.types import AnyMessage, Counts, Leased, Outcome, count_succeeded
+from dss.server.services.queues.types import (
+    AnyMessage,
+    Counts,
+    Leased,
+    Outcome,
+    SentRange,
+    count_succeeded,
+)
 from dss.server.transport.ports import Transport
 
 
@@ -323,7 +330,29 @@ class QueueService:
         if self._view.unconfirmed:
             raise Unavailable(self._view.unconfirmed, retry_after_ms=1_000)
         self._maintenance.before_send(entry)
-        outcomes = await self._sender.send(entry, self._retry_holds.apply(queue, messages))
+        messages = self._retry_holds.apply(queue, messages)
+        return await self._count_sent(queue, self._sender.send(entry, messages))
+
+    def try_send(self, queue: str, messages: Sequence[AnyMessage], on_sent: OnSent) -> bool:
+        """Do as `send` without a task. Return False instead if the send may have to wait."""
+        entry = self._view.queues.get(queue)
+        if entry is None or self._view.unconfirmed:
+            return False
+        self._maintenance.before_send(entry)
+
+        def count(sent: SentRange | Awaitable[Sequence[Outcome]]) -> None:
+            if isinstance(sent, SentRange):
+                self.counts[queue].sent += len(messages)
+                on_sent(sent)
+            else:
+                on_sent(self._count_sent(queue, sent))
+
+        return self._sender.try_send(entry, self._retry_holds.apply(queue, messages), count)
+
+    async def _count_sent(
+        self, queue: str, sending: Awaitable[Sequence[Outcome]]
+    ) -> Sequence[Outcome]:
+        outcomes = await sending
         self.counts[queue].sent += count_succeeded(outcomes)
         return outcomes
 

@@ -16,11 +16,12 @@ from dss.client import Message, connect
 from dss.server.api.common.auth import Guard
 from dss.server.api.common.stream import drain_streams
 from dss.server.api.http_server.app import drain
-from dss.server.api.queues.stream import PATH
+from dss.server.api.queues.stream import PATH, QueueStream
 from dss.server.api.queues.stream_sends import SendBatches, SendRequest
 from dss.server.config.nodes import TokenSpec
 from dss.server.core.queues.commands import QueueSettings
 from dss.server.services.admission import memory
+from dss.server.services.queues.service import QueueService
 from dss.server.services.queues.types import SentRange
 from helpers.clients.raw_stream import RawStream
 from helpers.in_process.queue_servers import LONG_MS, Setting, run_with_queue_servers
@@ -128,6 +129,59 @@ def test_requests_of_one_message__one_log_entry_and_one_response_frame() -> None
         assert acked == [(200, {})] * 64
         assert (bad[0], bad[1]["code"]) == (422, "invalid")
         assert (setting.entries() - before, len(stream.frames)) == (1, 1)
+
+    run_with_queue_servers(scenario)
+
+
+async def lone_producer(setting: Setting) -> tuple[RawStream, QueueService]:
+    """Return a stream that has sent a message to the leader of a new queue, and that leader."""
+    await (await setting.stream()).one("queue.put", queue="q")
+    [partition] = (await setting.services[0].get("q")).layout
+    [at] = [at for at, each in enumerate(setting.services) if partition in each.partitions.led]
+    stream = await setting.stream(at + 1)
+    await stream.one("send", queue="q", body_json=b"-1")
+    return stream, setting.services[at]
+
+
+def test_lone_producer__sends_without_a_task(monkeypatch) -> None:
+    async def scenario(setting: Setting) -> None:
+        stream, leader = await lone_producer(setting)
+        monkeypatch.setattr(QueueStream, "spawn", None)
+        for count in (1, 3, 1):
+            responses = await stream.request_many(*sends(count))
+            assert {status for status, _ in responses} == {201}
+            assert len({body["id"] for _, body in responses}) == count
+        assert leader.counts["q"].sent == 6
+
+    run_with_queue_servers(scenario)
+
+
+def test_lone_producer__duplicates_and_refusals_get_their_responses(monkeypatch) -> None:
+    async def scenario(setting: Setting) -> None:
+        stream, leader = await lone_producer(setting)
+        args = {"queue": "q", "body_json": b"1", "dedup_id": "a"}
+        _, first = await stream.one("send", **args)
+        _, second = await stream.one("send", **args)
+        assert (second["id"], second["duplicate"]) == (first["id"], True)
+        with monkeypatch.context() as patch:
+            for node in setting.world.nodes.values():
+                patch.setattr(node.consensus, "admission", lambda *_: (429, {"code": "queue_full"}))
+            assert await stream.one("send", **args) == (429, {"code": "queue_full"})
+        assert leader.counts["q"].sent == 2
+        monkeypatch.setattr(QueueStream, "spawn", None)  # No send may still count as in progress.
+        assert (await stream.one("send", queue="q", body_json=b"2"))[0] == 201
+
+    run_with_queue_servers(scenario)
+
+
+def test_lone_producer__several_batches_in_one_message_keep_their_order() -> None:
+    async def scenario(setting: Setting) -> None:
+        stream, _ = await lone_producer(setting)
+        batch = ("send", {"queue": "q", "messages": [{"body_json": b"0"}] * 501})
+        responses = await stream.request_many(batch, batch, *sends(1))
+        ids = [body.get("results", [body])[0]["id"] for _, body in responses]
+        sequences = [int(each.partition("-")[2]) for each in ids]
+        assert [each - sequences[0] for each in sequences] == [0, 501, 1_002]
 
     run_with_queue_servers(scenario)
 

@@ -294,10 +294,10 @@ def test_send_with_options__shares_its_log_write_with_a_waiting_receive():
         await until(lambda: leader.queues.polls.waiting == 1)
         call, proposed, released = leader.consensus.call, [], asyncio.Event()
 
-        async def later(group, command):
+        async def later(group, command, on_result):
             proposed.append(type(command).__name__)
             await released.wait()
-            return await call(group, command)
+            return await call(group, command, on_result)
 
         leader.consensus.call = later
         item = MessageWithOptions(message(1), dedup_id="a")

@@ -76,12 +76,12 @@ def held(world: World, node: str) -> tuple[list[str], asyncio.Event]:
     consensus = world.nodes[node].consensus
     call, proposed, released = consensus.call, [], asyncio.Event()
 
-    def hold(group: int, command: Any) -> Awaitable[tuple[int, Any]]:
+    def hold(group: int, command: Any, on_result: Any = None) -> Awaitable[tuple[int, Any]]:
         proposed.append(type(command).__name__)
 
         async def later() -> tuple[int, Any]:
             await released.wait()
-            return await call(group, command)
+            return await call(group, command, on_result)
 
         return asyncio.ensure_future(later())
 
@@ -116,7 +116,7 @@ def test_in_flight_send_is_refused__the_long_poll_gets_the_next_message() -> Non
         await until(lambda: one.polls.waiting == 1)
         call = world.nodes["queue-1"].consensus.call
 
-        async def full(group: int, command: Any) -> tuple[int, Any]:
+        async def full(group: int, command: Any, on_result: Any = None) -> tuple[int, Any]:
             world.nodes["queue-1"].consensus.call = call  # type: ignore[method-assign]
             await asyncio.sleep(0)
             return 429, {"code": "overloaded", "message": "full"}

@@ -38,6 +38,7 @@ from dss.server.transport.ports import Transport
 LEADER_CLOCK_EVERY_S: Final = 1.0
 """How often a leader records its partition's clock, which it needs only after it steps down."""
 
+OnResult = Callable[[Result], None]
 ResultFuture = asyncio.Future[Result]
 
 
@@ -317,17 +318,21 @@ class Partitions:
 
     # --- commands -----------------------------------------------------------------------
 
-    def submit(self, partition: int, command: msgspec.Struct) -> asyncio.Future[Result]:
+    def submit(
+        self, partition: int, command: msgspec.Struct, on_result: OnResult | None = None
+    ) -> asyncio.Future[Result]:
         """Propose `command` through the local replica, or through a node that has one.
 
         The returned future resolves to (status, body). It never raises: errors are results too.
+        For `on_result`, see `Consensus.call`. It requires that this node leads the partition.
         """
         if partition in self.led or (
             partition in self.machines and not self._seems_removed(partition)
         ):
             self.before_propose()
-            result = self._consensus.call(partition_group(partition), command)
+            result = self._consensus.call(partition_group(partition), command, on_result)
             return result if isinstance(result, asyncio.Future) else asyncio.ensure_future(result)
+        assert on_result is None
         return asyncio.ensure_future(self._forwarder.forward(partition, command))
 
     def _seems_removed(self, partition: int) -> bool:

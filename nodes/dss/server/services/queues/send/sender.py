@@ -13,7 +13,8 @@ messages may have been stored, and a retry duplicates them unless they have a `d
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ import msgspec
 
 from dss.base.errors import DssError, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX
+from dss.server.core.machine import Result
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.commands import (
     MessageWithOptions,
@@ -58,6 +60,10 @@ _unique_id: Final = attrgetter("unique_id")
 
 Group = tuple[int, Sequence[int]]
 """A partition, and the positions in the batch of the messages that go to it."""
+OnSent = Callable[[SentRange | Awaitable[Sequence[Outcome]]], None]
+"""Gets a batch's outcomes if all messages are new. Otherwise it gets the rest of the send, such as
+its retries, and must await it.
+"""
 
 
 class _Proposal(msgspec.Struct):
@@ -131,7 +137,7 @@ class Sender:
         self._scheduler = scheduler
         self._sticky: dict[tuple[int, ...], _Sticky] = {}
         self.in_progress: dict[object, str] = {}
-        """The queue of each call of `send` that has not returned yet."""
+        """The queue of each send that has no outcome yet."""
 
     async def send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         """Send a batch, and return one outcome per message, in order.
@@ -145,7 +151,7 @@ class Sender:
         acquired = 0
         self.in_progress[send] = entry.name
         try:
-            if MessageWithOptions in map(type, messages) and _has_unique_id(messages):
+            if _has_unique_id(messages):
                 messages = await self._scope_unique_ids(entry, messages)
             size = messages_memory(messages)
             if not self._window.try_acquire(entry.name, size):
@@ -161,9 +167,64 @@ class Sender:
                     return SentRange(proposals[0].partition, range(first, first + len(messages)))
             return await self._collect_outcomes(entry, messages, proposals)
         finally:
-            del self.in_progress[send]
-            if acquired:
-                self._window.release(entry.name, acquired)
+            self._end(send, acquired)
+
+    def try_send(self, entry: QueueEntry, messages: Sequence[AnyMessage], on_sent: OnSent) -> bool:
+        """Do as `send` without a task. Return False instead if the send may have to wait.
+
+        That includes a send behind another one, which it must not overtake.
+        """
+        if self.in_progress or len(entry.layout) != 1:
+            return False
+        [partition], settings = entry.layout, entry.settings
+        if (
+            partition not in self._partitions.led
+            or has_limits(settings)
+            or _has_unique_id(messages)
+        ):
+            return False
+        if settings.ordered:
+            _check_order(entry, messages)
+        positions = range(len(messages))
+        command = _command(entry, messages, positions)
+        size = messages_memory(messages)
+        if not self._window.try_acquire(entry.name, size):
+            return False
+        send = object()
+        self.in_progress[send] = entry.name
+
+        def on_result(result: Result) -> None:
+            if first := _first_new(result[1]):
+                self._end(send, size)
+                on_sent(SentRange(partition, range(first, first + len(messages))))
+            else:
+                proposal = _Proposal(partition, positions, command, _resolved(result))
+                on_sent(self._resume(send, size, entry, messages, proposal))
+
+        try:
+            self._scheduler.propose_send(partition, command, settings, on_result)
+        except Exception:
+            self._end(send, size)
+            raise
+        return True
+
+    async def _resume(
+        self,
+        send: object,
+        size: int,
+        entry: QueueEntry,
+        messages: Sequence[AnyMessage],
+        proposal: _Proposal,
+    ) -> list[Outcome]:
+        try:
+            return await self._collect_outcomes(entry, messages, [proposal])
+        finally:
+            self._end(send, size)
+
+    def _end(self, send: object, acquired: int) -> None:
+        queue = self.in_progress.pop(send)
+        if acquired:
+            self._window.release(queue, acquired)
 
     async def _scope_unique_ids(
         self, entry: QueueEntry, messages: Sequence[AnyMessage]
@@ -291,8 +352,15 @@ def _with_options(message: AnyMessage) -> MessageWithOptions:
 
 
 def _has_unique_id(messages: Sequence[AnyMessage]) -> bool:
-    unique_ids = [one.unique_id for one in messages if type(one) is MessageWithOptions]
-    return any(unique_ids)
+    return MessageWithOptions in map(type, messages) and any(
+        [one.unique_id for one in messages if type(one) is MessageWithOptions]  # noqa: C419 - faster
+    )
+
+
+def _resolved(result: Result) -> ResultFuture:
+    future: ResultFuture = asyncio.get_running_loop().create_future()
+    future.set_result(result)
+    return future
 
 
 def _first_new(body: Any) -> int:

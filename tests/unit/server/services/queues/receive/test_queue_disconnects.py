@@ -211,7 +211,7 @@ def test_receive_applied_after_an_outage__its_messages_are_released() -> None:
         consensus = world.nodes["queue-1"].consensus
         left: list[tuple[int, Any]] = []
 
-        async def indeterminate(group: int, command: Any) -> tuple[int, Any]:
+        async def indeterminate(group: int, command: Any, on_result: Any = None) -> tuple[int, Any]:
             left.append((group, command))
             return 504, {"code": "indeterminate", "message": "no leader"}
 
