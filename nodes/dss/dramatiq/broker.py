@@ -145,7 +145,7 @@ class DssBroker(Broker):
         """The workers that have booted, and are not stopping."""
         self._threads = 1
         self._layouts = Layouts()
-        self._queue_of = lru_cache(_QUEUES_KEPT_MAX)(Client.queue)
+        self._queue_of = lru_cache(_QUEUES_KEPT_MAX)(lambda client, name: client.queue(name))
         self._prefix = "" if namespace is None else prefix_of(namespace)
         self._lease = lease_seconds(lease)
         self._unknown_retries = check_unknown_retries(unknown_retries)

@@ -150,7 +150,8 @@ class Applier:
             # entry replaced the local proposal at this index.
             commands = machine.codec.decode(entry.payload)
             self.commands_applied += len(commands)
-            machine.apply(entry.index, entry.log_ms, commands)
+            # A state machine's optional `replay` is an `apply` that builds no results.
+            getattr(machine, "replay", machine.apply)(entry.index, entry.log_ms, commands)
             if proposal is not None:
                 self._fail_indeterminate(proposal)
             return

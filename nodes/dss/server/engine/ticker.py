@@ -6,7 +6,7 @@ The caller (a real node or the simulator) provides the clock, and calls `tick` a
 A heap holds the time of each group's next *visit*, so a tick does not touch the other groups. The
 rule is that **a group's visit is never later than its earliest deadline**. An early visit does
 nothing but schedule the next one. A deadline that moves back, as an election timer does at each
-heartbeat, therefore needs no heap operation. simulation/deadlines.py checks the rule.
+heartbeat, therefore needs no heap operation. The simulator checks the rule.
 
 A new leader continues from the time in the last log entry. While a state machine has a timer, the
 leader of a quiet group therefore writes *checkpoints*: entries that only record the time. Without

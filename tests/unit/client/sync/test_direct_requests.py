@@ -291,7 +291,8 @@ def test_write_that_was_not_executed__is_sent_again(fault: Any) -> None:
     def scenario(node: Node, client: sync.Client) -> None:
         node.faults = [fault]
         assert client.cache.set("a", 1) == '"1"'
-        assert node.ops == ["set", "set"]
+        # The second attempt can make the client look up the keys' homes in the background.
+        assert [op for op in node.ops if op != "homes"] == ["set", "set"]
 
     with_node(scenario)
 
