@@ -49,6 +49,7 @@ from dss.server.backing_store.ports import (
 )
 from dss.server.backing_store.redis.groups import Group, group_operations
 from dss.server.backing_store.redis.info import brief_info
+from dss.server.backing_store.redis.linger import Linger
 from dss.server.backing_store.redis.mark_holder import RedisMarkHolder
 from dss.server.backing_store.redis.marks import Marks
 from dss.server.backing_store.redis.pipeline import (
@@ -144,9 +145,10 @@ class RedisStore(OperationQueue):
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop, between `start` and `stop`."""
         self._is_busy = False
-        """True while a batch is scheduled or in flight, or while a task runs. Each of those ends
-        with a call of `_send_next`.
+        """True while a batch lingers, is scheduled or is in flight, or while a task runs. Each of
+        those ends with a call of `_send_next`.
         """
+        self._linger = Linger(self._send_next)
         self._flush_due = False
         self._is_corked = False
         self._after_batch: list[Callable[[], None]] | None = None
@@ -159,6 +161,7 @@ class RedisStore(OperationQueue):
 
     async def stop(self) -> None:
         self._loop, self._is_busy = None, False
+        self._linger.cancel()
         await self._tasks.stop()
         self._server.close()
         self.abandon_all(_CLOSED)
@@ -192,6 +195,9 @@ class RedisStore(OperationQueue):
         return self._pipeline is not None and self._pipeline.is_transferring
 
     def _signal(self) -> None:
+        if self._linger.is_active and self._linger.is_complete(self._waiting):
+            self._linger.cancel()
+            self._is_busy = False
         if not self._is_busy and self._loop is not None:
             self._is_busy = True
             # This iteration's operations form one batch, unless the caller flushes them earlier.
@@ -272,9 +278,11 @@ class RedisStore(OperationQueue):
     def _complete_batch(self, counts: Counts, replies: list[Any], problem: str) -> None:
         """Complete a batch's operations, and continue with the next batch."""
         is_demoted = False
+        written = 0
         for operation, reply in _match(counts, replies):
             if type(reply) is int:
                 self.finish(operation, batching.OK, False, reply == 1)
+                written += 1
                 continue
             if reply is None:
                 operation.abandon(self._describe(problem), begun=True)
@@ -290,7 +298,7 @@ class RedisStore(OperationQueue):
             self.abandon_all(_CLOSED)
         elif problem or is_demoted:  # a replica cannot write, so look up the primary again
             self._tasks.spawn(self._reset(problem), "redis-store")
-        else:
+        elif not self._linger.start(self._loop, written, self._waiting):
             self._send_next()
 
     async def _connect_and_send(self) -> None:
