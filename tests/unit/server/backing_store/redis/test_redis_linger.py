@@ -19,8 +19,9 @@ async def lingers(wait, written, waiting, late=()):
     """Complete a batch and let its wait time out. Return True if there was a wait."""
     is_started = wait.start(asyncio.get_running_loop(), written, waiting)
     waiting += late
-    while wait.is_active:
-        await asyncio.sleep(linger.LINGER_S)
+    if is_started:
+        await asyncio.sleep(2 * linger.LINGER_S)
+    assert not wait.is_active
     return is_started
 
 
@@ -66,7 +67,7 @@ def test_lingering_write__is_sent_when_the_wait_ends(tmp_path, monkeypatch, endi
             return memory.write(0, key, Stored(b"v", next(versions), "", 0))
 
         first = [write(f"first/{n}") for n in range(30)]
-        while len(memory):
+        while len(memory):  # noqa: ASYNC110 - the batch must still be in flight afterwards
             await asyncio.sleep(0)
         late = write("late")
         await asyncio.gather(*first)
