@@ -260,7 +260,7 @@ def test_value_with_ttl__is_kept_one_second_longer_plus_clock_drift(
     with redis_server(tmp_path) as port, admin(port) as client:
 
         async def scenario(memory: BackingStore, begin: int) -> None:
-            ends = int(time.time() * 1000) + ttl_ms
+            ends = memory.unix_ms() + ttl_ms
             await memory.write(0, "k", stored(begin + 1, b"x", ends))
             left = client.pttl("dss:{test}:line:k")
             assert ttl_ms < left <= ttl_ms + ttl_ms // 1_000 + 1_000
