@@ -344,8 +344,6 @@ class MetadataService:
         waits = self._config.queue_nodes and not machine.table
         if waits or machine.level < ForgetNode.since_level:
             return
-        if all(map(self._transport.peer, machine.members.keys() - {self._config.node_id})):
-            return
         needed, links = self._needed(machine), self._transport.links()
         for member in list(machine.members.values()):
             link = links.get(member.node_id)
