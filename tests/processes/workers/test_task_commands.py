@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -14,7 +15,7 @@ from dss.client import TaskFailed, Worker, connect
 from dss.client.worker.schedules import Scheduler
 from helpers.clients.queue_stats import counts
 from helpers.processes.fault_cluster import FaultCluster
-from helpers.waiting import run
+from helpers.waiting import run, until
 
 HOUR = 3_600
 
@@ -96,6 +97,12 @@ def test_mixed_releases__tasks_fail_as_before_and_the_new_node_searches(
     del cluster.env_of("queue-3")["PYTHONPATH"]
     cluster.start()
 
+    async def search(queue):
+        url = cluster.url("queue-3")
+        code, out, err = await dss(url, "peek", queue, "--search", "[42]", "--json")
+        assert (code, err) == (0, "")
+        return [one["id"] for one in json.loads(out)["items"]]
+
     async def scenario():
         async with connect(cluster.endpoints()) as client:
             for number in range(6):  # Both releases lead some of these queues' partitions.
@@ -111,10 +118,7 @@ def test_mixed_releases__tasks_fail_as_before_and_the_new_node_searches(
                 async with connect(cluster.url("queue-3")) as direct:
                     [letter] = [one async for one in direct.queue(worker.queue).dead_letters()]
                 assert letter.reason == "ZeroDivisionError: division by zero"
-                code, out, err = await dss(
-                    cluster.url("queue-3"), "peek", worker.queue, "--search", "[42]", "--json"
-                )
-                assert (code, err) == (0, "")
-                assert [one["id"] for one in json.loads(out)["items"]] == [wanted]
+                # If an older node leads, the search reads this node's replica, which can lag.
+                assert await until(partial(search, worker.queue), 5) == [wanted]
 
     run(scenario())

@@ -49,6 +49,7 @@ class Sent:
     was_cancelled: bool = False
     was_purged: bool = False
     saw_worker_die: bool = False
+    saw_node_die: bool = False
     starts_at_cancellation: int | None = None
     """How often the task had started when a cancellation reported success."""
 
@@ -132,6 +133,8 @@ class LifeCycles:
         probe = self.queue.send("probe", delay=NEVER_S)
         self.queue.withdraw(probe)
         leader = self.nodes.until(lambda: partition_leader(self.nodes, probe), "a leader")
+        for task in self.unfinished():
+            task.saw_node_die = True
         self.nodes.kill(leader)
         self.nodes.start_node(leader)
         # The producers of Dramatiq and Celery raise an error after a few seconds without a leader.
@@ -179,7 +182,9 @@ def check(cycles, task):
     assert status.state in same, f"{trace}: now {status}"
     assert same & {entry.state for entry in cycles.queue.history(id=task.id)}, trace
     if task.starts_at_cancellation is not None:
-        assert end.state == "cancelled", trace
+        # The node that had the worker's report can die before the watcher's next lookup.
+        may_be_forgotten = kind.endswith("-early") and journal["start"] and task.saw_node_die
+        assert end.state == "cancelled" or (may_be_forgotten and end.state == "acknowledged"), trace
         # A worker that was killed after it had got the task cannot have started it since.
         assert journal["start"] == task.starts_at_cancellation, trace
     if end.state == "failed" and not (task.saw_worker_die or task.has_deadline):
