@@ -68,6 +68,16 @@ class FinishedTask(FinishedAttempt, forbid_unknown_fields=False):
     """The `host:pid` of the worker. It is empty if the task was cancelled before it started."""
 
 
+def staleness_ms(attempt: FinishedAttempt) -> int:
+    """Return the age by which a task's attempts are ordered. The latest has the lowest.
+
+    An attempt sends its retry before it ends, so a quick retry can end first. Such an attempt
+    therefore counts from its start.
+    """
+    is_sent_again = attempt.outcome in ("retried", "snoozed")
+    return attempt.ago_ms + (attempt.duration_ms + 1 if is_sent_again else 0)
+
+
 class FinishedTasks(msgspec.Struct):
     """The attempts that workers have reported to the queue nodes since those nodes started."""
 
@@ -124,7 +134,8 @@ class Finished:
         self._recent[task.queue, task.outcome == "succeeded"].append((ended_s, task))
         key = task.queue, task.task_id
         # A heartbeat lists its successes before its failures, whatever their order was.
-        if key not in self._last or self._last[key][0] <= ended_s:
+        last = self.last_attempt(*key)
+        if last is None or staleness_ms(task) <= staleness_ms(last):
             self._last[key] = ended_s, task
             self._last.move_to_end(key)
         if len(self._last) > LAST_ATTEMPTS_MAX:

@@ -14,7 +14,7 @@ from dss.base.limits import TASK_SEARCH_MS
 from dss.server.core.metadata.commands import QueueEntry
 from dss.server.core.queues.whereabouts import TaskFilter, find_message
 from dss.server.services.metadata.view import MetadataView
-from dss.server.services.queues.admin.finished import Finished, FinishedTask
+from dss.server.services.queues.admin.finished import Finished, FinishedTask, staleness_ms
 from dss.server.services.queues.admin.items import PeekedItem, item_of, with_task
 from dss.server.services.queues.admin.peek import Peeker, PeekRequest
 from dss.server.services.queues.payloads import PayloadLoader
@@ -211,7 +211,7 @@ class Lookups:
         finished = [part.last for part in parts if part.last is not None]
         return Attempts(
             current(worker for part in parts for worker in part.workers),
-            min(finished, key=lambda attempt: attempt.ago_ms, default=None),
+            min(finished, key=staleness_ms, default=None),
         )
 
     def _local_attempts(self, queue: str, message_id: str, task_id: str) -> Attempts:
