@@ -68,7 +68,7 @@ class FinishedTask(FinishedAttempt, forbid_unknown_fields=False):
     """The `host:pid` of the worker. It is empty if the task was cancelled before it started."""
 
 
-def staleness_ms(attempt: FinishedAttempt) -> int:
+def staleness_ms(attempt: FinishedAttempt) -> float:
     """Return the age by which a task's attempts are ordered. The latest has the lowest.
 
     An attempt sends its retry before it ends, so a quick retry can end first. Such an attempt
