@@ -15,7 +15,7 @@ RECORDS_QUEUE: Final = "dss.bindings"
 """The queue in each Celery namespace whose messages record the durable bindings."""
 
 _DOT_SEGMENTS: Final = frozenset(("", ".", ".."))
-_CHARACTERS_SAFE: Final = NAME_BYTES_MAX // 4
+NAME_CHARACTERS_SAFE: Final = NAME_BYTES_MAX // 4
 """A name this short cannot be longer than NAME_BYTES_MAX in UTF-8."""
 
 
@@ -30,7 +30,7 @@ def fitting_key(key: str) -> str:
 
 def size_if_too_long(name: str) -> int:
     """Return the name's size in UTF-8 bytes if it exceeds NAME_BYTES_MAX, and 0 otherwise."""
-    if len(name) <= _CHARACTERS_SAFE:
+    if len(name) <= NAME_CHARACTERS_SAFE:
         return 0
     size = len(name.encode("utf-8", "surrogatepass"))
     return size if size > NAME_BYTES_MAX else 0

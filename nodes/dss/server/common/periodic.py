@@ -18,6 +18,11 @@ def _now_ms() -> int:
     return round(1_000 * asyncio.get_running_loop().time())
 
 
+def next_multiple(now_ms: int, every_ms: int) -> int:
+    """Return the first multiple of `every_ms` after `now_ms`."""
+    return now_ms - now_ms % every_ms + every_ms
+
+
 def aligned_delay_s(interval_s: float) -> float:
     """Return the time until the next multiple of `interval_s`, but at least half an interval.
 

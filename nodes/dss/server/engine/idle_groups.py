@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from dss.server.common.periodic import next_multiple
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.messages import NODE_HEARTBEAT
 from dss.server.engine.group import Group
@@ -68,7 +69,7 @@ class IdleGroups:
             self._wake_groups(now_ms - settings.election_min_ms)
         if not self._skips_heartbeat(now_ms):
             self._send_heartbeat(self.peers, now_ms)
-        self.due_ms = now_ms - now_ms % settings.heartbeat_ms + settings.heartbeat_ms
+        self.due_ms = next_multiple(now_ms, settings.heartbeat_ms)
         # Sleep through a check that would send nothing and could find no silent peer.
         may_be_silent = contact_ms < self.due_ms - settings.election_min_ms
         if not may_be_silent and self._skips_heartbeat(self.due_ms):

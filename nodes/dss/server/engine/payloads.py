@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from dss.base.limits import KIB
 from dss.server.common import internal_limits
+from dss.server.common.periodic import next_multiple
 from dss.server.core.machine import SnapshotData
 from dss.server.core.payloads import (
     LivePayloads,
@@ -245,7 +246,7 @@ class PayloadManager:
         self.reader.expire_requests(now_ms)
         if now_ms < self._maintain_at_ms:
             return
-        self._maintain_at_ms = now_ms - now_ms % MAINTAIN_EVERY_MS + MAINTAIN_EVERY_MS
+        self._maintain_at_ms = next_multiple(now_ms, MAINTAIN_EVERY_MS)
         self._enforce_budget()
         for state in self.groups.values():
             if _needs_upkeep(state, now_ms):

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from dss.base.levels import TIMERS_LEVEL
+from dss.server.common.periodic import next_multiple
 from dss.server.core.machine import due_bound_of
 from dss.server.core.raft import effects as fx
 from dss.server.core.raft.base import NEVER_MS
@@ -90,11 +91,11 @@ class Ticker:
         engine = self._engine
         self._schedule_changed()
         now_ms = engine.hooks.now_ms()
-        self._latest_ms = _next_multiple(now_ms, TICK_MS_MAX)
+        self._latest_ms = next_multiple(now_ms, TICK_MS_MAX)
         due = self._pop_due(now_ms)
         # All groups write their checkpoints in the same tick, so that they share one sync.
         if checkpoint_due := self._checkpoint_due_ms <= now_ms:
-            self._checkpoint_due_ms = _next_multiple(now_ms, CHECKPOINT_EVERY_MS)
+            self._checkpoint_due_ms = next_multiple(now_ms, CHECKPOINT_EVERY_MS)
         if self._timed:
             before_ms, self._wall_offset_ms = self._wall_offset_ms, engine.hooks.wall_offset_ms()
             if checkpoint_due:
@@ -200,7 +201,7 @@ class Ticker:
             self._schedule_changed()
         soonest = self._latest_ms
         if soonest is None:
-            soonest = self._latest_ms = _next_multiple(self._engine.hooks.now_ms(), TICK_MS_MAX)
+            soonest = self._latest_ms = next_multiple(self._engine.hooks.now_ms(), TICK_MS_MAX)
         if self._heap and self._heap[0][0] < soonest:
             soonest = self._heap[0][0]
         idle = self._idle
@@ -250,7 +251,7 @@ class Ticker:
 
     def _next_poll_ms(self) -> int:
         """Return the time of the next heartbeat, for a deadline that can change without notice."""
-        return _next_multiple(self._engine.hooks.now_ms(), self._engine.settings.heartbeat_ms)
+        return next_multiple(self._engine.hooks.now_ms(), self._engine.settings.heartbeat_ms)
 
     def _push(self, gid: int, due_ms: int) -> None:
         # Most deadlines move back before they are reached. A visit at the time of the last idle
@@ -262,7 +263,3 @@ class Ticker:
         if len(self._heap) > ENTRIES_PER_GROUP_MAX * len(self._visits):
             self._heap = [(v.at_ms, key) for key, v in self._visits.items() if v.at_ms < NEVER_MS]
             heapify(self._heap)
-
-
-def _next_multiple(now_ms: int, every_ms: int) -> int:
-    return now_ms - now_ms % every_ms + every_ms

@@ -12,13 +12,11 @@ from aiohttp import web
 
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
-from dss.base.names import has_dot_segment, size_if_too_long
+from dss.base.names import NAME_CHARACTERS_SAFE, has_dot_segment, size_if_too_long
 from dss.server.api.common.requests import check_utf8
 
 VALUE_PATH: Final = "/v1/cache:value"
 """The route that takes the key as a query parameter, and therefore accepts any key."""
-KEY_CHARACTERS_SAFE: Final = NAME_BYTES_MAX // 4
-"""A key of up to this length is never too long, because a character has at most 4 bytes."""
 KEY_QUERY: Final = {
     "key": f"Required. The key, percent-encoded: any text of 1 to {NAME_BYTES_MAX} bytes"
 }
@@ -26,7 +24,7 @@ KEY_QUERY: Final = {
 
 def check_key(key: str) -> str:
     """Return `key` unchanged. Raise Invalid if it is empty or too long."""
-    if len(key) > KEY_CHARACTERS_SAFE and (size := size_if_too_long(key)):
+    if len(key) > NAME_CHARACTERS_SAFE and (size := size_if_too_long(key)):
         raise Invalid(
             f"the key has {size} bytes; at most {NAME_BYTES_MAX} bytes of UTF-8 are allowed",
             limit=NAME_BYTES_MAX,

@@ -11,6 +11,7 @@ from aiohttp import web
 
 from dss.base import limits
 from dss.base.errors import Invalid
+from dss.base.names import NAME_CHARACTERS_SAFE
 from dss.server.api.cache import schemas
 from dss.server.api.cache.execution import (
     TRANSIENT_ERRORS,
@@ -20,7 +21,7 @@ from dss.server.api.cache.execution import (
     serve,
     to_store,
 )
-from dss.server.api.cache.keys import KEY_CHARACTERS_SAFE, check_key
+from dss.server.api.cache.keys import check_key
 from dss.server.api.cache.listing import LIST_KEYS
 from dss.server.api.cache.schemas import DEFAULT_CONTENT_TYPE, check_put, check_tags, check_ttl
 from dss.server.api.common.audit import CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED
@@ -120,7 +121,7 @@ def _delete_prefix(service: CacheService, args: schemas.DeletePrefix) -> Awaitab
 def checked_keys(args: schemas.GetMany) -> list[str]:
     """Return the keys of a batch, or raise Invalid if any of them is not a valid key."""
     for key in args.keys:
-        if not 0 < len(key) <= KEY_CHARACTERS_SAFE:
+        if not 0 < len(key) <= NAME_CHARACTERS_SAFE:
             check_key(key)
     return args.keys
 
