@@ -72,6 +72,9 @@ class Task(SendableTask[P, R]):
     ) -> None:
         super().__init__(name, function, retry_policy, worker, options, may_await=True)
         self._worker = worker
+        if self.is_async:
+            # Starlette's `BackgroundTasks` awaits an object only if its `__call__` is `async def`.
+            vars(self)["__call__"] = function
         vars(self)["send"] = BlockingInThreads.of(self.send, worker._sending_loop, returns_id=True)
         vars(self)["result"] = BlockingInThreads.of(self.result, worker._waiting_loop)
         for method in (self.status, self.cancel):
