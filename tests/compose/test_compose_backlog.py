@@ -12,7 +12,7 @@ import contextlib
 import math
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -39,6 +39,7 @@ LOCKS = ("lock-1", "lock-2", "lock-3")
 QUEUES = ("queue-1", "queue-2", "queue-3")
 URLS = [f"http://127.0.0.1:{port}" for port in (8011, 8012, 8013)]
 PRODUCERS = 12
+PROGRESS_MESSAGES = 20_000
 
 
 @pytest.fixture
@@ -122,16 +123,29 @@ def peak_mib(stack: Stack, name: str) -> int:
     return int(status.split()[1]) // 1_024
 
 
+def produce_until(producers: Producers, description: str, is_done: Callable[[], object]) -> None:
+    """Wait for as long as the nodes keep accepting messages, however slow the machine is."""
+    while not is_done():
+        goal = producers.accepted + PROGRESS_MESSAGES
+        wait_until(
+            f"{description}, or {goal} are accepted (errors so far: {dict(producers.errors)})",
+            lambda goal=goal: is_done() or producers.accepted >= goal,
+            300,
+        )
+
+
 def fill(producers: Producers) -> None:
     refused = producers.errors["queue_full"] + 5 * PRODUCERS * len(producers.batch)
-    wait_until("sends are refused", lambda: producers.errors["queue_full"] > refused, 900)
+    produce_until(
+        producers, "messages are refused", lambda: producers.errors["queue_full"] > refused
+    )
 
 
 def post(url: str, body: dict) -> dict:
     """Make a request that must succeed. It is retried only while a leader changes."""
 
     def attempt():
-        response = http("POST", url, body)
+        response = http("POST", url, body, timeout_s=600)  # A purge deletes millions of messages.
         return response if response.status not in (503, 504) else None
 
     response = wait_until(f"a leader for {url}", attempt)
@@ -161,8 +175,10 @@ def stats() -> dict:
 def send(count: int, size: int) -> int:
     """Send at least `count` messages, none of which may be refused. Return their number."""
     with producing(size, {}, count) as producers:
-        wait_until(
-            "the messages are sent", lambda: producers.refusal or not producers.is_alive(), 900
+        produce_until(
+            producers,
+            "all messages are sent",
+            lambda: producers.refusal or not producers.is_alive(),
         )
     assert producers.refusal is None, producers.refusal
     return producers.accepted
