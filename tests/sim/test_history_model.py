@@ -17,6 +17,7 @@ from dss.base.levels import HISTORY_LEVEL
 from dss.server.core.machine import join_items
 from dss.server.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
 from dss.server.core.queues.machine import QueueMachine
+from dss.server.core.queues.queue import _interned
 from dss.server.engine.group import NULL_SINK
 from helpers.marks import slow_after
 from simulation.plan import Plan, seeds_with
@@ -144,6 +145,9 @@ def test_log_of_level_6__gives_the_results_and_snapshots_of_release_0_3_0(releas
     level, steps = pickle.loads(replay.stdout)
     assert level == 6
 
+    # Queues share equal settings within a process. An earlier test's copy can encode differently,
+    # because msgspec omits a value only if it is the default object itself.
+    _interned.cache_clear()
     machine, upgraded = QueueMachine(0), QueueMachine(0)
     for each in (machine, upgraded):
         each.set_level(0, 0, level)
