@@ -27,6 +27,7 @@ from compose_stack import (
     taken_ports,
 )
 
+from dss.base.limits import SWEEP_WAIT_MS
 from dss.client import DssError, NewMessage, connect, sync
 from helpers.processes.dss_up import dss
 from helpers.waiting import wait_until
@@ -141,11 +142,11 @@ def fill(producers: Producers) -> None:
     )
 
 
-def post(url: str, body: dict) -> dict:
+def post(url: str, body: dict, **options: float) -> dict:
     """Make a request that must succeed. It is retried only while a leader changes."""
 
     def attempt():
-        response = http("POST", url, body, timeout_s=600)  # A purge deletes millions of messages.
+        response = http("POST", url, body, **options)
         return response if response.status not in (503, 504) else None
 
     response = wait_until(f"a leader for {url}", attempt)
@@ -298,7 +299,7 @@ def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, 
     restore(stack, backup)
     assert stats()["ready"] == held
     assert receive_and_ack(URLS[0]) > 0
-    post(f"{URLS[0]}/v1/queues/jobs/purge", {})
+    post(f"{URLS[0]}/v1/queues/jobs/purge", {}, timeout_s=SWEEP_WAIT_MS / 1_000)
     assert stats()["ready"] == 0
     sent = send(3_000, 100_000)
     assert_no_node_died(stack, f"after the restore, a purge and {sent} large messages")
