@@ -46,6 +46,9 @@ class Site:
         self.launch()
         self.wait("the start", self.is_ready)
 
+    def wait_until_listening(self, role):
+        self.wait(f"the {role} node", lambda: request("GET", f"{self.url(role)}/readyz").status)
+
     def wait_for_advice(self, pattern):
         return self.wait(f"the advice {pattern!r}", lambda: re.search(pattern, self.reasons()))[0]
 
@@ -114,6 +117,9 @@ class ServeSite(Site):
     def launch(self):
         self.server.launch(**self.env)
 
+    def launch_after(self, role):
+        self.launch()
+
     def send_signal(self, number):
         self.server.process.send_signal(number)
 
@@ -141,6 +147,12 @@ class ClusterSite(Site):
         for name in names or self.nodes.all_names():
             if not self.nodes.pid(name):
                 self.nodes.start_node(name)
+
+    def launch_after(self, role):
+        """Launch the witnesses first, because the other nodes wait only five seconds for them."""
+        self.launch(*self.nodes.names(role))
+        self.wait_until_listening(role)
+        self.launch()
 
     def send_signal(self, number):
         self.nodes.send(self.nodes.all_names(), number)
@@ -214,10 +226,11 @@ def test_store_survives__nothing_is_granted_until_the_remedy(
     site.stop(signal.SIGKILL if is_running and site.redis else signal.SIGTERM)
     shutil.copytree(site.data, site.folder / "latest")
     site.return_to("older")
-    site.launch()
+    site.launch_after("cache")
     # `try_lock` fails on a repeated token, from the first request that the node responds to.
     site.wait("the refusal", lambda: ROLLED_BACK in str(site.try_lock().body))
     assert site.wait_for_advice("run dss recover")
+    site.wait_until_listening("queue")
     jobs = f"{site.url('queue')}/v1/queues/jobs"
     assert request("POST", f"{jobs}/messages", {"body": "job"}).status == 503
     assert not request("POST", f"{jobs}/receive", {}).body.get("messages")
@@ -306,7 +319,7 @@ def test_only_the_lock_volume_returns__the_queue_node_is_the_witness(make_site):
     site.wait("its record", lambda: read_lineage(queue_node).tokens[LOCK_GROUP] == site.lock_token)
     site.stop(signal.SIGKILL)
     site.return_to("older", "lock-1")
-    site.launch()
+    site.launch_after("queue")
     site.wait("the refusal", lambda: ROLLED_BACK in str(site.try_lock().body))
 
 
@@ -391,7 +404,7 @@ def test_all_volumes_are_empty__locks_wait_until_the_old_store_is_given_up(make_
     wait_until_redis_has_the_tokens(site)
     site.stop()
     shutil.rmtree(site.data)
-    site.launch()
+    site.launch_after("cache")
     site.wait("the refusal", lambda: "tokens would start from 1" in str(site.try_lock().body))
     jobs = f"{site.url('queue')}/v1/queues/jobs"
     site.wait("the queue", lambda: request("PUT", jobs, {}).status in (200, 201))

@@ -1,4 +1,4 @@
-"""A fencing token reaches the backing store, whenever the cache node learns its installation."""
+"""Fencing tokens reach the backing store, and a starting node waits for the store's record."""
 
 import asyncio
 from types import SimpleNamespace
@@ -7,6 +7,7 @@ import pytest
 
 from dss.base.ids import LOCK_GROUP
 from dss.server.config.nodes import NodeConfig, NodeSpec
+from dss.server.services.rollback.check import RollbackCheck
 from dss.server.services.rollback.witness import Witness
 from dss.server.transport.ports import Lineage, Peer
 from helpers.fakes.transport import FakeTransport
@@ -50,5 +51,20 @@ def test_token_is_announced_before_the_cache_knows_its_id__it_arrives_later(
         cache.own.adopt(ID)
         cache.witness.report_store(ID, {})
         await until(lambda: cache.own.tokens == {LOCK_GROUP: 1})
+
+    run(scenario())
+
+
+def test_starting_node__grants_nothing_until_a_cache_node_has_read_the_store(tmp_path):
+    async def scenario():
+        lock, cache = connect(tmp_path)
+        groups = SimpleNamespace(node_id="lock", joined_groups=list, recovered_groups=list)
+        check = RollbackCheck(groups, lock.witness, lock.own, ())
+        cache.witness.report_store(ID, None)
+        await until(lambda: lock.witness.store_owners)
+        lock.own.adopt(ID)
+        assert "waiting for another node" in check.refusal(LOCK_GROUP).message
+        cache.witness.report_store(ID, {})
+        await until(lambda: check.refusal(LOCK_GROUP) is None)
 
     run(scenario())
