@@ -152,7 +152,8 @@ def test_client_leaves_a_node_that_froze_during_its_receive__the_lease_is_not_re
         nodes.send([bad], signal.SIGCONT)
         # The wait outlasts the lease, even after a leader change, but not a renewed lease.
         response = request("POST", f"{url}/receive", {"wait_ms": (lease_s - 1) * 1_000}, timeout=30)
-        assert [message["deliveries"] for message in response.body["messages"]] == [2]
+        deliveries = [message["deliveries"] for message in response.body["messages"]]
+        assert deliveries == [2], nodes.report()
 
 
 def test_distant_node__leads_nothing_until_it_is_near_again(start):
