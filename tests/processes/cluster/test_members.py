@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -43,9 +42,19 @@ def listed(view: Any) -> list[dict[str, tuple[str, str]]]:
 
 
 def lose_disk(cluster: Cluster, name: str) -> None:
-    """Delete a node's data and kill it, so that `dss up` restarts it with an empty directory."""
-    shutil.rmtree(cluster.data_dir / name)
-    pid = cluster.kill(name)
+    """Remove a node's data and kill it, so that `dss up` restarts it with an empty directory.
+
+    The node is paused first. Otherwise, it could create a file during the deletion, or notice the
+    deletion and exit with a code that `dss up` does not restart.
+    """
+    pid = cluster.pid(name)
+    assert pid, f"{name} does not run\n{cluster.report()}"
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        # A thread may still finish a system call. Unlike a recursive deletion, a rename is atomic.
+        (cluster.data_dir / name).rename(cluster.data_dir.parent / f"lost-{name}")
+    finally:
+        os.kill(pid, signal.SIGKILL)
     wait_until(f"{name} is started again", lambda: cluster.pid(name) not in (0, pid), 60)
 
 
