@@ -88,6 +88,21 @@ def both_ways(one: str, *others: str) -> list[tuple[str, str]]:
     return [pair for other in others for pair in ((one, other), (other, one))]
 
 
+def assert_refuses_as_isolated(caches: CacheNodes, node: str) -> None:
+    """Check that the node refuses requests at once, instead of waiting for a peer or for Redis."""
+    url = caches.url(node)
+    caches.until(
+        lambda: "cut off" in str(request("GET", f"{url}/v1/cache:stream").body),
+        f"{node} refuses streams",
+        TIMEOUT_S,
+    )
+    for method, key in itertools.product(("GET", "PUT", "DELETE"), IDLE_KEYS):
+        value = b"refused" if method == "PUT" else None
+        reply = request(method, f"{url}/v1/cache/{key}", raw=value)
+        assert (reply.status, reply.body["code"]) == (503, "memory_unavailable"), reply.body
+        assert "cut off" in reply.body["detail"]
+
+
 def partition_and_heal(caches: CacheNodes, load: CacheLoad, proxy: FaultProxy) -> None:
     links = both_ways("cache-2", "cache-1", "cache-3")
     proxy.change(links, DROP)
@@ -109,6 +124,7 @@ def partition_and_heal(caches: CacheNodes, load: CacheLoad, proxy: FaultProxy) -
     )
     assert "cache-2" in caches.failed_over_nodes("cache-1", "cache-3"), caches.report()
     write_idle_keys(caches, b"new")
+    assert_refuses_as_isolated(caches, "cache-2")
     proxy.change(links, PASS)
     caches.until(
         lambda: caches.all_ready() and not caches.failed_over_nodes(*caches.names("cache")),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from functools import partial
 
 from dss.base.errors import DssError
 from dss.server.api.cache import routes as cache_api
@@ -51,9 +50,7 @@ class CacheRole(Role):
         metrics.register(context.registry, cache)
         context.admission.is_store_backlogged = store.is_backlogged
         context.resources.cache_bytes = cache.capacity_bytes * 3 // 2  # includes fragmentation
-        self._monitor = StoreMonitor(
-            store, self._has_lost_peers, on_isolated=partial(context.evict_streams, ISOLATED_REASON)
-        )
+        self._monitor = StoreMonitor(store, self._has_lost_peers, on_isolation=self._on_isolation)
         metrics.register_store(context.registry, self._monitor)
         was_upgraded = context.had_identity and installation.is_first_start
         owner = StoreOwner(
@@ -125,6 +122,11 @@ class CacheRole(Role):
 
     def _stop_for(self, error: Exception) -> None:
         self._context.stop_node(str(error))
+
+    def _on_isolation(self, is_isolated: bool) -> None:
+        self._cache.is_isolated = is_isolated
+        if is_isolated:
+            self._context.evict_streams(ISOLATED_REASON)
 
     def _has_lost_peers(self) -> bool:
         """Return True if there are other cache nodes, and all of them are silent."""

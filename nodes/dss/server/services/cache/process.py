@@ -56,6 +56,7 @@ from dss.server.core.ring.ring import Ring
 from dss.server.services.cache.agreement import POLL_INTERVAL_S, PeerListAgreement, make_peer_list
 from dss.server.services.cache.backing_store import SLOT_REFRESH_INTERVAL_S, BackingStoreDriver
 from dss.server.services.cache.near import NearStreams
+from dss.server.services.cache.store_monitor import ISOLATED
 from dss.server.services.cache.waits import KeyWaits
 from dss.server.transport.ports import CacheList, Peer, Transport
 
@@ -89,6 +90,9 @@ INTERRUPTED: Final = CacheResult(
 RESTARTING: Final = CacheResult(
     0, 503, "unavailable", "the node's cache is restarting", retry_after_ms=500
 )
+ISOLATED_RESULT: Final = CacheResult(
+    0, 503, "memory_unavailable", f"{ISOLATED}: retry on another node", retry_after_ms=100
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[list[CacheMessage]] = msgspec.msgpack.Decoder(list[CacheMessage])
@@ -112,8 +116,8 @@ class CacheProcess:
         "_events_ms", "_failure", "_in_callbacks", "_inbox", "_lease_ms", "_level", "_loop",
         "_next_ref", "_pending", "_rejecting", "_restart_task", "_scheduled", "_stopped",
         "_store_driver", "_target_nodes", "_tasks", "_timer", "_timer_ms", "_transport",
-        "capacity_bytes", "core", "memory", "near", "node_id", "older_nodes", "peers", "ring",
-        "waits",
+        "capacity_bytes", "core", "is_isolated", "memory", "near", "node_id", "older_nodes",
+        "peers", "ring", "waits",
     )  # fmt: skip
 
     def __init__(
@@ -171,6 +175,10 @@ class CacheProcess:
         self._failure = ""
         self._rejecting = False
         """True while new client requests are rejected and earlier ones are still finishing."""
+        self.is_isolated = False
+        """True while this node reaches neither a peer nor the backing store. It then refuses the
+        requests that would wait for one of them, so that their clients try another node at once.
+        """
         self._restart_task: asyncio.Task[None] | None = None
         self._stopped = False
         self._loop = asyncio.get_running_loop()
@@ -449,13 +457,18 @@ class CacheProcess:
         result. The caller must not enqueue the request in that case.
         """
         future: asyncio.Future[CacheResult] = self._loop.create_future()
-        if self._stopped or self._failure or self._rejecting:
-            future.set_result(RESTARTING if self._rejecting else SHUTTING_DOWN)
+        if self._stopped or self._failure or self._rejecting or self.is_isolated:
+            future.set_result(self._refusal())
             return 0, future
         ref = self._next_ref
         self._next_ref += 1
         self._pending[ref] = future
         return ref, future
+
+    def _refusal(self) -> CacheResult:
+        if self._rejecting:
+            return RESTARTING
+        return SHUTTING_DOWN if self._stopped or self._failure else ISOLATED_RESULT
 
     def start_put(
         self, key: str, value: bytes, content_type: str, ttl_ms: int, on_result: OnResult
@@ -464,8 +477,8 @@ class CacheProcess:
 
         `on_result` is never called before this method returns. A `ttl_ms` of 0 means no expiry.
         """
-        if self._stopped or self._failure or self._rejecting:
-            self._loop.call_soon(on_result, RESTARTING if self._rejecting else SHUTTING_DOWN)
+        if self._stopped or self._failure or self._rejecting or self.is_isolated:
+            self._loop.call_soon(on_result, self._refusal())
             return
         ref = self._next_ref
         self._next_ref += 1

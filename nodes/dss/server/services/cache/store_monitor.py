@@ -49,7 +49,7 @@ _RECOVERED: Final = {
     STORE_FAILOVER_BLOCKED: "the backing store can fail over again",
 }
 """The log line for the end of each problem. The store's adapter logs data losses."""
-_ISOLATED: Final = "this node is cut off from the backing store and from the other cache nodes"
+ISOLATED: Final = "this node is cut off from the backing store and from the other cache nodes"
 
 
 class _RecentRise:
@@ -73,7 +73,7 @@ class StoreMonitor:
 
     Args:
         has_lost_peers: returns True if there are other cache nodes, and all of them are silent.
-        on_isolated: called each time this node becomes isolated.
+        on_isolation: called with True when this node becomes isolated, and with False afterwards.
     """
 
     def __init__(
@@ -81,9 +81,9 @@ class StoreMonitor:
         memory: BackingStore,
         has_lost_peers: Callable[[], bool],
         *,
-        on_isolated: Callable[[], None],
+        on_isolation: Callable[[bool], None],
     ) -> None:
-        self._on_isolated = on_isolated
+        self._on_isolation = on_isolation
         self._memory = memory
         self._has_lost_peers = has_lost_peers
         self._missed_checks = self._checks_until_usage = 0
@@ -104,11 +104,11 @@ class StoreMonitor:
             self._timer.cancel()
 
     def readiness(self) -> str | None:
-        return _ISOLATED if self._is_isolated else None
+        return ISOLATED if self._is_isolated else None
 
     def refusal(self) -> Unavailable | None:
         """Return the error for a new stream while this node is isolated, and otherwise None."""
-        return Unavailable(f"{_ISOLATED}: retry on another node") if self._is_isolated else None
+        return Unavailable(f"{ISOLATED}: retry on another node") if self._is_isolated else None
 
     def status(self) -> StoreStatus:
         """Return the result of the latest checks, without contacting the store."""
@@ -171,11 +171,14 @@ class StoreMonitor:
         self._refusal.update(self._memory.writes_refused)
         self._loss.update(self._memory.losses_detected)
         self._log_changes()
-        was_isolated = self._is_isolated
-        self._is_isolated = self._is_silent and self._has_lost_peers()
-        if self._is_isolated and not was_isolated:
-            log.warning("%s: redirecting clients to them", _ISOLATED)
-            self._on_isolated()
+        self._set_isolated(self._is_silent and self._has_lost_peers())
+
+    def _set_isolated(self, is_isolated: bool) -> None:
+        if is_isolated != self._is_isolated:
+            self._is_isolated = is_isolated
+            if is_isolated:
+                log.warning("%s: redirecting clients to them", ISOLATED)
+            self._on_isolation(is_isolated)
 
     def _on_response(self, probe: asyncio.Future[Owner]) -> None:
         self._is_probing = False
@@ -185,7 +188,8 @@ class StoreMonitor:
             self._error = str(error)
             return
         self._missed_checks, self._error = 0, ""
-        self._has_responded, self._is_isolated = True, False
+        self._has_responded = True
+        self._set_isolated(False)
 
     def _on_usage(self, probe: asyncio.Future[Usage]) -> None:
         if probe.cancelled() or probe.exception() is not None:

@@ -27,8 +27,8 @@ class Store:
     error = pair = None
     size = Usage(0, 0, False)
 
-    def __init__(self, has_lost_peers=False, on_isolated=lambda: None):
-        self.monitor = StoreMonitor(self, lambda: has_lost_peers, on_isolated=on_isolated)
+    def __init__(self, has_lost_peers=False, on_isolation=lambda is_isolated: None):
+        self.monitor = StoreMonitor(self, lambda: has_lost_peers, on_isolation=on_isolation)
 
     def is_transferring(self):
         return False
@@ -62,24 +62,26 @@ def test_probe_waits_behind_a_slow_transfer__is_no_problem():
 @pytest.mark.parametrize("has_lost_peers", [False, True])
 def test_store_hangs__reported_until_it_responds(has_lost_peers):
     async def scenario():
-        probes, evictions = [], []
+        probes, changes = [], []
 
         def slot_owner(slot):
             probes.append(asyncio.Future())
             return probes[-1]
 
-        store = Store(has_lost_peers, on_isolated=lambda: evictions.append(1))
+        store = Store(has_lost_peers, on_isolation=changes.append)
         store.slot_owner, monitor = slot_owner, store.monitor
         for check in range(2 * MISSED_CHECKS_MAX):
             assert bool(monitor.problems()) == (check >= MISSED_CHECKS_MAX)
             assert not monitor.status().reachable
             await monitor.start()
             await monitor.stop()
-        assert len(evictions) == bool(monitor.refusal()) == has_lost_peers
+        assert bool(monitor.refusal()) == has_lost_peers
+        assert changes == [True] * has_lost_peers
         [probe] = probes
         probe.set_result(None)
         await asyncio.sleep(0)
         assert (monitor.problems(), monitor.readiness()) == ({}, None)
+        assert changes == [True, False] * has_lost_peers
 
     run(scenario())
 
@@ -157,7 +159,7 @@ def test_store_opened_from_a_url__reports_that_scheme(url):
     async def scenario():
         roles = SimpleNamespace(known=None, problem="")
         monitor = StoreMonitor(
-            open_store(url, "test", roles), lambda: False, on_isolated=pytest.fail
+            open_store(url, "test", roles), lambda: False, on_isolation=pytest.fail
         )
         assert monitor.status().kind == url.split(":")[0]
 
