@@ -92,7 +92,9 @@ class Connector:
     async def _open(self, endpoint: str) -> Link | None:
         early: list[bytes] = []
         url, began_s = self._url(endpoint), clock_s()
-        opened = await open_websocket(self._nodes.http, url, self._headers, early.append)
+        opened = await open_websocket(
+            self._nodes.http, url, self._headers, early.append, self._nodes.may_be_proxy(endpoint)
+        )
         link = Link(self._role, endpoint, opened, early, self._next_id)
         link.handshake_s = clock_s() - began_s
         if link.handshake_s >= health.SUSPECT_S:
@@ -132,7 +134,8 @@ class Connector:
         """Return True if `connect` has failed in a way that plain HTTP requests might not."""
         for endpoint, refusal in self._refusals.items():
             if refusal.status >= 500:
-                if await reaches_node(self._nodes.http, self._url(endpoint), self._headers):
+                url, may_be_proxy = self._url(endpoint), self._nodes.may_be_proxy(endpoint)
+                if await reaches_node(self._nodes.http, url, self._headers, may_be_proxy):
                     return True
             elif refusal.status == WrongRole.status:
                 # Over HTTP, a write to the hung node of the right role would be indeterminate.

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import aiohttp
 import msgspec
+from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 from yarl import URL
 
@@ -45,6 +46,8 @@ CONGESTED_REQUESTS: Final = 16
 for a refusal, because opening a connection for each further request can take all of a node's CPU.
 """
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
+_NODE_REFUSALS: Final = (401, WrongRole.status, Unavailable.status)
+"""The statuses with which one node may refuse a request that another node would accept."""
 _system_context: Final = functools.cache(system_context)
 
 
@@ -70,6 +73,16 @@ def http_session(
     return session
 
 
+def leave_refusing_node(response: aiohttp.ClientResponse) -> None:
+    """Keep a refusal's connection from being reused. Call it as soon as the response has begun.
+
+    A TCP load balancer chooses a node for each connection, so every retry over the same connection
+    would reach the node that has refused.
+    """
+    if response.status in _NODE_REFUSALS and isinstance(response, _Response):
+        response.prevent_reuse()
+
+
 class _Response(aiohttp.ClientResponse):
     """Keeps aiohttp from resending a write that the node may already have applied.
 
@@ -78,14 +91,25 @@ class _Response(aiohttp.ClientResponse):
     class, which aiohttp does not retry.
     """
 
+    _handler: ResponseHandler | None = None
+
     async def start(self, connection: Connection) -> aiohttp.ClientResponse:
         note_connected()
+        self._handler = connection.protocol
         try:
             return await super().start(connection)
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
             if self.method == "GET":
                 raise
             raise aiohttp.ClientConnectionError(describe_error(error)) from error
+
+    def prevent_reuse(self) -> None:
+        """End the connection once the body has arrived."""
+        if (handler := self._handler) is not None:
+            handler.force_close()
+            # If the body came with the headers, aiohttp has already put the connection in its pool.
+            if self.connection is None and handler.transport is not None:
+                handler.transport.abort()
 
     def close(self) -> None:
         """Close the connection without waiting for the node to confirm a TLS shutdown.
@@ -240,6 +264,8 @@ class HttpTransport:
                     method, target, data=parts.data, headers=parts.headers, timeout=limits
                 ) as response,
             ):
+                if self._nodes.may_be_proxy(url):
+                    leave_refusing_node(response)
                 on_headers()
                 chunks = []
                 while not response.content.is_eof():

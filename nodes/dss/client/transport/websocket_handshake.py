@@ -19,6 +19,7 @@ from dss.base.installation import INSTALLATION_HEADER
 from dss.base.limits import STREAM_OUTBOX_BYTES_MAX
 from dss.base.overload import ADMISSION_HEADER
 from dss.base.websocket import WebSocketConnection, accept_key
+from dss.client.transport.http import leave_refusing_node
 
 CLOSE_S: Final = 1.0
 """How long to wait for the node's close frame."""
@@ -80,6 +81,7 @@ async def open_websocket(
     url: str,
     headers: Mapping[str, str],
     received: Callable[[bytes], None],
+    may_be_proxy: bool,
 ) -> Opened:
     """Open a WebSocket. `received` is called with each binary message, and must not raise.
 
@@ -104,6 +106,8 @@ async def open_websocket(
             or response.headers.get(ACCEPT_HEADER) != accept_key(key)
             or connection is None
         ):
+            if may_be_proxy:
+                leave_refusing_node(response)
             refused = response.status in (401, 403, 421)
             raise NoWebSocket(response.status, await response.read() if refused else b"")
         protocol, transport = connection.protocol, connection.transport
@@ -131,7 +135,9 @@ async def open_websocket(
     return Opened(end, target, response)
 
 
-async def reaches_node(http: aiohttp.ClientSession, url: str, headers: Mapping[str, str]) -> bool:
+async def reaches_node(
+    http: aiohttp.ClientSession, url: str, headers: Mapping[str, str], may_be_proxy: bool
+) -> bool:
     """Return True if a plain GET of the WebSocket's URL gets through to a node.
 
     This tells apart the two reasons why a proxy responds 5xx to the WebSocket handshake. If the
@@ -141,6 +147,8 @@ async def reaches_node(http: aiohttp.ClientSession, url: str, headers: Mapping[s
     """
     try:
         async with http.get(url, headers=headers, timeout=_PROBE_LIMIT) as response:
+            if may_be_proxy:
+                leave_refusing_node(response)
             return response.status < 500 or response.content_type == "application/problem+json"
     except (aiohttp.ClientError, OSError, TimeoutError):
         return False
