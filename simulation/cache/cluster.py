@@ -176,7 +176,7 @@ class Process:
         self.service = release.service.CacheService(
             transport, store, config, self._boot, self._list, clock_ms=lambda: cluster.now_ms
         )
-        callbacks = {} if self.is_old else {"on_isolated": lambda: None}
+        callbacks = {} if self.is_old else {"on_isolation": lambda _: None}
         self.monitor = release.store_monitor.StoreMonitor(store, lambda: False, **callbacks)
         await self.service.start()
         await self.monitor.start()
