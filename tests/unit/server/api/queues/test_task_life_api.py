@@ -479,7 +479,7 @@ def test_lookup_of_a_recent_task__does_not_read_the_older_history(monkeypatch):
         steps = count_search_steps(monkeypatch)
         for number in range(8):
             await jobs.send_celery(f"order-{number}", key=f"first-{number}")
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(0.05)  # The partitions' clocks differ by a few milliseconds.
             retry = await jobs.send_celery(f"order-{number}", retries=1, key=f"retry-{number}")
             steps.clear()
             assert (await jobs.status(f"order-{number}"))["id"] == retry

@@ -456,7 +456,7 @@ def test_redrive_into_a_fair_queue__is_refused_while_the_memory_is_full(monkeypa
         assert (await send(service, "other", Message(b"1"))).status == 200
         assert await service.management.redrive("fair", None, None) == 1
 
-    run_with_limit(scenario)
+    run_with_limit(scenario, queues=1)  # Another replica could still count the acknowledged key.
 
 
 @pytest.mark.slow
