@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import copyreg
 from functools import cache
+from importlib import import_module
 from typing import Final
 
 from dss.base.errors import Indeterminate, Unauthenticated
@@ -21,6 +22,14 @@ class _Combined(type):
 
 
 copyreg.pickle(_Combined, lambda kind: (copy.copy, (kind.__base__,)))
+
+
+def load_redis_errors() -> None:
+    """Import redis-py now. Call this before a backend's first request.
+
+    In a busy process, the import can take seconds, which would add to the pause of a failover.
+    """
+    import_module("redis.exceptions")
 
 
 def add_redis_bases(error: BaseException) -> None:

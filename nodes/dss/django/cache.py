@@ -27,7 +27,7 @@ from dss.base.names import fitting_key
 from dss.base.redaction import conceal
 from dss.client.cache.requests import OUTAGE_ERRORS
 from dss.client.checks import Duration
-from dss.client.redis_errors import CONNECTION_ERRORS, add_redis_bases
+from dss.client.redis_errors import CONNECTION_ERRORS, add_redis_bases, load_redis_errors
 from dss.client.sync import Client, connect
 from dss.client.sync.chunked_cache import ChunkedCache, is_large
 from dss.client.transport.older_nodes import OlderNode
@@ -127,6 +127,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def _dss_client(self) -> Client:
         client = _clients.get(self._client_key)  # the key has the token, so it gets no variable
         if client is None:
+            load_redis_errors()
             made = connect(**self._connect)
             client = _clients.setdefault(self._client_key, made)
             if client is not made:  # another thread was faster

@@ -23,7 +23,7 @@ from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
 from dss.base.names import fitting_key
 from dss.base.redaction import conceal, scrubbed
 from dss.client.checks import Duration
-from dss.client.redis_errors import add_redis_bases
+from dss.client.redis_errors import add_redis_bases, load_redis_errors
 from dss.client.sync.chunked_cache import ChunkedCache
 from dss.client.sync.shared import shared_client
 
@@ -92,6 +92,7 @@ class DssCache(BaseCache):
         self.key_prefix = key_prefix or ""
         if not callable(key_prefix):
             self._prefix()
+        load_redis_errors()
         self._client = shared_client(**{"name": "flask", **options})
         self._values_under = lru_cache(partial(ChunkedCache, self._client))
 
