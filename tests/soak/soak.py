@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import itertools
 import re
 import shutil
@@ -19,12 +20,16 @@ from pathlib import Path
 import psutil
 from soak_growth import TOLERANCE, keeps_growing, levels
 
+from dss.base.limits import EVENTS_MAX, HISTORY_MAX
+from dss.client import connect
 from helpers.processes.dss_up import Cluster, environment, request
 
 PROGRAMS = ("blocking", "asyncio", "worker", "prefork")
 SAMPLE_S = 2.0
 SAMPLES_PER_VISITOR = 5
 """A visitor is a short-lived copy of a program. A signal ends it after this many samples."""
+SMALL_BUFFERS = {"SNAPSHOT_EVERY_ENTRIES": "1000", "CACHE_CAPACITY_MIB": "1"}
+"""With the defaults, the Raft logs and the caches would still be filling when the run ends."""
 
 Sample = dict[tuple[str, str], float]
 """Maps (process name, measure) to a value."""
@@ -47,6 +52,18 @@ def program(cluster: Cluster, name: str, stop: int = signal.SIGTERM) -> Iterator
             process.wait(60)
         finally:
             process.kill()
+
+
+async def fill_lock_history(cluster: Cluster, lock_count: int = 100) -> None:
+    """Bring the lock history and the event buffer to their largest size, which is not a setting."""
+
+    async def hold_repeatedly(name: str) -> None:
+        for _ in range(2 * max(HISTORY_MAX, EVENTS_MAX) // lock_count):
+            async with client.lock(name):
+                pass
+
+    async with connect(cluster.endpoints()) as client:
+        await asyncio.gather(*(hold_repeatedly(f"soak/{number}") for number in range(lock_count)))
 
 
 def take_sample(cluster: Cluster, pids: dict[str, int]) -> Sample:
@@ -112,10 +129,10 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="dss-soak-"))
     print(f"starting a cluster; logs are in {folder}, which is kept after a failure", flush=True)
-    # By default, this load would take most of the run to fill the Raft logs, which are in memory.
-    cluster = Cluster(folder / "data", env={"SNAPSHOT_EVERY_ENTRIES": "1000"})
+    cluster = Cluster(folder / "data", env=SMALL_BUFFERS)
     try:
         cluster.start()
+        asyncio.run(fill_lock_history(cluster))
         series = record(cluster, PROGRAMS + ("leaking",) * options.leak, options.minutes)
     finally:
         cluster.stop(signal.SIGTERM)
