@@ -125,6 +125,7 @@ class CacheStream(StreamDispatcher):
 
     def end(self) -> None:
         self._near.end()
+        del self._near  # It refers to this object.
         super().end()
 
     def after_message(self) -> None:

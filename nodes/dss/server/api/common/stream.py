@@ -72,7 +72,10 @@ class StreamSession(Protocol):
         """
 
     def end(self) -> None:
-        """Clean up after the connection has closed. Called once; later responses are discarded."""
+        """Clean up after the connection has closed. Called once; later responses are discarded.
+
+        The session must break its reference cycles: see `StreamConnection.end`.
+        """
 
 
 POLICY_VIOLATION: Final = 1008
@@ -329,6 +332,16 @@ class StreamConnection:
         self._discard_pending()
         self._websocket.abort()
 
+    def end(self) -> None:
+        """Abort the connection, and break its reference cycles. Call this when `serve` has ended.
+
+        Only a full garbage collection frees the cycles of a connection that has lived long. A node
+        runs those so rarely that the closed connections could occupy hundreds of MiB.
+        """
+        self.abort()
+        self._submit = None
+        self.flow.detach()
+
     def close(self, code: int, reason: str) -> None:
         """Start the closing handshake. A client that ignores it is dropped after STREAM_CLOSE_S."""
         self._discard_pending()
@@ -435,7 +448,7 @@ def session_handler(
                 connection.drain()
             await connection.serve(request, session.submit)
         finally:
-            connection.abort()
+            connection.end()
             session.end()
             _connections.discard(connection)
         return response

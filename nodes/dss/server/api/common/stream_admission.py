@@ -247,6 +247,10 @@ class StreamFlow(Flow):
         self._memory.end_upload(self)
         self._memory.set_unread(self, 0)
 
+    def detach(self) -> None:
+        """Break the reference cycles of a closed flow, which must receive no further message."""
+        del self.free_pass, self._connection
+
     def _forget(self, request_id: int) -> None:
         job = self.pending.pop(request_id)
         job.left -= 1

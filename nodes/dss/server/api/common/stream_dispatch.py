@@ -160,6 +160,7 @@ class StreamDispatcher:
                 task.cancel()
         # A task that is cancelled before its start does not remove itself.
         self._tasks = {work: entry for work, entry in self._tasks.items() if not entry[1]}
+        self._ops.clear()  # The handlers refer to this object.
 
     # --- deferred responses -------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -48,8 +48,9 @@ class LockStream:
         self._messages = 0
         self._hinted: str | None = None
         # A token that gains a scope loses its connections, so other tokens never need the check.
-        is_scoped = connection.caller.scope is not None
-        self._decode = self._decode_and_authorize if is_scoped else CLIENT_CODEC.decode_args
+        self._decode: Callable[[str, msgspec.Raw], Any] = CLIENT_CODEC.decode_args
+        if connection.caller.scope is not None:
+            self._decode = partial(_decode_and_authorize, connection)
 
     def submit(self, requests: Sequence[Request], payload: bytes | None) -> None:
         """Pass the client's requests to the lock service."""
@@ -67,15 +68,6 @@ class LockStream:
         if leader is not None and leader != self._hinted:
             self._connection.push({"event": "leader_hint", "leader": leader})
         self._hinted = leader
-
-    def _decode_and_authorize(self, op: str, args: bytes | msgspec.Raw) -> Any:
-        command, caller = CLIENT_CODEC.decode_args(op, args), self._connection.caller
-        try:
-            caller.authorize(OPERATIONS.get(op), command)
-        except (Forbidden, Unauthenticated) as error:
-            caller.audit_denial(op, error)
-            raise
-        return lock_scopes.restrict(command, caller)
 
     def end(self) -> None:
         """Handle the client's disconnect.
@@ -113,6 +105,16 @@ class LockStream:
     def push(self, body: Any) -> None:
         """Queue a push notification for the client."""
         self._connection.push(body)
+
+
+def _decode_and_authorize(connection: StreamConnection, op: str, args: bytes | msgspec.Raw) -> Any:
+    command, caller = CLIENT_CODEC.decode_args(op, args), connection.caller
+    try:
+        caller.authorize(OPERATIONS.get(op), command)
+    except (Forbidden, Unauthenticated) as error:
+        caller.audit_denial(op, error)
+        raise
+    return lock_scopes.restrict(command, caller)
 
 
 def stream_route(service: LockService) -> Route:
