@@ -2,6 +2,7 @@
 
 Celery's `revoke(terminate=True)` can hit the next task of a prefork child. Here, the kill and the
 handling of a task's outcome exclude each other, and a child gets its next task only after that.
+A task whose function has ended is not interrupted, because Celery may have stored its outcome.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def sample(worker: Backlog, subscription: Subscription) -> Sample:
         Running(
             delivery.message, _began_s(one), _interrupter(pool, one), one.name, one.id,
             delivery.is_cancelled, one.worker_pid if isinstance(pool, prefork.TaskPool) else 0,
-            one.acknowledged, _progress_json(delivery), partial(_request_stop, delivery),
+            one.acknowledged, _progress_json(one), partial(_request_stop, one),
         )
         for one in requests
         if (delivery := getattr(one.message, "delivery", None))
@@ -62,21 +63,23 @@ def _began_s(request: Any) -> float:
     return float(clock_s() - max(0.0, time.time() - request.time_start))
 
 
-def _progress_json(delivery: Any) -> str:
+def _progress_json(request: Any) -> str:
     """Return a task's progress. A child cannot wake the worker, so a change speeds up the reads."""
-    if (slot := delivery.find_slot()) is not None:
-        if delivery.is_cancelled:  # The child may not have had its slot at the cancellation.
+    delivery = request.message.delivery
+    if (slot := delivery.find_slot(request.worker_pid)) is not None:
+        if delivery.is_cancelled:  # A late cancellation of the child's last task can overwrite it.
             slot.cancel()
         if (text := slot.progress_json()) and text != delivery.progress_json:
             delivery.report(text)
     return str(delivery.progress_json)
 
 
-def _request_stop(delivery: Any) -> None:
+def _request_stop(request: Any) -> None:
     """Cancel a task that cannot be interrupted. It stops at its next progress report or retry."""
+    delivery = request.message.delivery
     with _mutex:
         delivery.is_cancelled = not delivery.has_ended
-        if (slot := delivery.find_slot()) is not None:
+        if (slot := delivery.find_slot(request.worker_pid)) is not None:
             slot.cancel()
 
 
@@ -89,19 +92,27 @@ def _interrupter(pool: Any, request: Any) -> Callable[[], bool] | str:
 
 
 def _kill_child(pool: Any, request: Any) -> bool:
+    delivery, pid = request.message.delivery, request.worker_pid
+    slot = delivery.find_slot(pid)
     with _mutex:
-        if request.message.delivery.has_ended:
+        if delivery.has_ended or not subprocesses.suspend(pid, lambda: slot and slot.has_returned):
             return False
-        request.message.delivery.is_cancelled = True
+        delivery.is_cancelled = True
         subprocesses.kill_child(pool._pool, request)
         return True
 
 
 def _kill_greenlet(greenlet: Any, request: Any) -> bool:
     delivery = request.message.delivery
-    delivery.is_cancelled = is_running = not delivery.has_ended
-    greenlet.loop.run_callback_threadsafe(lambda: delivery.has_ended or greenlet.throw())
-    return is_running
+
+    def is_over() -> bool:
+        return bool(delivery.has_returned or delivery.has_ended)
+
+    if is_over():
+        return False
+    delivery.is_cancelled = True
+    greenlet.loop.run_callback_threadsafe(lambda: is_over() or greenlet.throw())
+    return True
 
 
 def finish(request: Any, failure: Any) -> bool:

@@ -50,6 +50,8 @@ REPLACED: Final = (
     Internal("billiard.process:BaseProcess", "terminate", "stopping subprocesses"),
     # outcomes.py, cancellations.py and subprocesses.py
     Internal(_REQUEST, "_on_ack _on_reject", "acknowledgements during a shutdown"),
+    # running.py
+    Internal("celery.app.task:Task", "__call__", "cancellations"),
     # starts.py
     Internal(_REQUEST, "_announce_revoked", "the outcomes of revoked and expired tasks"),
     # full_queues.py
@@ -78,7 +80,7 @@ USED: Final = (
     Internal("kombu:Connection", "_default_channel", "lease checks and flow control"),
     Internal("kombu:Message", "_state", "lease checks"),
     Internal("kombu.transport.virtual:Channel", "_inplace_augment_message", "dss move-tasks"),
-    Internal("billiard.pool:Pool", "_process_by_pid _timeout_handler", "time limits"),
+    Internal("billiard.pool:Pool", "_process_by_pid _timeout_handler", "time limits and progress"),
     Internal("billiard.pool:ApplyResult", "_worker_pid _time_accepted", "time limits"),
     Internal("billiard.pool:ApplyResult", "_soft_timeout _timeout", "time limits"),
 )

@@ -111,19 +111,24 @@ class Delivery:
     reason: str = ""
     """The reason for the dead letter, if it is known."""
     traceback: str = ""
+    has_returned: bool = False
+    """True once the task's function has ended in this process. A prefork child has its slot."""
     has_ended: bool = False
     is_cancelled: bool = False
     """True if a user has cancelled the task while it ran (activity.py)."""
     ending: Ending | None = None
     """The outcome that its ack states."""
     progress_json: str = ""
-    find_slot: Callable[[], Slot | None] = lambda: None
-    """Returns the shared memory of the prefork child that is running the task."""
+    find_slot: Callable[[int], Slot | None] = lambda _: None
+    """Returns the shared memory of the prefork child that runs the task, given its pid."""
 
     def report(self, progress_json: str) -> None:
         """Have the heartbeats report the task's progress. Thread-safe."""
         self.progress_json = progress_json
         self.subscription.heartbeats.hurry()
+
+    def set_returned(self) -> None:
+        self.has_returned = True
 
 
 class Inbox:

@@ -59,6 +59,18 @@ def assign_mark(request: Any) -> int:
     return mark
 
 
+def suspend(pid: int, has_returned: Callable[[], object]) -> bool:
+    """Suspend a child for `kill_child`. Return False instead if its task's function has ended."""
+    if has_returned():
+        return False
+    if hasattr(os, "fork"):
+        send_signal(pid, signal.SIGSTOP)
+        if has_returned():  # It was still running during the first check.
+            send_signal(pid, signal.SIGCONT)
+            return False
+    return True
+
+
 def kill_child(pool: Any, request: Any) -> None:
     """Start to stop a task's subprocesses, and then to kill its child in a billiard pool."""
     _stop(request, then=partial(pool.terminate_job, request.worker_pid, _KILL))

@@ -137,10 +137,10 @@ class _Shared:
         memory = self._slots[child * running.SLOT_BYTES :][: running.SLOT_BYTES]
         return running.Slot(memory or memoryview(bytearray(running.SLOT_BYTES)), mark)
 
-    def find_slot(self, mark: int) -> running.Slot | None:
-        """Return the slot of the child that is running the task with this mark."""
-        child = self.tasks.child_with(mark)
-        return None if child is None else self.slot(child, mark)
+    def find_slot(self, pool: Any, mark: int, pid: int) -> running.Slot | None:
+        """Return a task's slot in the child of a billiard pool that has this pid."""
+        child, _ = pool._process_by_pid(pid)
+        return None if child is None else self.slot(child.index, mark)
 
 
 _open_shared: Final = cache(_Shared)
@@ -215,7 +215,7 @@ class _Worker:
                 options["error_callback"] = partial(subprocesses.stop_if_lost, request, on_error)
             mark = subprocesses.assign_mark(request)
             if delivery:
-                delivery.find_slot = partial(self._shared.find_slot, mark)
+                delivery.find_slot = partial(self._shared.find_slot, self._pool._pool, mark)
             args = (self._shared.path, grace_s, mark, task, target, *args)
             return self._on_apply(_run_in_child, args, kwargs, **options)
         caller = Waiter(self._is_stopping, grace_s, task=task)

@@ -84,6 +84,16 @@ def create_app(settings):
                 dss.client.report_progress({"step": step})
             time.sleep(0.02)
 
+    def linger(task, state, value, task_id, args, kwargs, failure):
+        record(f"{args[0]} lingers")
+        while Path(args[0]).read_text() != "leave":
+            time.sleep(0.02)
+
+    @app.task(name="lingering", after_return=linger, shared=False)
+    def lingering(name):
+        """End like `stepped`, and then stay in a handler until the file `name` says to leave."""
+        return stepped(name)
+
     @app.task(name="poll", bind=True, max_retries=None, shared=False)
     def poll(self, name):
         record(name)

@@ -11,10 +11,12 @@ from celery.exceptions import Reject, TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery_lab import TIMEOUT_S, Lab
 
+import dss.client
 from dss.celery import TaskGone
 from dss.celery.waiters import MOVED_KEY, tracker_of
 from dss.client import Conflict, DssError
-from dss.client.queues.requests import QueueRequests
+from dss.client.queues.queue import requests_of
+from dss.client.queues.requests import Ending, QueueRequests
 from dss.client_common import task_tracker
 from helpers.processes.dss_up import Cluster, environment
 from helpers.waiting import wait_until
@@ -175,6 +177,50 @@ def test_task_that_keeps_retrying_at_once__never_starts_after_its_cancellation(
             result.get(TIMEOUT_S)
     lab.wait_until_empty()
     assert lab.runs() == starts
+
+
+@pytest.mark.parametrize("acks_late", [True, False])
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_cancellation_after_the_function_has_ended__keeps_the_stored_outcome(lab, pool, acks_late):
+    lab.settings["task_acks_late"] = acks_late
+    lab.queue().create(history=3_600)
+    lab.worker(pool=pool)
+    for name, state, stored in (("return", "succeeded", "SUCCESS"), ("fail", "failed", "FAILURE")):
+        lab.step(name, name)
+        result = lab.task("lingering", name).delay()
+        lab.wait_for_run(f"{name} lingers")
+        assert lab.queue().cancel(result.id, wait=3).state == "running"
+        lab.step(name, "leave")
+        lab.expect(result, state=state)
+        assert lab.app.AsyncResult(result.id).state == stored
+
+    lab.step("nested", "silent")
+    result = lab.task("lingering", "nested").delay()
+    lab.wait_for_run("nested 0")
+    assert lab.queue().cancel(result.id).state == "cancelled"
+
+
+def test_late_report_of_a_retry__does_not_end_the_message_that_the_retry_has_sent(lab):
+    queue = lab.queue()
+    queue.create(history=3_600)
+    task_id = lab.task("add", 1, 2).apply_async(retries=1).id
+    [message] = queue.receive(wait=None)
+    report = {"name": "add", "task_id": task_id, "outcome": "retried", "reason": "busy"}
+    heartbeat = {"worker": "w", "framework": "celery", "slots": 2}
+    heartbeat["recent"] = [report | {"duration_ms": 1, "ago_ms": 0}]
+
+    async def acknowledge_and_report():
+        async with dss.client.connect(lab.cluster.endpoints()) as client:
+            requests = requests_of(client.queue(queue.name))
+            await requests.ack(message.receipt, ending=Ending("started"))
+            await asyncio.sleep(0.3)
+            await requests.call("heartbeat", heartbeat)
+
+    asyncio.run(acknowledge_and_report())
+    assert [status.state for status in queue.watch(task_id)] in (
+        ["running", "acknowledged"],
+        ["acknowledged"],
+    )
 
 
 def test_prefetched_task__is_cancelled_and_never_starts(lab):

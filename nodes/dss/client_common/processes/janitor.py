@@ -33,10 +33,6 @@ class RunningTasks:
             self._cells[2 * child] = os.getpid()
             self._cells[2 * child + 1] = mark
 
-    def child_with(self, mark: int) -> int | None:
-        """Return the index of the child that runs the task with this mark."""
-        return next((child for child, one in enumerate(self._cells[1::2]) if one == mark), None)
-
     def read(self) -> dict[int, int]:
         """Return the marks by pid."""
         pairs = zip(self._cells[::2], self._cells[1::2], strict=True)

@@ -160,11 +160,26 @@ class Situations:
         situation = await self._of_item(entry.name, item, task_id)
         if situation.state == "unknown":
             situation = await self._of_reported(entry.name, task_id)
-        if situation.state in ("unknown", "retried"):
+        while situation.state in ("unknown", "retried"):
             # The worker may have sent the retry while the search was reading older messages.
             situation.task_id = task_id
-            return await self.of_newer_message(entry, situation) or situation
+            newer = await self.of_newer_message(entry, situation)
+            if newer is None:
+                return self._without_reported_retry(situation)
+            if newer.state != "retried":
+                return newer
+            situation = newer
         return situation
+
+    def _without_reported_retry(self, newest: Situation) -> Situation:
+        """Ignore a heartbeat's report of a retry if the task has no later message.
+
+        Reports name no message, so a late one can be about the attempt that has sent this one.
+        """
+        if newest.state == "retried" and newest.outcome == STARTED:
+            newest.state, newest.last = "acknowledged", None
+            self._add_attempts(newest, Attempts())
+        return newest
 
     async def _of_item(self, queue: str, item: PeekedItem | None, task_id: str) -> Situation:
         if item is None:
