@@ -61,6 +61,8 @@ def cluster(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Iterator
     The cluster stops after its last test, because even idle nodes take CPU time from other tests.
     """
     try:
+        if shared_cluster.process is None:  # xdist's `worksteal` has run the last test earlier.
+            shared_cluster.start()
         shared_cluster.wait_ready()
         wait_until("every node is ready", shared_cluster.all_ready, 60)
         wait_until("every lock node reaches a leader", lambda: serves_locks(shared_cluster), 60)
@@ -69,6 +71,7 @@ def cluster(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Iterator
     yield shared_cluster
     if request.node is next(filter(uses_shared_cluster, reversed(request.session.items))):
         shared_cluster.stop()
+        shared_cluster.process = None
 
 
 @pytest.fixture
