@@ -34,7 +34,7 @@ class SqliteMarkHolder:
     def _execute(self, action: Callable[[sqlite3.Connection], _Result]) -> _Result:
         uri = f"{self._path.absolute().as_uri()}?mode=rw"
         try:
-            database = sqlite3.connect(uri, self._timeout_s, isolation_level=None, uri=True)
+            database = sqlite3.connect(uri, timeout=self._timeout_s, isolation_level=None, uri=True)
             with closing(database):
                 return action(database)
         except sqlite3.Error as error:
