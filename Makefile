@@ -258,7 +258,7 @@ clean:
 # tools/install.py does nothing if everything is installed, and repairs an interrupted installation.
 # It runs with the first Python that is new enough, falling back to the one in $(VENV).
 define INSTALL
-@py=; for candidate in $(PYTHON) python3.14 python3.13 python3.12 python3.11 $(BIN)/python; do \
+@py=; for candidate in $(PYTHON) python3.15 python3.14 python3.13 python3.12 python3.11 $(BIN)/python; do \
   if "$$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; \
   then py=$$candidate; break; fi; \
 done; \

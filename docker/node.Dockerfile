@@ -2,7 +2,7 @@
 # With the argument `serve`, it runs all three roles in one process instead.
 # `make images` builds it, with the repository's root as the context.
 
-FROM python:3.14-slim-bookworm AS build
+FROM python:3.15-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /src
 # Dependencies come first, so that a change of the code does not download them again. The build
@@ -22,7 +22,7 @@ RUN touch README.md \
  && /opt/dss/bin/pip install --no-index --find-links dist 'dss-sync[s3]' \
  && /opt/dss/bin/python -m compileall -q /opt/dss/lib
 
-FROM python:3.14-slim-bookworm
+FROM python:3.15-slim-bookworm
 # A fixed number, so that volumes keep their owner from one image to the next. Any other user
 # that the runtime assigns is in group 0. The base image has no bytecode, so the import saves every
 # health check from compiling the standard library's modules.

@@ -1,7 +1,7 @@
 # The operator's image: `python -m dss_operator`, all settings from the environment.
 # `make images` builds it, with the repository's root as the context.
 
-FROM python:3.14-slim-bookworm AS build
+FROM python:3.15-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 # Only the packages are carried over, so neither pip nor a venv's scripts come along.
 WORKDIR /src
@@ -30,7 +30,7 @@ RUN find /opt/dss/kubernetes -path '*client/models/*.py' ! -name __init__.py -de
 from kubernetes.aio import config; from kubernetes.aio.client import ApiClient, Configuration; \
 ApiClient(Configuration())"
 
-FROM python:3.14-slim-bookworm
+FROM python:3.15-slim-bookworm
 COPY --from=build /opt/dss /opt/dss
 ENV PYTHONPATH=/opt/dss \
     PYTHONUNBUFFERED=1 \

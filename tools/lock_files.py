@@ -16,7 +16,7 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 LOCK_DIR: Final = ROOT / "docker/requirements"
-PYTHON_VERSION: Final = "3.14"
+PYTHON_VERSION: Final = "3.15"
 """The Python version of the base image in docker/*.Dockerfile."""
 OPERATOR_USES: Final = ("aiohttp", "cryptography", "msgspec", "prometheus-client")
 """The nodes' dependencies that the operator also imports. Its image omits the others."""

@@ -16,20 +16,22 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {python: "3.11", make: lint docs test test-lowest}
+          - {python: "3.11", make: test test-lowest}
           - {python: "3.12", make: test REDIS_SERVER=valkey-server}
           - {python: "3.13", make: test REDIS_SERVER=redis-server-7.2}
           - {python: "3.14", make: test}
-          - {python: "3.11", make: test-slow}
-          - {python: "3.14", make: test-slow REDIS_SERVER=redis-server-7.2}
-          - {python: "3.11", make: test-slow REDIS_SERVER=valkey-server ARGS=tests/unit/server/backing_store}
-          - {python: "3.11", make: test-celery test-limits test-apps}
-          - {python: "3.11", make: sim zoo}
-          - {python: "3.11", make: sim-long}
-          - {python: "3.11", make: fuzz e2e-ui}
-          - {python: "3.11", make: faults}
-          - {python: "3.11", make: chaos}
-          - {python: "3.11", make: soak}
+          - {python: "3.15", make: lint docs test}
+          - {python: "3.15", make: test-slow}
+          - {python: "3.11", make: test-slow REDIS_SERVER=redis-server-7.2}
+          - {python: "3.15", make: test-slow REDIS_SERVER=valkey-server ARGS=tests/unit/server/backing_store}
+          - {python: "3.15", make: test-celery test-limits}
+          - {python: "3.13", make: test-apps}
+          - {python: "3.15", make: sim zoo}
+          - {python: "3.15", make: sim-long}
+          - {python: "3.15", make: fuzz e2e-ui}
+          - {python: "3.15", make: faults}
+          - {python: "3.15", make: chaos}
+          - {python: "3.15", make: soak}
     runs-on: ubuntu-latest
     container:
       image: python:${{ matrix.python }}-bookworm
@@ -53,7 +55,7 @@ jobs:
     if: github.event_name == 'schedule' # another project's prerelease must not block a release
     runs-on: ubuntu-latest
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       options: --init
     timeout-minutes: 60
     steps:
@@ -78,7 +80,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: anchore/sbom-action/download-syft@v0
       - run: make images e2e-compose
 
@@ -95,7 +97,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: .github/kind-cluster up >> "$GITHUB_ENV"
       - run: make e2e-kube-full
         shell: sudo --preserve-env --preserve-env=PATH bash -e {0}

@@ -31,7 +31,7 @@ jobs:
           echo "VERSION=$version" >> "$GITHUB_ENV"
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make dist
       - name: Build the images
         run: |

@@ -18,8 +18,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {python: "3.11", make: lint test}
-          - {python: "3.14", make: test}
+          - {python: "3.11", make: test}
+          - {python: "3.15", make: lint test}
     runs-on: ubuntu-latest
     container:
       image: python:${{ matrix.python }}-bookworm
@@ -42,7 +42,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: pyproject.toml
       - run: brew install redis

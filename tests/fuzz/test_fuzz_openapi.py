@@ -17,7 +17,11 @@ from fuzzing import Fuzzer
 from helpers.processes.dss_up import Cluster
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    # Hypothesis cannot find the owner of its generator, because conftest.py has frozen the heap.
+    pytest.mark.filterwarnings("ignore:It looks like `register_random` was passed an object"),
+]
 
 SAMPLE = 200
 """Cases for each role with `make test-slow`."""

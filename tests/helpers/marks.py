@@ -27,3 +27,8 @@ def smoke_first(count: int, cases: Iterable[Any]) -> list[Any]:
         pytest.param(case, marks=SLOW_SMOKE if index < count else pytest.mark.slow)
         for index, case in enumerate(cases)
     ]
+
+
+needs_lazy_annotations = pytest.mark.skipif(
+    sys.version_info < (3, 14), reason="not applicable: annotations are lazy from Python 3.14 on"
+)

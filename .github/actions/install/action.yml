@@ -9,13 +9,12 @@ runs:
         init-shell: none
     - uses: actions/setup-node@v4
       with:
-        node-version: 22
+        node-version: 26
     - shell: bash
       run: |
         git config --system --add safe.directory '*' # the checkout belongs to the runner's user
         .ci/run install
-        for program in valkey-server redis-server-7.2 weed python3.14; do
+        for program in valkey-server redis-server-7.2 weed; do
           command -v "$program" || ln -s "$HOME/.cache/dss-ci/bin/$program" /usr/local/bin
         done
-        python3.14 -m pip install -q -e '.[django]' # in case it is the container's own Python
         echo TEST_NO_SKIPS=1 >> "$GITHUB_ENV"

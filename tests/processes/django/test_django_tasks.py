@@ -1,9 +1,8 @@
-"""A Django project with `dss.django_tasks`: on the backport, and on Django 6 under Python 3.14."""
+"""A Django project with `dss.django_tasks`: on Django 6, or with an older one on the backport."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -11,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from uuid import uuid4
 
+import django
 import pytest
 
 import dss
@@ -220,22 +220,10 @@ def project(cluster, tmp_path):
     return {"cwd": tmp_path, "env": environment() | variables}
 
 
-def python_with(package):
-    """Return an interpreter that has this implementation of the framework, or skip the test."""
-    python = sys.executable if package == "django_tasks" else shutil.which("python3.14")
-    if python is None:
-        pytest.skip("python3.14 is not on PATH")
-    has_builtin = subprocess.run([python, "-c", "import django.tasks"], capture_output=True)
-    if (has_builtin.returncode == 0) != (package == "django.tasks"):
-        pytest.skip(f"{python} does not have the Django version for {package}")
-    return python
-
-
 @pytest.mark.smoke
 @pytest.mark.slow
-@pytest.mark.parametrize("package", ["django_tasks", "django.tasks"])
-def test_site__enqueues_tasks_and_reads_their_results(project, package):
-    python = python_with(package)
+def test_site__enqueues_tasks_and_reads_their_results(project):
+    python, package = sys.executable, "django.tasks" if django.VERSION >= (6,) else "django_tasks"
     command = [python, "-m", "dss.cli.main", "worker", "dss.django_tasks"]
     with subprocess.Popen([python, "-c", SITE, package], stdout=subprocess.PIPE, **project) as site:
         assert site.stdout.readline() == b"enqueued\n"

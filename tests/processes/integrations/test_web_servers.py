@@ -79,6 +79,10 @@ def serving(command: list[str], cluster: Cluster, folder: Path) -> Iterator[Call
 
 
 @pytest.mark.smoke
+@pytest.mark.skipif(
+    not Path(*sysconfig.get_config_vars("LIBDIR", "LDLIBRARY")).exists(),
+    reason="not applicable: this Python has no library that uWSGI could embed",
+)
 def test_uwsgi_forks_after_the_client_was_used__each_worker_connects_by_itself(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -177,7 +177,7 @@ def accepts_5_and_then_refuses_4(guard: SqlGuard, cursor: Any) -> None:
 @pytest.mark.parametrize("paramstyle", ["named", "numeric"])
 def test_other_parameter_styles__work(paramstyle: str) -> None:
     if paramstyle == "numeric" and sys.version_info >= (3, 12):
-        pytest.skip("sqlite3 takes `:1` for a name since Python 3.12")
+        pytest.skip("not applicable: sqlite3 takes `:1` for a name since Python 3.12")
     with closing(sqlite3.connect(":memory:")) as connection:
         accepts_5_and_then_refuses_4(SqlGuard(paramstyle=paramstyle), connection.cursor())
 

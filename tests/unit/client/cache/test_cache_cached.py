@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
 import pickle
-import shutil
 import subprocess
+import sys
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -21,13 +20,13 @@ from unittest import mock
 
 import pytest
 
-import dss
 from dss.base.errors import Invalid
 from dss.client import Client, sync
 from dss.client.cache import cache
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.sync import cache as sync_cache
 from helpers.in_process.cache_client import run_blocking, run_with_cache_clients
+from helpers.marks import needs_lazy_annotations
 
 
 class Row(TypedDict):
@@ -413,12 +412,7 @@ scope()
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_python_3_14__lazy_annotations_and_classmethod_work() -> None:
-    python = shutil.which("python3.14")
-    if python is None:
-        pytest.skip("python3.14 is not on PATH")
-    if subprocess.run([python, "-c", "import aiohttp, msgspec"], capture_output=True).returncode:
-        pytest.skip("python3.14 lacks aiohttp or msgspec")
-    env = os.environ | {"PYTHONPATH": str(Path(dss.__file__).parents[1])}
-    done = subprocess.run([python, "-c", LAZY_ANNOTATIONS], env=env, capture_output=True, text=True)
+@needs_lazy_annotations
+def test_lazy_annotations_and_classmethod__work() -> None:
+    done = subprocess.run([sys.executable, "-c", LAZY_ANNOTATIONS], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -193,6 +193,7 @@ def test_closed_client__no_write_waits_for_it(tmp_path: Path) -> None:
     run_with_near_cache(tmp_path, scenario)
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_blocking_client__reads_new_values_and_its_fork_has_no_cached_entries(
     tmp_path: Path,
 ) -> None:

@@ -1,6 +1,5 @@
 """A signal handler that ran under a mutex would deadlock with the I/O thread if it used locks."""
 
-import shutil
 import subprocess
 import sys
 
@@ -28,10 +27,6 @@ with mutex:
 """
 
 
-@pytest.mark.parametrize("python", [sys.executable, "python3.14"], ids=["current", "3.14"])
-def test_signal_handler__never_finds_the_mutex_held(python):
-    if shutil.which(python) is None:
-        pytest.skip(f"{python} is not on PATH")
-    assert (
-        subprocess.check_output([python, "-c", PROGRAM, mutex.__file__], timeout=60) == b"0 True\n"
-    )
+def test_signal_handler__never_finds_the_mutex_held():
+    command = [sys.executable, "-c", PROGRAM, mutex.__file__]
+    assert subprocess.check_output(command, timeout=60) == b"0 True\n"

@@ -665,7 +665,7 @@ def test_hints_that_repeat_a_key__do_not_multiply_the_work() -> None:
 
 @pytest.mark.parametrize(
     "layout",
-    [b'{"items":[' * 5_000 + b"]}" * 5_000, b'{"items":[%b{}]}' % (b"{}," * 1_500_000)],
+    [b'{"items":[' * 300_000 + b"]}" * 300_000, b'{"items":[%b{}]}' % (b"{}," * 1_500_000)],
     ids=["deep", "long"],
 )
 def test_forged_trailer__is_ignored(layout: bytes) -> None:

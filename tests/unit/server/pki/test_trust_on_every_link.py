@@ -1,14 +1,10 @@
-"""Every kind of client accepts an intermediate CA without its root, on every Python."""
+"""Every kind of client accepts an intermediate CA without its root."""
 
-import os
-import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-import dss
 from helpers.inputs.certificate_chains import ca, intermediate, leaf
 
 # In TLS 1.3, the server's handshake ends only after the client has accepted the certificate.
@@ -67,21 +63,15 @@ os._exit(0)
 
 @pytest.mark.smoke
 @pytest.mark.slow
-@pytest.mark.parametrize("python", [sys.executable, "python3.14"], ids=["current", "3.14"])
 @pytest.mark.parametrize("outcome", ["connected", "failed"])
-def test_bundle_with_only_an_intermediate__all_clients_agree(tmp_path, python, outcome):
-    probe = [python, "-c", "import aiohttp, cryptography, msgspec, redis"]
-    if not shutil.which(python) or subprocess.run(probe, capture_output=True).returncode:
-        pytest.skip(f"{python} is not on PATH, or lacks the dependencies")
+def test_bundle_with_only_an_intermediate__all_clients_agree(tmp_path, outcome):
     team = intermediate()
     trusted = team if outcome == "connected" else ca("sibling", team.issuer)
     for name, data in leaf(team, ["127.0.0.1"]).files(trusted).items():
         (tmp_path / name).write_bytes(data)
-    root = Path(dss.__file__).parents[2]
-    env = os.environ | {"PYTHONPATH": f"{root / 'nodes'}{os.pathsep}{root / 'operator'}"}
     done = subprocess.run(
-        [python, "-c", PROGRAM],
-        cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120,
+        [sys.executable, "-c", PROGRAM],
+        cwd=tmp_path, capture_output=True, text=True, timeout=120,
     )  # fmt: skip
     clients = "sdk cli redis operator peer default-sdk default-cli default-redis"
     assert done.stdout.splitlines() == [f"{c} {outcome}" for c in clients.split()], done.stderr

@@ -186,7 +186,9 @@ def test_files_as_editors_save_them__are_accepted(files, resave):
     assert Tls(files.config).certificates.sha256 == expected
 
 
-@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="OpenSSL reads the files themselves")
+@pytest.mark.skipif(
+    not hasattr(os, "memfd_create"), reason="not applicable: OpenSSL reads the files themselves"
+)
 @pytest.mark.parametrize(
     "paste",
     [
