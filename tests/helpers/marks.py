@@ -1,4 +1,4 @@
-"""Pytest marks for tests that are slow or need Linux."""
+"""Pytest marks for tests that are slow, or need Linux or a newer Python."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ def smoke_first(count: int, cases: Iterable[Any]) -> list[Any]:
     ]
 
 
-needs_lazy_annotations = pytest.mark.skipif(
-    sys.version_info < (3, 14), reason="not applicable: annotations are lazy from Python 3.14 on"
-)
+def needs_python(*version: int) -> pytest.MarkDecorator:
+    """Mark a test of a language feature that older Pythons lack."""
+    reason = f"not applicable: needs Python {'.'.join(map(str, version))}"
+    return pytest.mark.skipif(sys.version_info < version, reason=reason)

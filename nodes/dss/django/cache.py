@@ -579,12 +579,12 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         return _found(key, await sync_to_async(self.incr)(key, delta, version))
 
-    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        await sync_to_async(self.delete_many)(keys, version)
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> Any:
+        return await sync_to_async(self.delete_many)(keys, version)
 
 
 def _found(key: Any, result: Any) -> Any:
-    """Report an ignored outage as a missing key, as django-redis's async methods do."""
+    """Report an ignored outage as a missing key, as the async methods of Django 5 do."""
     if result is None:
         raise ValueError(f"Key {key!r} not found")
     return result

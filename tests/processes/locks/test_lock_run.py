@@ -290,8 +290,9 @@ def test_macos__the_descendants_are_stopped(job, way, code):
 
 
 def test_ctrl_c_ends_a_script__its_step_finishes_handling_it(job):
+    # From Python 3.14 on, a signal that arrives during `print` can wait until the next sleep ends.
     (job.folder / "step.py").write_text(
-        "import time\ntry:\n print('ready', flush=True); time.sleep(600)\n"
+        "import time\ntry:\n print('ready', flush=True)\n for _ in range(6_000): time.sleep(0.1)\n"
         "except KeyboardInterrupt:\n time.sleep(0.5); print('cleaned')"
     )
     wrapper = job.start("sh", "-c", f"{sys.executable} step.py; echo next step")
@@ -375,3 +376,8 @@ def test_terminal__ctrl_c_a_hangup_and_a_long_suspension_leave_no_process(job, e
         terminal.type("\x03")
         terminal.expect_exit_code(130)
     assert holder.result(TIMEOUT_S) == []
+
+
+def test_warnings_are_enabled__there_are_none(job):
+    wrapper = job.start("true", prefix=["PYTHONWARNINGS=error"])
+    assert (wrapper.communicate(timeout=TIMEOUT_S), wrapper.returncode) == (("", ""), 0)

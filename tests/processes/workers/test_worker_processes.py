@@ -315,3 +315,16 @@ def test_platform_without_fork__processes_is_refused(monkeypatch: pytest.MonkeyP
 def test_invalid_process_count__refused_with_the_next_step(processes: Any) -> None:
     with pytest.raises(sync.Invalid, match=r"processes is 1 to 256, not .*cpu_count"):
         sync.Worker(processes=processes)
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_warnings_are_errors__the_children_run_tasks(program, monkeypatch):
+    monkeypatch.setattr(
+        f"{__name__}.PROGRAM", f"import warnings; warnings.simplefilter('error'){PROGRAM}"
+    )
+    program.start("wait", "wait")
+    program.gate.touch()
+    program.parent.terminate()
+    assert program.wait_for_exit() == 0
+    assert "Warning" not in program.log.read_text()

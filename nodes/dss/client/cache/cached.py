@@ -375,7 +375,7 @@ class _ResultType:
         self._type = given
         self._resolved = given is not None or not inspect.isroutine(inspect.unwrap(function))
         if not self._resolved:
-            with suppress(NameError):
+            with suppress(NameError, ImportError):  # A lazy import may be part of a cycle.
                 self._resolve({})
 
     def get(self, receiver: tuple[Any, ...]) -> Any:
@@ -395,7 +395,7 @@ class _ResultType:
             bases = (base for owner in owners for base in owner.__mro__)
             try:
                 self._resolve({base.__name__: base for base in bases if base.__name__ in path})
-            except NameError as error:
+            except (NameError, ImportError) as error:
                 raise Invalid(
                     f"{self._name}: its return annotation cannot be resolved ({error}). Import "
                     "that name at run time, or name another type by type=…"

@@ -21,6 +21,7 @@ import multiprocessing
 import os
 import signal
 import time
+import warnings
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -176,7 +177,10 @@ class _Child:
         self._reaper = Reaper()
         self.process = multiprocessing.get_context("fork").Process(target=main)
         """The child's reaper, which exits when the child has exited and been cleaned up after."""
-        with child_end:
+        with child_end, warnings.catch_warnings():
+            # Python warns about the client's thread, whose state the child resets (forks.py). As
+            # an error, the warning would follow the fork, and leave the child unsupervised.
+            warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)
             self.process.start()
 
     @property

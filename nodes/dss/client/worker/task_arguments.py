@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import builtins
 import inspect
+import operator
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property
-from types import SimpleNamespace
-from typing import Any, NamedTuple, get_type_hints
+from functools import cached_property, reduce
+from types import SimpleNamespace, UnionType
+from typing import Any, Final, NamedTuple, get_args, get_type_hints
 
 import msgspec
 
@@ -18,6 +20,8 @@ from dss.client.signatures import signature_of
 from dss.client.typed_values import codec
 from dss.client.typed_values.comparison import Altered
 from dss.client.typed_values.conversion import contains_model
+
+_SENTINEL: Final = getattr(builtins, "sentinel", ())  # new in Python 3.15
 
 
 class _Argument(NamedTuple):
@@ -43,6 +47,18 @@ def _model_parameters(function: Callable[..., Any]) -> list[str]:
     return found
 
 
+def _without_sentinels(annotation: Any) -> Any:
+    """Turn `int | MISSING` into `int`. A sentinel has no JSON form, so it is never sent."""
+    if not isinstance(annotation, UnionType):
+        return annotation
+    members = [each for each in get_args(annotation) if not isinstance(each, _SENTINEL)]
+    return (
+        reduce(operator.or_, members)
+        if 0 < len(members) < len(get_args(annotation))
+        else annotation
+    )
+
+
 class ArgumentConverter:
     """Converts the JSON arguments of one task function to the types of its annotations."""
 
@@ -57,12 +73,13 @@ class ArgumentConverter:
     def _types(self) -> dict[str, Any]:
         """Resolve the annotations on first use: they may name types that are defined later."""
         try:
-            return get_type_hints(self._function, include_extras=True)
-        except (NameError, TypeError) as error:
+            types = get_type_hints(self._function, include_extras=True)
+        except (NameError, ImportError, TypeError) as error:
             raise Invalid(
                 f"task {self._name!r}: convert=True needs annotations that resolve at run time, so "
                 f"define or import their types at the top level of the module: {error}"
             ) from None
+        return {name: _without_sentinels(annotation) for name, annotation in types.items()}
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the fields of a message for a call that matches the signature.

@@ -136,6 +136,8 @@ class _Reaper:
             self._stop_unlisted_command()
         self._witness.close()
         signal.set_wakeup_fd(-1)
+        self._wakeup.close()
+        self._own_signals.close()
         return "lost 0" if is_lost else f"exited {self._exit_code}"
 
     def _stop_unlisted_command(self) -> None:

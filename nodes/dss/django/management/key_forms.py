@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os.path
 import re
 from collections.abc import Iterable
 from enum import Enum, auto
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 _KEY: Final = "dsskeyplaceholder"
@@ -53,7 +53,8 @@ class KeyForm:
             pattern = pattern.replace(_KEY, ".*").replace(str(_VERSION), f"(?:{versions})")
         else:
             samples = [self.make(Name(key, None)) for key in "abcdefgh"]
-            self.prefix = os.path.commonprefix(samples)  # noqa: RUF071 - not paths
+            shared = takewhile(lambda column: len(set(column)) == 1, zip(*samples, strict=False))
+            self.prefix = "".join(column[0] for column in shared)
             pattern = f"{re.escape(self.prefix)}(?P<key>.*)"
         self._pattern = re.compile(pattern, re.DOTALL)
 
