@@ -99,7 +99,8 @@ def test_owner_is_of_an_earlier_release__sees_unclaimed_and_its_id_counts(url, m
 
     def answer():
         if url.startswith("sqlite"):
-            with closing(sqlite3.connect(url.removeprefix("sqlite://"), 60)) as database, database:
+            path = url.removeprefix("sqlite://")
+            with closing(sqlite3.connect(path, timeout=60)) as database, database:
                 swap = (
                     "UPDATE meta SET value='aaaa' WHERE name='installation' AND value='unclaimed'"
                 )
