@@ -18,6 +18,7 @@ from dss.base.errors import DssError, Invalid
 from dss.client.sync import shared
 from helpers.processes.dss_up import environment
 from helpers.processes.free_ports import free_port
+from helpers.waiting import wait_until
 
 CACHELIB = "0.17.2"
 SUITE = """
@@ -150,7 +151,8 @@ def test_an_application_factory__starts_no_further_threads(new_cache):
     limiters, before = [create_app()], set(threading.enumerate())
     limiters += [create_app() for _ in range(5)]
     assert all(one.storage.check() for one in limiters)
-    assert set(threading.enumerate()) <= before
+    # The client opens an additional connection in a thread that then ends.
+    wait_until("only the earlier threads remain", lambda: set(threading.enumerate()) <= before, 30)
 
 
 def test_caches_with_different_tokens__share_no_client(new_cache, monkeypatch):
