@@ -63,11 +63,14 @@ def test_generated_failures__each_record_names_its_task(caplog):
                 await queue.extend(*held, visibility=0.001)
                 await counts(queue, leased=0)
         for is_django in (False, True):
-            await send("shop.unknown", [], is_django)
-            await send("shop.error", ["too", "many"], is_django)
             for kind in FAILURES.keys() - {"hang"}:
                 await send(f"shop.{kind}", [kind], is_django)
         async with running(worker):
+            await counts(queue, dead=len(labels))
+            # The failures above release unstarted messages, which would use up the one deferral.
+            for is_django in (False, True):
+                await send("shop.unknown", [], is_django)
+                await send("shop.error", ["too", "many"], is_django)
             await counts(queue, dead=len(labels))
             cancelled, _ = [await send("shop.hang", ["hang"], one) for one in (True, False)]
             await until(lambda: hanging.count("hang") == 2)
