@@ -84,7 +84,7 @@ async def fenced_transaction(held: Held) -> AsyncIterator[AsyncSession]:
         yield session
 
 
-@worker.task("build_report", convert=True, retries=3, timeout=600)
+@worker.task("build_report", retries=3, timeout=600)
 async def build_report(report_id: UUID, changes: ReportChanges) -> None:
     """Save the changes together with the new file, so that a report always matches its file."""
     # The task of a stalled worker is redelivered. If that worker resumes, the lock's fencing token

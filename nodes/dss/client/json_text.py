@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import sys
-import warnings
 from types import GenericAlias
 from typing import Annotated, Any, Final
 
@@ -52,7 +51,7 @@ def json_text(value: Any, subject: str = "body", *, text_forms: bool = False) ->
         text_forms: also accept paths, URLs and IP addresses, which become strings.
 
     Raises:
-        ValueError: the value contains NaN or Infinity.
+        ValueError: the value contains NaN or Infinity, or two keys with the same text.
         TypeError: the value contains bytes, or an object that has no JSON form.
     """
     try:
@@ -125,12 +124,8 @@ def _check(value: Any, text_forms: bool) -> None:
         if not _NAMES.issuperset(map(type, value)):
             names = msgspec.json.decode(msgspec.json.encode(dict.fromkeys(value)))
             if len(names) < len(value):
-                # Not an error: a program may update a decoded dict with `cart[7] = …`, and rely on
-                # the later key winning.
-                warnings.warn(
-                    'a dict has keys that become the same text in JSON, as 1 and "1" do, so only '
-                    "the last one is read back: use str keys",
-                    stacklevel=1,  # the blocking client encodes in its I/O thread
+                raise _Unencodable(
+                    ValueError, 'has keys that become the same text, as 1 and "1" do: use str keys'
                 )
     elif kind is list or kind is tuple:
         for at, part in enumerate(value):

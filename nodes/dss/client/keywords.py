@@ -11,7 +11,7 @@ from dss.client.checks import Duration
 from dss.client.rate import Rate
 
 Scalar = TypeVar("Scalar", bound=str | int | float | None)
-"""A type whose values JSON leaves unchanged, so that a task's result has it without `convert`."""
+"""A type that JSON leaves unchanged, so that a task's result has it even with `convert=False`."""
 
 
 class ConnectKeywords(TypedDict, total=False):

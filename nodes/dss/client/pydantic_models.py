@@ -16,20 +16,19 @@ import msgspec
 
 T = TypeVar("T")
 
-_BY_NAME_VERSION: Final = (2, 11)
-"""The first release that can validate a field by its name although it has an alias. With older
-releases, models are stored under their aliases.
-"""
+_VERSION_MIN: Final = (2, 11)
+"""The first release that can validate a field by its name although it has an alias."""
 _SECRET_TYPES: Final = ("Secret", "SecretStr", "SecretBytes")
 _BASE64: Final[Any] = {"ser_json_bytes": "base64", "val_json_bytes": "base64"}
 """Outside models, bytes are Base64 as with msgspec, so that a constraint does not change them."""
 
 
 class _Validator(NamedTuple):
-    """pydantic's TypeAdapter for a type, and the options with which it reads what `dump` wrote."""
+    """pydantic's TypeAdapter for a type."""
 
     adapter: Any
-    options: dict[str, bool]
+    aliases: list[bytes] | None
+    """Aliases are accepted only if the JSON has one of these keys. None always accepts them."""
 
 
 def cached_by_type(function: Callable[[Any], T]) -> Callable[[Any], T]:
@@ -61,8 +60,10 @@ def mentions_model(annotation: Any) -> bool:
 
 def dump(model: Any) -> Any:
     """Return a model as the JSON value from which `validate` restores it."""
+    if "sqlmodel" in sys.modules:
+        _check_loaded(model, "$")
     try:
-        return model.model_dump(mode="json", round_trip=True, by_alias=not _validates_by_name())
+        return model.model_dump(mode="json", round_trip=True, by_alias=False)
     except UnicodeDecodeError:
         raise ValueError(
             f"a {type(model).__name__} has bytes that are not UTF-8: set ser_json_bytes and "
@@ -70,13 +71,27 @@ def dump(model: Any) -> Any:
         ) from None
 
 
+def _check_loaded(value: Any, path: str) -> None:
+    """Raise ValueError for a row's expired or deferred field, which pydantic would omit."""
+    if isinstance(value, list | tuple | dict):
+        for part in value.values() if isinstance(value, dict) else value:
+            _check_loaded(part, f"{path}[]")
+    elif is_model(type(value)):
+        for name, field in type(value).model_fields.items():
+            if name in vars(value) and not field.exclude:
+                _check_loaded(vars(value)[name], f"{path}.{name}")
+            elif name not in vars(value) and hasattr(type(value), "__table__"):
+                raise ValueError(f"`{path}.{name}` is not loaded: call session.refresh(row) first")
+
+
 def dump_as(value: Any, annotation: Any) -> Any:
     """Return any value as JSON, with the annotation's serializers, or raise TypeError."""
+    if "sqlmodel" in sys.modules:
+        _check_loaded(value, "$")
     adapter = validator_of(annotation).adapter
-    by_alias = not _validates_by_name()
     try:
         return adapter.dump_python(
-            value, mode="json", round_trip=True, by_alias=by_alias, warnings=False
+            value, mode="json", round_trip=True, by_alias=False, warnings=False
         )
     except Exception:  # A serializer may raise anything for a value of another type.
         raise TypeError(f"pydantic cannot encode this {type(value).__name__} as JSON") from None
@@ -90,8 +105,6 @@ def is_secret(value: Any) -> bool:
 
 def has_secret(value: Any) -> bool:
     """Return True if a model contains a secret, which `dump` would replace with asterisks."""
-    pydantic = sys.modules["pydantic"]
-    secrets = tuple(getattr(pydantic, name) for name in _SECRET_TYPES if hasattr(pydantic, name))
 
     def search(part: Any) -> bool:
         parts: Iterable[Any] = ()
@@ -99,16 +112,17 @@ def has_secret(value: Any) -> bool:
             parts = part.values()
         elif isinstance(part, list | tuple | set | frozenset):
             parts = part
-        return isinstance(part, secrets) or any(map(search, parts))
+        return is_secret(part) or any(map(search, parts))
 
     return search(value.model_dump(round_trip=True))
 
 
 def validate(data: bytes, annotation: Any) -> Any:
     """Decode JSON text with pydantic, or raise msgspec.ValidationError."""
-    adapter, options = validator_of(annotation)
+    adapter, aliases = validator_of(annotation)
+    by_alias = aliases is None or any(alias in data for alias in aliases)
     with _msgspec_errors():
-        return adapter.validate_json(data, **options)
+        return adapter.validate_json(data, by_name=True, by_alias=by_alias)
 
 
 def validate_plain(value: str | bytes, annotation: Any, *, strict: bool) -> Any:
@@ -120,11 +134,8 @@ def validate_plain(value: str | bytes, annotation: Any, *, strict: bool) -> Any:
 
 def validate_objects(value: Any, annotation: Any) -> Any:
     """Validate a mixture of JSON and finished objects, with fields by name, like `validate`."""
-    adapter, options = validator_of(annotation)
-    if options:
-        options = {"by_name": True, "by_alias": False}
     with _msgspec_errors():
-        return adapter.validate_python(value, **options)
+        return validator_of(annotation).adapter.validate_python(value, by_name=True, by_alias=False)
 
 
 @contextmanager
@@ -155,8 +166,8 @@ def validator_of(annotation: Any) -> _Validator:
         import pydantic
     except ImportError:
         raise TypeError(f"{annotation} needs pydantic, which is not installed") from None
-    if not hasattr(pydantic, "TypeAdapter"):
-        raise TypeError(f"{annotation} needs pydantic 2")
+    if tuple(map(int, pydantic.VERSION.split(".")[:2])) < _VERSION_MIN:
+        raise TypeError(f"{annotation} needs pydantic 2.11 or later: pip install -U pydantic")
     try:
         if mentions_model(annotation) or _has_bytes_encoder(annotation):
             adapter = pydantic.TypeAdapter(annotation)
@@ -166,11 +177,14 @@ def validator_of(annotation: Any) -> _Validator:
             adapter = pydantic.TypeAdapter(wrapped, config=_BASE64)
     except pydantic.PydanticUserError as error:
         raise TypeError(error.message) from None
-    if not _validates_by_name():
-        return _Validator(adapter, {})
-    # pydantic tries aliases first, so a field could otherwise get another field's value.
-    by_alias = not _has_ambiguous_alias(annotation, set())
-    return _Validator(adapter, {"by_name": True, "by_alias": by_alias})
+    # pydantic tries aliases first, so a field could get another field's value, or the value that a
+    # model's validator supplies for a missing alias.
+    aliases = list(_aliases(annotation, set()))
+    if any(alias in model.model_fields for model, alias in aliases):
+        return _Validator(adapter, [])
+    if any(model.__pydantic_decorators__.model_validators for model, _ in aliases):
+        return _Validator(adapter, [msgspec.json.encode(alias) for _, alias in aliases])
+    return _Validator(adapter, None)
 
 
 def _has_bytes_encoder(annotation: Any) -> bool:
@@ -178,20 +192,22 @@ def _has_bytes_encoder(annotation: Any) -> bool:
     return hasattr(annotation, "encoder") or any(map(_has_bytes_encoder, get_args(annotation)))
 
 
-def _has_ambiguous_alias(annotation: Any, seen: set[type]) -> bool:
-    """Return True if the type contains a model in which an alias is another field's name."""
+def _aliases(annotation: Any, seen: set[type]) -> Iterator[tuple[Any, str]]:
+    """Yield each alias in a type, with its model."""
     parts = get_args(annotation)
     if is_model(annotation) and annotation not in seen:
         seen.add(annotation)
-        fields = annotation.model_fields
-        for name, field in fields.items():
-            aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
-            if any(isinstance(each, str) and each != name and each in fields for each in aliases):
-                return True
-        parts = tuple(field.annotation for field in fields.values())
-    return any(_has_ambiguous_alias(part, seen) for part in parts)
+        for name, field in annotation.model_fields.items():
+            for alias in aliases_of(field):
+                if alias != name:
+                    yield annotation, alias
+        parts = tuple(field.annotation for field in annotation.model_fields.values())
+    for part in parts:
+        yield from _aliases(part, seen)
 
 
-def _validates_by_name() -> bool:
-    major, minor = sys.modules["pydantic"].VERSION.split(".")[:2]
-    return (int(major), int(minor)) >= _BY_NAME_VERSION
+def aliases_of(field: Any) -> Iterator[str]:
+    """Yield the keys other than its name from which pydantic reads a field."""
+    for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):
+        if alias is not None:
+            yield getattr(alias, "path", [alias])[0]

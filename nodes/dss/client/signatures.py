@@ -5,9 +5,14 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, get_type_hints
 
 
-def signature_of(function: Callable[..., object]) -> inspect.Signature:
+def signature_of(
+    function: Callable[..., object], *, follow_wrapped: bool = True
+) -> inspect.Signature:
     """Return the function's signature, even if its annotations cannot be resolved.
 
     Since Python 3.14, `inspect.signature` evaluates lazy annotations. That raises NameError for a
@@ -16,5 +21,24 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature:
     if sys.version_info >= (3, 14):
         from annotationlib import Format
 
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+        return inspect.signature(
+            function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+        )
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
+def resolved(
+    annotation: Any, function: Callable[..., Any], local_names: dict[str, Any] | None = None
+) -> Any:
+    """Evaluate one annotation from a callable's signature. The others may not resolve.
+
+    Raises:
+        NameError, ImportError: a name in the annotation is not defined at run time.
+    """
+    while isinstance(function := inspect.unwrap(function), partial):
+        function = function.func
+    if not inspect.isroutine(function):  # A class, or an object with `__call__`.
+        function = function.__init__ if inspect.isclass(function) else type(function).__call__
+    names = getattr(inspect.unwrap(function), "__globals__", {})
+    alone = SimpleNamespace(__annotations__={"value": annotation})
+    return get_type_hints(alone, names, local_names, include_extras=True)["value"]

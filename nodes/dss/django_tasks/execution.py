@@ -58,7 +58,7 @@ def worker(alias: str = "default") -> Worker:
     registered = {}
     for path, task in imported_tasks().items():
         options = backend.task_options(task)
-        add: Any = made.task(path, queue=task.queue_name, **options)
+        add: Any = made.task(path, queue=task.queue_name, convert=False, **options)
         execution = _Execution(backend, task, options["retries"])
         registered[path] = add(execution.run).with_options(**send_options(task))
     for name, entry in backend.options.get("schedules", {}).items():

@@ -9,7 +9,7 @@ from datetime import date, timedelta
 from uuid import uuid4
 
 import pytest
-from pydantic import BaseModel, Field, PositiveInt
+from pydantic import BaseModel, Field, PositiveInt, SerializeAsAny
 
 from dss.client import Invalid, TaskFailed, Unavailable, Worker, connect
 from dss.client.worker.schedules import Scheduler
@@ -53,17 +53,17 @@ class Account(BaseModel):
     password: str = Field("", exclude=True)
 
 
-def test_models__arrive_as_arguments_and_results_unchanged_or_with_a_warning(cluster, caplog):
+def test_models__arrive_as_arguments_and_results_unchanged_or_not_at_all(cluster):
     async def scenario(worker, queue):
-        @worker.task("echo", convert=True, result_ttl=HOUR)
-        async def echo(contact: Contact) -> list[Contact]:
+        @worker.task("echo", result_ttl=HOUR)
+        async def echo(contact: Contact | Customer) -> list[SerializeAsAny[Contact]]:
             return [contact]
 
-        @worker.task("account", convert=True, result_ttl=HOUR)
+        @worker.task("account", result_ttl=HOUR)
         async def account() -> Account:
             return Account(name="Ann", password="tea")
 
-        @worker.task("negative", convert=True, result_ttl=HOUR)
+        @worker.task("negative", result_ttl=HOUR)
         async def negative() -> PositiveInt:
             return -1
 
@@ -71,9 +71,9 @@ def test_models__arrive_as_arguments_and_results_unchanged_or_with_a_warning(clu
         sent = Customer(name="Ann", since=date(2030, 1, 2))
         (contact,) = await echo.result(await asyncio.to_thread(echo.send_blocking, sent))
         assert (contact, contact.model_fields_set) == (sent, {"name", "since"})
-        assert await account.result(await account.send()) == Account(name="Ann")
-        assert "its result arrives changed: `$.password` has exclude=True" in caplog.text
-        with pytest.raises(Invalid, match="result: Input should be greater than 0"):
+        with pytest.raises(Invalid, match=r"succeeded, but `\$.password` has exclude=True"):
+            await account.result(await account.send())
+        with pytest.raises(Invalid, match="but Input should be greater than 0"):
             await negative.result(await negative.send())
         worker.stop()
         await working
@@ -85,13 +85,13 @@ def test_result__is_the_value_or_the_failure_of_the_last_attempt(cluster):
     async def scenario(worker, queue):
         ran = []
 
-        @worker.task("invoice", result_ttl=timedelta(hours=1), convert=True, pause=0)
+        @worker.task("invoice", result_ttl=timedelta(hours=1), pause=0)
         async def invoice(day: date) -> Invoice:
             if worker.message.tries == 1:
                 raise OSError("the first attempt")
             return Invoice(day + timedelta(days=1))
 
-        @worker.task("any", result_ttl=HOUR, retries=1, pause=0)
+        @worker.task("any", convert=False, result_ttl=HOUR, retries=1, pause=0)
         def anything(kind):
             ran.append(kind)
             if kind == "nested":

@@ -59,7 +59,6 @@ def test_value_contains_itself__refused() -> None:
 
 
 @pytest.mark.parametrize("key", [7, UUID(int=7)])
-def test_keys_that_become_the_same_text__warn_and_the_last_one_wins(key: Any) -> None:
-    with pytest.warns(UserWarning, match="become the same text"):
-        text = json_text([{str(key): "old", key: "new"}])
-    assert msgspec.json.decode(text) == [{str(key): "new"}]
+def test_keys_that_become_the_same_text__are_refused(key: Any) -> None:
+    with pytest.raises(ValueError, match=r"body\[0\] has keys that become the same text"):
+        json_text([{str(key): "old", key: "new"}])

@@ -14,7 +14,6 @@ import asyncio
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.worker.task_arguments import ArgumentConverter
 from dss.client.worker.tasks import RetryPolicy, TaskBase
-from dss.client.signatures import signature_of
 
 def cached(function):
     async def get_or_load(key, load, *, type, tags):
@@ -22,9 +21,9 @@ def cached(function):
     return Cached(function, CacheSpec.of("key", (), ()), get_or_load, str)
 
 def sent(function, *args):
-    converter = ArgumentConverter("task", function, signature_of(function))
+    converter = ArgumentConverter("task", function)
     fields = converter.encode(args, {})
-    return converter.decode(fields["args"], {}, fields.get("dss_hints", {}))[0]
+    return tuple(converter.decode(fields["args"], {}, fields.get("dss_hints", {}))[0])
 """
 
 
@@ -48,7 +47,7 @@ def bill(order: Order, copies: int = 1) -> list[Order]: ...
 task = TaskBase("bill", bill, RetryPolicy(0, 1, 1, None), may_await=False)
 print(task.body((7,), {"copies": 2}), repr(task))
 """)
-    assert output.startswith("{'task': 'bill', 'args': (7,), 'kwargs': {'copies': 2}} <task")
+    assert output.startswith("{'task': 'bill', 'args': [7], 'kwargs': {'copies': 2}} <task")
 
 
 @needs_python(3, 15)

@@ -25,10 +25,13 @@ from dss.client.cache.single_flight import LoadOptions, Loads, checked_tags
 from dss.client.cache.values import (
     Entry,
     NotNone,
+    Stored,
     TypeMismatch,
     check_ttl,
+    decoded,
     entry_of,
-    stored,
+    stored_by_caller,
+    stored_plain,
     value_of,
     version_number,
 )
@@ -101,7 +104,9 @@ class Cache:
         try:
             status, body = await self._requests.read(key)
             if status != 404:
-                return value_of(body["value"], body["content_type"], type)
+                if type is None:
+                    return value_of(body["value"], body["content_type"])
+                return await decoded(value_of, type, body["value"], body["content_type"])
         except TypeMismatch as mismatch:
             _log.debug("cache key %r counts as a miss: %s", key, mismatch)
         except OUTAGE_ERRORS as error:
@@ -126,7 +131,7 @@ class Cache:
         status, body = await self._requests.read(key)
         if status != 404:
             try:
-                return entry_of(body, type)
+                return await decoded(entry_of, type, body)
             except TypeMismatch as mismatch:
                 _log.debug("cache key %r counts as a miss: %s", key, mismatch)
         return None
@@ -169,7 +174,7 @@ class Cache:
             return ""
         if claim:
             args["claim"] = claim
-        _add_value(args, value, ttl_ms, tags)
+        _add_value(args, stored_plain(value) or await stored_by_caller(value), ttl_ms, tags)
         return f'"{(await self._requests.call("set", args))[1]["version"]}"'
 
     put = set
@@ -184,7 +189,8 @@ class Cache:
         raises Indeterminate if the nodes cannot tell whether that attempt was executed.
         """
         args: dict[str, Any] = {"key": key, "if_none_match": "*"}
-        _add_value(args, value, check_ttl(ttl), tags)
+        encoded = stored_plain(value) or await stored_by_caller(value)
+        _add_value(args, encoded, check_ttl(ttl), tags)
         call = self._requests.call if args.get("ttl_ms") == 0 else self._writes.call
         return (await call("set", args, (412,)))[0] != 412
 
@@ -468,7 +474,7 @@ class Cache:
                     raise
                 _log.debug("cache keys count as misses: %s", error.message)
                 continue
-            values = _values(results, type)
+            values = await decoded(_values, type, results)
             found |= values
             if len(values) == len(results):
                 continue
@@ -491,13 +497,24 @@ class Cache:
         given = checked_tags(tags)
         size = NAME_BYTES_MAX + sum(map(len, given))
         ttl_ms = check_ttl(ttl)
+        encoded: dict[str, tuple[bytes, str] | Exception] = {}
+        for key, value in values.items() if ttl_ms != 0 else ():
+            try:
+                encoded[key] = stored_plain(value) or await stored_by_caller(value)
+            except Exception as error:  # Only this key fails.
+                encoded[key] = error
 
-        def alone(key: str) -> Awaitable[str]:
-            return self.set(key, values[key], ttl=ttl, tags=given)
+        def stored_at(key: str) -> tuple[bytes, str]:
+            if isinstance(result := encoded.get(key, (b"", "")), Exception):
+                raise result
+            return result
+
+        async def alone(key: str) -> str:
+            return await self.set(key, Stored(*stored_at(key)), ttl=ttl, tags=given)
 
         def item(key: str) -> tuple[dict[str, Any], int]:
             args: dict[str, Any] = {"key": key}
-            _add_value(args, values[key], ttl_ms, given)
+            _add_value(args, stored_at(key), ttl_ms, given)
             return args, len(args["value"]) + size
 
         if ttl_ms == 0:  # a TTL of 0 deletes, which `set_many` requests cannot do
@@ -589,13 +606,15 @@ def versions_by_key(keys: Iterable[str] | Mapping[str, str]) -> dict[str, str]:
     return versions
 
 
-def _add_value(args: dict[str, Any], value: Any, ttl_ms: int | None, tags: Iterable[str]) -> None:
-    """Add a value with its TTL and tags to a request's arguments."""
+def _add_value(
+    args: dict[str, Any], encoded: tuple[bytes, str], ttl_ms: int | None, tags: Iterable[str]
+) -> None:
+    """Add an encoded value with its TTL and tags to a request's arguments."""
     if ttl_ms is not None:
         args["ttl_ms"] = ttl_ms
     if given := checked_tags(tags):
         args["tags"] = given
-    args["value"], args["content_type"] = stored(value)
+    args["value"], args["content_type"] = encoded
 
 
 def _values(results: list[dict[str, Any]], type: Any) -> dict[str, Any]:

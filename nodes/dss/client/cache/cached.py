@@ -19,8 +19,7 @@ from enum import Enum
 from functools import partial, update_wrapper
 from operator import attrgetter
 from string import Formatter
-from types import SimpleNamespace
-from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, get_type_hints, overload
+from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, overload
 from urllib.parse import quote
 from uuid import UUID
 
@@ -28,7 +27,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TAG_BYTES_MAX, CACHE_TAGS_MAX
 from dss.base.names import fitting_key
 from dss.client.cache.single_flight import LoadOptions, Variant
-from dss.client.signatures import signature_of
+from dss.client.signatures import resolved, signature_of
 from dss.client.typed_values.conversion import check_type
 
 P = ParamSpec("P")
@@ -373,7 +372,7 @@ class _ResultType:
         self._name = name
         self._function = function
         self._type = given
-        self._resolved = given is not None or not inspect.isroutine(inspect.unwrap(function))
+        self._resolved = given is not None
         if not self._resolved:
             with suppress(NameError, ImportError):  # A lazy import may be part of a cycle.
                 self._resolve({})
@@ -405,10 +404,8 @@ class _ResultType:
     def _resolve(self, local_names: dict[str, Any]) -> None:
         hint = signature_of(self._function).return_annotation
         if hint is not None and hint is not inspect.Signature.empty:
-            alone = SimpleNamespace(__annotations__={"return": hint})
-            names = getattr(inspect.unwrap(self._function), "__globals__", {})
             try:
-                found = get_type_hints(alone, names, local_names, include_extras=True)["return"]
+                found = resolved(hint, self._function, local_names)
                 check_type(found)
             except TypeError:
                 raise Invalid(

@@ -32,16 +32,20 @@ from dss.client.cache.values import (
     Entry,
     TypeMismatch,
     check_ttl,
+    decoded,
     entry_of,
     is_none,
     stored,
     value_of,
+    warn_once,
 )
 from dss.client.checks import Duration, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.transport.older_nodes import OlderNode
-from dss.client.typed_values.codec import Lossy, is_slow_to_encode, warn_once
+from dss.client.typed_values.codec import is_slow_to_encode
+from dss.client.typed_values.comparison import Altered, Unusable
+from dss.client.user_code import run_user_code
 
 LOAD_S_MIN: Final = 0.1
 LOAD_S_MAX: Final = 600.0
@@ -150,7 +154,7 @@ class LoadOptions(NamedTuple):
             stale_if_error,
         )  # fmt: skip
 
-    def entry_of(self, body: dict[str, Any]) -> Entry:
+    async def entry_of(self, body: dict[str, Any]) -> Entry:
         """Decode a response that contains a cached value.
 
         Raises:
@@ -163,7 +167,8 @@ class LoadOptions(NamedTuple):
                 if digest:
                     self.variant.on_conflict()
                 raise TypeMismatch("it was not loaded for these arguments")
-        return entry_of(body, None if self.none_ttl_ms != 0 and is_none(body) else self.type)
+        kind = None if self.none_ttl_ms != 0 and is_none(body) else self.type
+        return await decoded(entry_of, kind, body)
 
     def value_after(self, error: BaseException, old: Entry | None) -> Any:
         """Return the stale value to serve after a failed load, or else raise the load's error."""
@@ -269,7 +274,7 @@ class Loads:
         if status == 404:
             return None
         try:
-            return options.entry_of(body)
+            return await options.entry_of(body)
         except TypeMismatch as mismatch:
             _log.debug("cache key %r counts as a miss: %s", options.key, mismatch)
         outdated = {"key": options.key, "if_match": [body["version"]]}
@@ -302,10 +307,10 @@ class Loads:
         else:
             self._wake(key, _Outcome.COMPLETED if body["version"] else _Outcome.FAILED)
         try:
-            return options.entry_of(body) if body["version"] else None, claim
+            return await options.entry_of(body) if body["version"] else None, claim
         except TypeMismatch:
             return None, claim
-        except BaseException as error:  # raised by the type's own validation
+        except BaseException as error:  # a cancellation, or a validator's SystemExit
             self.give_up(key, claim, error)
             raise
 
@@ -366,13 +371,14 @@ class Loads:
             if value is None:
                 options = options._replace(ttl_ms=options.none_ttl_ms, type=None)
             try:
-                if is_slow_to_encode(value, options.type):
-                    encoded = await asyncio.to_thread(_round_trip, value, options.type)
-                else:
-                    encoded = _round_trip(value, options.type)
-                data, content_type, value = encoded
-            except Lossy as error:
-                warn_once(f"a loaded value of type {options.type} is not cached: {error}")
+                data, content_type, value = await run_user_code(
+                    _round_trip, value, options.type, is_slow=is_slow_to_encode(value)
+                )
+            except Unusable as error:
+                raise TypeError(f"cache key {options.key!r}: {error}") from None
+            except Altered as error:
+                kind = options.type or type(value).__name__
+                warn_once(f"a loaded value of type {kind} is not cached: {error}")
                 self.give_up(options.key, claim)
                 return value
             except TypeMismatch as mismatch:
@@ -456,5 +462,5 @@ def _outcome_of(error: BaseException | None) -> _Outcome:
 
 def _round_trip(value: Any, type: Any) -> tuple[bytes, str, Any]:
     """Return a value's bytes, its content type, and the copy that a reader decodes from them."""
-    data, content_type = stored(value, type)
+    data, content_type = stored(value, Any if type is None else type)
     return data, content_type, value_of(data, content_type, type)

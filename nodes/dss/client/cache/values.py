@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol
 from uuid import UUID
 
@@ -20,7 +22,10 @@ from dss.client.json_text import is_plain, unchecked_json
 from dss.client.pydantic_models import mentions_model, validate_plain
 from dss.client.transport.http_codecs import BYTES_TYPE, TEXT_TYPE
 from dss.client.typed_values import codec
-from dss.client.typed_values.conversion import needs_pydantic
+from dss.client.typed_values.comparison import Altered
+from dss.client.typed_values.conversion import is_plain_type, needs_pydantic
+from dss.client.typed_values.reflection import declared_by, has_named_fields
+from dss.client.user_code import run_user_code
 from dss.client_common.charsets import decode_text
 
 if TYPE_CHECKING:  # With a default, a bare `Entry` is valid under strict checking.
@@ -32,11 +37,13 @@ else:  # Before Python 3.13, a type variable cannot have a default.
 
     V = TypeVar("V", covariant=True)
 
+T = TypeVar("T")
 _JSON: Final = "application/json"
 _BINARY: Final = (bytes, bytearray, memoryview)
 _TTL_S_MIN: Final = CACHE_TTL_MS_MIN / 1_000
 _TTL_S_MAX: Final = CACHE_TTL_MS_MAX / 1_000
 _VERSION: Final = re.compile(r'"(\d{1,19})"')
+_log = logging.getLogger("dss.client")
 
 
 class _Dataclass(Protocol):
@@ -76,6 +83,29 @@ class TypeMismatch(Exception):
     """The cached value does not match the requested type."""
 
 
+class Stored(NamedTuple):
+    """A value that is already encoded."""
+
+    data: bytes
+    content_type: str
+
+
+def stored_plain(value: Any) -> tuple[bytes, str] | None:
+    """Do as `stored` without a type, unless the value may need the application's serializers."""
+    if isinstance(value, _BINARY):
+        return bytes(value), BYTES_TYPE
+    if isinstance(value, str):
+        return value.encode(), TEXT_TYPE
+    if type(value) is Stored:
+        return value
+    return (unchecked_json(value), _JSON) if is_plain(value) else None
+
+
+async def stored_by_caller(value: Any) -> tuple[bytes, str]:
+    """Do as `stored` without a type, in the thread in which the value's serializers may run."""
+    return await run_user_code(stored, value, is_slow=codec.is_slow_to_encode(value))
+
+
 def stored(value: Any, type: Any = None) -> tuple[bytes, str]:
     """Encode a value for the cache, and return its bytes and content type.
 
@@ -83,28 +113,42 @@ def stored(value: Any, type: Any = None) -> tuple[bytes, str]:
         type: the type to which readers will decode the value, if that is known.
 
     Raises:
-        TypeError, ValueError: JSON cannot represent the value, or it would be read back changed.
+        Altered: the value would be read back changed.
+        TypeError, ValueError: JSON cannot represent the value.
         TypeMismatch: the value does not match `type`.
     """
-    if isinstance(value, _BINARY):
-        return bytes(value), BYTES_TYPE
-    # Text has no hints, which a member of `Size | str` needs.
-    if isinstance(value, str) and not (isinstance(value, Enum) and type and needs_pydantic(type)):
-        return value.encode(), TEXT_TYPE
-    if is_plain(value) and (type is None or not needs_pydantic(type)):
-        return unchecked_json(value), _JSON
+    # Text has no hints, which a member of `Size | str` needs, and is no valid input for bytes.
+    is_text = isinstance(value, str) and not isinstance(value, Enum)
+    is_raw = isinstance(value, _BINARY) or (is_text and bytes not in declared_by(type).classes)
+    if (type is None or is_raw) and (plain := stored_plain(value)):
+        return plain
     if type is None:
         text, hints = codec.encode_untyped(value)
         if (complete := with_trailer(text, hints)) is None:
-            codec.warn_once("a cached value is too large to record its models' unset fields")
-        return complete or text, _JSON
+            hints = codec.Hints(refusal="it is too large together with its type hints")
+        if hints is not None and hints.refusal:
+            warn_once(f"reads of a cached value as a model are misses: {hints.refusal}")
+        return complete or with_trailer(text, hints) or text, _JSON
     try:
         data, hints = codec.encode(value, type)
     except codec.Mismatch as mismatch:
-        raise TypeMismatch(str(mismatch)) from None
+        # An instance of the annotated class is valid, even if the class cannot read its own JSON.
+        is_instance = has_named_fields(type) and declared_by(type).covers(value)
+        error = Altered if is_instance and not is_plain(value) else TypeMismatch
+        raise error(str(mismatch)) from None
     if (complete := with_trailer(unchecked_json(data), hints)) is None:
-        raise codec.Lossy("it is too large together with its type hints")
+        raise Altered("it is too large together with its type hints")
     return complete, _JSON
+
+
+def warn_once(message: str) -> None:
+    """Log a warning, unless this process has logged it recently, even for another index or key."""
+    _warn(re.sub(r"\[(\d+|'.*?')\]", "[…]", message))
+
+
+@lru_cache(maxsize=1_024)
+def _warn(message: str) -> None:
+    _log.warning("%s", message)
 
 
 def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
@@ -125,14 +169,24 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         return plain
     try:
         if kind == _JSON:
-            return codec.decode_json(data, hints_in(data), type)
+            hints = hints_in(data)
+            if hints and "refusal" in hints and not has_named_fields(type):
+                hints = None  # The JSON is right, and this reader expects no more.
+            return codec.decode(data, hints, type)
         # Not strict: a counter that `incr` created is text, and may be read as an int.
         strict = isinstance(plain, bytes)
         if needs_pydantic(type):
             return validate_plain(plain, type, strict=strict or mentions_model(type))
         return msgspec.convert(plain, type, strict=strict)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (codec.Mismatch, msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise TypeMismatch(str(error)) from None
+
+
+async def decoded(decode: Callable[..., T], type: Any, *source: Any) -> T:
+    """Return `decode(*source, type)`, from the thread in which the type's validators may run."""
+    if type is None or is_plain_type(type):
+        return decode(*source, type)
+    return await run_user_code(decode, *source, type)
 
 
 def is_none(body: dict[str, Any]) -> bool:

@@ -20,7 +20,7 @@ from dss.base.errors import DssError, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.cache.multi_key import SINGLE_READS_MAX, checked, one_by_one
 from dss.client.cache.requests import OUTAGE_ERRORS, CacheRequests
-from dss.client.cache.values import Entry, TypeMismatch, entry_of
+from dss.client.cache.values import Entry, TypeMismatch, decoded, entry_of
 from dss.client.clock import clock_s
 
 LONG_REQUESTS_MAX: Final = 64
@@ -90,7 +90,7 @@ class Waits:
         for key, (status, body) in responses.items():
             if status != 404 and body["version"] != versions[key]:
                 try:
-                    found[key] = entry_of(body, type)
+                    found[key] = await decoded(entry_of, type, body)
                 except TypeMismatch:
                     versions[key] = body["version"]
         return found

@@ -12,6 +12,7 @@ from typing import Any, Final, Unpack
 
 from dss.base.errors import NotFound
 from dss.base.limits import VISIBILITY_MS_DEFAULT
+from dss.client.affinity import to_io_thread
 from dss.client.checks import Duration
 from dss.client.keywords import (
     DeadLetterKeywords,
@@ -45,6 +46,7 @@ from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import TaskStatus
 from dss.client.transport.channel import Channel
 from dss.client.transport.older_nodes import OlderNode
+from dss.client.user_code import run_user_code
 
 LEASE_S: Final = VISIBILITY_MS_DEFAULT / 1_000
 
@@ -121,13 +123,16 @@ class Queue:
     ) -> list[Result]:
         """Send any number of bodies or `NewMessage`s, and return a result with the id of each."""
         items = listed(messages)
-        if (bare := compact_bodies(items)) is not None:
+        bare = compact_bodies(items)
+        arguments = arguments_of(items) if bare is None else None
+        await to_io_thread()  # Serializers have run in the caller's thread.
+        if bare is not None:
             results = None
             with suppress(OlderNode):
                 results = await in_order(self._requests.call, "send", bare[0], items, [bare[1]])
             if results and not all(isinstance(result.error, OlderNode) for result in results):
                 return checked(results, check)
-        batches = in_batches(arguments_of(items))
+        batches = in_batches(arguments or await run_user_code(arguments_of, items))
         return checked(
             await in_order(self._requests.call, "send", "messages", items, batches), check
         )

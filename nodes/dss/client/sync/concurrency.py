@@ -46,7 +46,7 @@ def _native(name: str) -> Any:
 
 
 class Wakeup:
-    """A one-time signal from any thread to a waiting thread.
+    """A signal from any thread to a waiting thread. Each wait consumes the signals so far.
 
     It uses a bare lock instead of a `threading.Event`. An exception from a signal handler can leave
     an Event's inner lock held, and the client's I/O thread would then block forever in `set`.
@@ -57,7 +57,8 @@ class Wakeup:
         self._lock.acquire()
 
     def set(self) -> None:
-        self._lock.release()
+        if self._lock.locked():  # Otherwise a signal is pending. Only one thread signals at a time.
+            self._lock.release()
 
     def wait(self) -> None:
         timeout_s = _SIGNAL_CHECK_S
@@ -67,7 +68,7 @@ class Wakeup:
 
 
 class _GreenletWakeup(Wakeup):
-    """A one-time signal to a waiting greenlet. The thread's other greenlets run during the wait."""
+    """A signal to a waiting greenlet. The thread's other greenlets run during the wait."""
 
     def __init__(self, gevent: Any) -> None:
         self._loop = gevent.get_hub().loop
@@ -83,10 +84,11 @@ class _GreenletWakeup(Wakeup):
             watcher.start(lambda: None)
             while not self._event.wait(self._timeout_s):
                 pass
+        self._event.clear()
 
 
 def new_wakeup() -> Wakeup:
-    """Return a one-time signal for which the calling thread or greenlet can wait."""
+    """Return a signal for which the calling thread or greenlet can wait."""
     gevent = _gevent()
     return Wakeup() if gevent is None else _GreenletWakeup(gevent)
 

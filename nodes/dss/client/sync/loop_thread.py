@@ -35,6 +35,7 @@ from dss.client.forks import detect_fork, in_child
 from dss.client.sync.concurrency import DaemonExecutor, Wakeup, new_wakeup, start_os_thread
 from dss.client.sync.exit_hook import after_exit_handlers
 from dss.client.sync.pool import ConnectionPools
+from dss.client.user_code import WaitingThread, waiting_thread
 
 T = TypeVar("T")
 Undo = Callable[[T], Awaitable[object]]
@@ -68,12 +69,13 @@ class _Call(Generic[T]):
         self.work = work
         self.context = context
         """The context in which `work` was started, if it is a direct call."""
-        self.wakeup = new_wakeup()
+        wakeup = new_wakeup()
+        self.thread = WaitingThread(wakeup.set, wakeup.wait)
         self.task: asyncio.Task[None] | None = None
         self.error: BaseException | None = None
 
     def outcome(self) -> T:
-        self.wakeup.wait()
+        self.thread.serve()
         if self.error is None:
             return self.result
         try:
@@ -235,6 +237,8 @@ class _IoThread:
             call.task = self._loop.create_task(self._execute(call), context=call.context)
 
     async def _execute(self, call: _Call[Any]) -> None:
+        call.thread.loop = self._loop
+        waiting_thread.set(call.thread)
         try:
             call.result = await _resumed(call.work)
         except asyncio.CancelledError:
@@ -250,7 +254,7 @@ class _IoThread:
         if call in self._calls:
             self._calls.remove(call)
             call.error = error
-            call.wakeup.set()
+            call.thread.finish()
 
     def _abandon(self, call: _Call[T], undo: Undo[T] | None) -> None:
         async def cancel_or_undo(task: asyncio.Task[None]) -> None:
@@ -360,7 +364,7 @@ class LoopThread:
         """Run `work` in the I/O thread and return its result. Ctrl-C in the caller cancels it.
 
         `work` must not run user code, which could block that thread: turn iterables into lists
-        first.
+        first, and call validators and serializers through `run_user_code`.
 
         Args:
             undo: reverts `work`, for example by releasing a lock. It is called in the I/O thread

@@ -65,7 +65,7 @@ class Queue(Wrapper[queues.Queue]):
         self, messages: Iterable[NewMessage | Any], *, check: bool = True
     ) -> list[Result]:
         """Send any number of bodies or `NewMessage`s, and return a result with the id of each."""
-        return self._loop.run(self._inner.send_many(listed(messages), check=check))
+        return self._loop.run_direct(self._inner.send_many(listed(messages), check=check))
 
     def withdraw(self, *ids: Message | str, check: bool = True) -> list[Result]:
         """Delete messages by id before they are consumed. A leased message cannot be withdrawn."""

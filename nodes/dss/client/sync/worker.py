@@ -106,7 +106,7 @@ class Task(SendableTask[P, R]):
         self._worker = worker
 
     def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Enqueue a call of the task, and return the message's id. Arguments must be JSON."""
+        """Enqueue a call of the task, and return the message's id."""
         body = self.body(args, kwargs)
         return self._worker.connected().run(partial(self._send, body))
 
@@ -156,7 +156,7 @@ class Task(SendableTask[P, R]):
 
 
 class ConvertingTask(Task[P, R]):
-    """A task with `convert=True`, whose result has the function's return type instead of JSON."""
+    """A task without `convert=False`, whose result has the function's return type."""
 
     if TYPE_CHECKING:
 
@@ -176,12 +176,12 @@ class Worker(WorkerBase[BlockingClient]):
 
     @overload
     def task(
-        self, name: str, *, convert: Literal[True], **options: Unpack[TaskKeywords]
+        self, name: str, *, convert: Literal[True] = True, **options: Unpack[TaskKeywords]
     ) -> Callable[[Callable[P, R]], ConvertingTask[P, R]]: ...
 
     @overload
     def task(
-        self, name: str, *, convert: bool = False, **options: Unpack[TaskKeywords]
+        self, name: str, *, convert: bool, **options: Unpack[TaskKeywords]
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
     def task(
@@ -192,7 +192,7 @@ class Worker(WorkerBase[BlockingClient]):
         pause: Duration = BACKOFF_S,
         pause_max: Duration = BACKOFF_S_MAX,
         timeout: Duration | None = None,
-        convert: bool = False,
+        convert: bool = True,
         queue: str | None = None,
         result_ttl: Duration | None = None,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:

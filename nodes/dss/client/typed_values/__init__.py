@@ -1,14 +1,16 @@
-"""Carries a value through JSON, so that it arrives with its types or its sender gets an error.
+"""Carries a value through JSON, so that it arrives as it was sent, or a call fails.
 
-A value travels as plain JSON, which any program can read, and optional *hints*: what JSON omits,
-such as a model's unset fields or its subclass. The sender decodes its own output as the receiver
-will, and compares the result with the original.
+A value travels as plain JSON, which any program can read, and *hints*: what JSON omits. The sender
+decodes its own output, and compares the result with the original. A receiver whose annotation
+differs from the sender's also checks that it knows all classes and set fields of the value.
 
 * `codec.py`: the entry points, which choose the hints and verify them.
-* `unset_fields.py`: the hints that list the models' unset fields.
-* `layouts.py`: the hints that name classes, for values that the annotation alone does not restore.
-* `comparison.py`: decides whether a value has arrived as it was sent.
-* `losses.py`: finds what a valid conversion loses, such as unknown keys and relationships.
+* `comparison.py`: the sender's check.
+* `versions.py`: the receiver's check, and the hints that it needs.
+* `unset_fields.py`: the hints that list the unset fields.
+* `layouts.py`: the hints that rebuild a value which the annotation alone does not restore.
+* `subclasses.py`: keeps the fields of a subclass that the annotation does not name in the process.
 * `conversion.py`: converts JSON to a type, with msgspec or pydantic.
+* `table_rows.py`: converts the fields of SQLModel's rows, which pydantic leaves as JSON.
 * `reflection.py`: lists the classes in an annotation, and the parts of a value.
 """

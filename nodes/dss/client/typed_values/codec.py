@@ -2,110 +2,106 @@
 
 from __future__ import annotations
 
-import logging
-import re
-import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import lru_cache
 from itertools import islice
+from types import GenericAlias
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from dss.client import pydantic_models
 from dss.client.json_text import is_plain, json_text, unchecked_json
-from dss.client.typed_values.comparison import Altered, Comparison, UsedUp, is_equal
-from dss.client.typed_values.conversion import contains_model, convert, from_json, needs_pydantic
+from dss.client.typed_values import versions
+from dss.client.typed_values.comparison import Altered, Comparison
+from dss.client.typed_values.conversion import convert, from_json, is_plain_type, needs_pydantic
 from dss.client.typed_values.layouts import Layout, describe, rebuild
-from dss.client.typed_values.losses import Incomplete, conversion_losses, dropped_fields
-from dss.client.typed_values.reflection import declared_by, parts_of
-from dss.client.typed_values.unset_fields import Unset, find_unset, mark_unset
+from dss.client.typed_values.reflection import (
+    SETS,
+    declared_by,
+    has_named_fields,
+    is_record,
+    parts_of,
+)
+from dss.client.typed_values.unset_fields import Unset, drop_unset, find_unset, mark_unset
 
 _QUICK_PARTS_MAX: Final = 1_000
 """Verifying this many models, lists and dates takes tens of milliseconds."""
 
-_log = logging.getLogger("dss.client")
 
+class Hints(msgspec.Struct, omit_defaults=True):
+    """What `decode` needs besides a value's JSON and the type."""
 
-class _Hints(msgspec.Struct, omit_defaults=True):
     unset: Unset | None = None
     layout: Layout | None = None
+    classes: versions.Classes = {}
+    unions: versions.Unions = {}
+    digest: str = ""
+    """Identifies the sender's annotation. A receiver with the same one need not check the value."""
+    refusal: str = ""
+    """Why the JSON does not restore the value, if it was stored all the same."""
+
+
+_NO_HINTS: Final = Hints()
 
 
 class Encoded(NamedTuple):
     """A value as decoded JSON."""
 
     data: Any
-    hints: Any = None
-    """What `decode` needs besides `data` and the type. None if it needs nothing."""
+    hints: Hints | None = None
 
 
 class Mismatch(Exception):
     """A value or its JSON is not valid for the type."""
 
 
-class Lossy(Altered):
-    """A value has a JSON form, which would not restore it. The value itself is intact."""
-
-
-class _Verified(NamedTuple):
-    encoded: Encoded
-    comparison: Comparison
-    losses: set[str]
-
-
-def decode(data: Any, hints: Any, kind: Any) -> Any:
-    """Return the value that `encode` was given, or raise msgspec.ValidationError."""
-    if hints is None:
-        return convert(data, kind)
-    parsed = _parse(hints)
-    value = convert(data, kind) if parsed.layout is None else _rebuild(data, parsed.layout, kind)
-    return _with_unset(value, parsed.unset)
-
-
-def ignored_fields(data: Any, hints: Any, kind: Any, value: Any) -> set[str]:
-    """Describe the set fields that `decode` has ignored when it returned `value`."""
-    unset = None if hints is None else _parse(hints).unset
-    try:
-        return set(dropped_fields(data, value, kind, unset))
-    except RecursionError:  # The search for a warning must not fail a task.
-        return set()
-
-
-def decode_json(text: bytes, hints: Any, kind: Any) -> Any:
-    """Do as `decode` for JSON text, or raise msgspec.DecodeError."""
-    if hints is None:
-        return from_json(text, kind)
-    parsed = _parse(hints)
-    if parsed.layout is None:
-        return _with_unset(from_json(text, kind), parsed.unset)
-    return _with_unset(_rebuild(msgspec.json.decode(text), parsed.layout, kind), parsed.unset)
-
-
 @contextmanager
-def _following_hints() -> Iterator[None]:
-    """Report the errors that forged or outdated hints cause as a value that does not match."""
+def _as_mismatch() -> Iterator[None]:
     try:
         yield
-    except (TypeError, KeyError, RecursionError) as error:
-        raise msgspec.ValidationError(f"its type hints do not apply: {error}") from None
+    except (msgspec.MsgspecError, Altered) as error:
+        raise Mismatch(str(error)) from None
+    except Exception as error:  # A validator may raise anything, and so may forged hints.
+        raise Mismatch(f"decoding it raises {type(error).__name__}: {error}") from error
 
 
-@_following_hints()
-def _parse(hints: Any) -> _Hints:
-    return msgspec.convert(hints, _Hints)
+@_as_mismatch()
+def decode(data: Any, hints: Any, kind: Any) -> Any:
+    """Return the value that `encode` was given, or raise Mismatch.
+
+    Args:
+        data: decoded JSON, or the bytes of its text.
+        hints: `Hints`, their decoded JSON, or None.
+    """
+    hints = _NO_HINTS if hints is None else msgspec.convert(hints, Hints)
+    if hints.refusal:
+        raise msgspec.ValidationError(hints.refusal)
+    if hints.digest == versions.digest_of(kind) or (hints is _NO_HINTS and is_plain_type(kind)):
+        return _restore(data, hints, kind)
+    value = _restore(data, hints, kind)
+    data = msgspec.json.decode(data if isinstance(data, bytes) else unchecked_json(data))  # a copy
+    if problem := versions.changed_class(hints.classes, hints.unions, value, kind):
+        # This annotation may have the class, but prefer another member of a union.
+        with suppress(msgspec.ValidationError):
+            layout = versions.layout_of(hints.classes, data)
+            value = _restore(data, Hints(hints.unset, layout), kind)
+        if versions.changed_class(hints.classes, hints.unions, value, kind):
+            raise msgspec.ValidationError(problem)
+    if has_named_fields(kind):  # Validation ignores unknown fields.
+        drop_unset(data, hints.unset or Unset())
+        Comparison(data, value, kind, is_json=True)
+    return value
 
 
-@_following_hints()
-def _rebuild(data: Any, layout: Layout, kind: Any) -> Any:
-    return rebuild(data, layout, kind)
-
-
-@_following_hints()
-def _with_unset(value: Any, unset: Unset | None) -> Any:
-    if unset is not None:
-        mark_unset(value, unset)
+def _restore(data: Any, hints: Hints, kind: Any) -> Any:
+    if hints.layout is not None:
+        value = rebuild(data, hints.layout, kind)
+    else:
+        value = from_json(data, kind) if isinstance(data, bytes) else convert(data, kind)
+    if hints.unset is not None:
+        mark_unset(value, hints.unset)
     return value
 
 
@@ -114,41 +110,23 @@ def encode(value: Any, kind: Any, subject: str = "value") -> Encoded:
 
     Raises:
         Mismatch: the value is not valid for `kind`.
-        Altered: the value would arrive changed. `Lossy` if its JSON may still be of use.
+        Altered: the value would arrive changed.
         TypeError, ValueError: the value has no JSON form.
     """
     try:
         data = msgspec.json.decode(json_text(value, subject))
     except TypeError as error:
         return _encode_by_type(value, kind, error)
+    if is_plain_type(kind) and is_plain(value) and data == value == decode(data, None, kind):
+        return Encoded(data)
     try:
-        return _with_hints(value, data, kind)
+        return _verified(value, data, kind)
     except Mismatch as error:
         if not needs_pydantic(kind):
             raise
         return _encode_by_type(value, kind, error)
     except RecursionError:  # A serializer has left the cycle out of the JSON.
-        raise Lossy("it contains itself") from None
-    except UsedUp:
-        raise
-    except Altered as error:
-        if contains_model(kind) or pydantic_models.supports(kind):
-            raise Lossy(str(error)) from None
-        # Only pydantic can follow a layout, and a program need not have it.
-        warn_once(f"{subject} arrives changed: {error}")
-        return Encoded(data)
-
-
-def is_slow_to_encode(value: Any, kind: Any) -> bool:
-    """Return True if `encode` would verify so many parts that it should not block an event loop."""
-    if kind is None or not contains_model(kind):
-        return False
-    parts = [value]
-    for part in parts:  # The list grows during the loop.
-        parts += (inner for _, inner in islice(parts_of(part), _QUICK_PARTS_MAX))
-        if len(parts) > _QUICK_PARTS_MAX:
-            return True
-    return False
+        raise Altered("it contains itself") from None
 
 
 def _encode_by_type(value: Any, kind: Any, failure: Exception) -> Encoded:
@@ -164,92 +142,81 @@ def _encode_by_type(value: Any, kind: Any, failure: Exception) -> Encoded:
     except (TypeError, ValueError):
         raise failure from None
     try:
-        return _with_hints(value, data, kind, is_final=True)
-    except Incomplete as error:
-        raise Lossy(str(error)) from None
+        return _verified(value, data, kind, is_final=True)
     except Mismatch:
         if needs_pydantic(kind):
             raise
         raise failure from None
 
 
-def _with_hints(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> Encoded:
-    """Return the JSON with the fewest hints that restore the value."""
-    uses_pydantic = _or_mismatch(needs_pydantic, kind) or contains_model(kind)
-    if not uses_pydantic:
-        received = _or_mismatch(convert, data, kind)
-        if is_plain(value) or is_equal(value, received):
-            for loss in set(conversion_losses(value, received, kind, None)):
-                warn_once(loss)
-            return Encoded(data)
-    unset = find_unset(value) if uses_pydantic else None
-    simple: _Verified | Altered | Mismatch
-    try:
-        simple = _verify(value, data, _Hints(unset), kind, is_final)
-        if not simple.comparison.conversions or not uses_pydantic:
-            return _accept(simple)
-    except (Altered, Mismatch) as error:
-        if isinstance(error, Mismatch) and is_plain(value):
-            raise
-        simple = error
-    try:
-        detailed = _verify(value, data, _Hints(unset, describe(value, data)), kind, is_final)
-    except (TypeError, Mismatch) as error:
-        if isinstance(simple, _Verified):
-            return _accept(simple)
-        raise (error if isinstance(error, Altered) else simple) from None
-    candidates = [simple, detailed] if isinstance(simple, _Verified) else [detailed]
-    return _accept(min(candidates, key=lambda verified: verified.comparison.conversions))
+def _verified(value: Any, data: Any, kind: Any, *, is_final: bool = False) -> Encoded:
+    """Return the JSON with hints that restore the value. They have a layout only if that helps."""
+    unset = find_unset(value)
+    candidates: list[tuple[Comparison, Layout | None]] = []
+    failure: Exception | None = None
+    for has_layout in (False, True):
+        layout = describe(value, data) if has_layout else None
+        try:
+            with _as_mismatch():
+                received = _restore(data, Hints(unset, layout), kind)
+            comparison = Comparison(value, received, kind, is_final=is_final)
+        except (Altered, Mismatch) as error:
+            if failure is None or isinstance(error, Altered):
+                failure = error
+            continue
+        candidates.append((comparison, layout))
+        if not comparison.conversions or not needs_pydantic(kind):
+            break
+    if not candidates:
+        assert failure is not None
+        raise failure
+    comparison, layout = min(candidates, key=lambda candidate: candidate[0].conversions)
+    classes, unions = versions.classes_in(comparison.received, kind)
+    if not classes and unset is None and layout is None:
+        return Encoded(data)
+    # A layout can name a subclass, whose fields are not part of the annotation's digest.
+    digest = versions.digest_of(kind) if layout is None else ""
+    return Encoded(data, Hints(unset, layout, classes, unions, digest))
 
 
-def _or_mismatch(function: Any, *arguments: Any) -> Any:
-    try:
-        return function(*arguments)
-    except Exception as error:  # A validator or `__post_init__` may raise anything.
-        raise Mismatch(str(error)) from error
-
-
-def _verify(value: Any, data: Any, hints: _Hints, kind: Any, is_final: bool) -> _Verified:
-    is_empty = hints.unset is None and hints.layout is None
-    encoded = Encoded(data, None if is_empty else _as_json(hints))
-    received = _or_mismatch(decode, *encoded, kind)
-    comparison = Comparison(value, received, kind, is_final=is_final)
-    return _Verified(
-        encoded, comparison, set(conversion_losses(value, received, kind, hints.unset))
-    )
-
-
-def _as_json(hints: _Hints) -> Any:
-    return msgspec.json.decode(msgspec.json.encode(hints))
-
-
-def _accept(verified: _Verified) -> Encoded:
-    for name in verified.comparison.lost_private:
-        warn_once(f"{name} is a private attribute, so its value is not sent or cached")
-    for loss in verified.losses:
-        warn_once(loss)
-    return verified.encoded
-
-
-def encode_untyped(value: Any) -> tuple[bytes, Any]:
-    """Return the JSON text and the hints of a value whose reader will choose the type.
-
-    The hints list only unset fields. A reader that names a base class must not get a subclass's
-    fields, and a reader without a type needs no classes.
-    """
+def encode_untyped(value: Any) -> tuple[bytes, Hints | None]:
+    """Return the JSON text and the hints of a value whose reader will choose the type."""
     text = json_text(value, "value", text_forms=True)
-    if "pydantic" in sys.modules:
-        with suppress(RecursionError):  # A serializer has left a cycle out of the JSON.
-            if unset := find_unset(value):
-                return text, _as_json(_Hints(unset))
-    return text, None
+    records: dict[type, list[Any]] = defaultdict(list)
+    for record in _outermost_records(value):
+        records[type(record)].append(record)
+    if not records:
+        return text, None
+    hints = None
+    try:
+        for kind, instances in records.items():
+            with suppress(Mismatch):  # Each reader's type decides whether the JSON is valid.
+                if instances[0] is value:
+                    hints = encode(value, kind).hints
+                elif type(value) is list and all(type(item) is kind for item in value):
+                    hints = encode(value, GenericAlias(list, kind)).hints
+                elif (encode(instances, GenericAlias(list, kind)).hints or _NO_HINTS).layout:
+                    raise Altered(f"the JSON of a {kind.__name__} omits the classes of its parts")
+    except Altered as error:
+        return text, Hints(refusal=str(error))  # The JSON is still right for a reader of JSON.
+    hints = hints or Hints(find_unset(value))
+    hints.classes, hints.unions = versions.classes_in(value, Any, only_records=True)
+    return text, hints
 
 
-def warn_once(message: str) -> None:
-    """Log a warning, unless this process has logged it recently, even for another index."""
-    _warn(re.sub(r"\[\d+\]", "[…]", message))
+def _outermost_records(value: Any) -> Iterator[Any]:
+    if is_record(type(value)):
+        yield value
+    else:
+        for part in value if isinstance(value, SETS) else dict(parts_of(value)).values():
+            yield from _outermost_records(part)
 
 
-@lru_cache(maxsize=1_024)
-def _warn(message: str) -> None:
-    _log.warning("%s", message)
+def is_slow_to_encode(value: Any) -> bool:
+    """Return True if a value has so many parts that verifying it should not block an event loop."""
+    parts = [value]
+    for part in parts:  # The list grows during the loop.
+        parts += (inner for _, inner in islice(parts_of(part), _QUICK_PARTS_MAX))
+        if len(parts) > _QUICK_PARTS_MAX:
+            return not is_plain(value)
+    return False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
@@ -12,14 +11,16 @@ import msgspec.inspect
 
 from dss.client import pydantic_models
 from dss.client.json_text import unchecked_json
-from dss.client.pydantic_models import cached_by_type, is_model, mentions_model
+from dss.client.pydantic_models import cached_by_type, is_model
 from dss.client.typed_values.reflection import (
     Declared,
     declared_by,
-    field_types,
+    has_named_fields,
     is_record,
     is_validated,
+    nested_declarations,
 )
+from dss.client.typed_values.table_rows import with_typed_rows
 
 _CONSTRAINT_PACKAGES: Final = ("pydantic", "annotated_types")
 
@@ -27,14 +28,14 @@ _CONSTRAINT_PACKAGES: Final = ("pydantic", "annotated_types")
 def from_json(text: bytes, kind: Any) -> Any:
     """Decode JSON text to a type, or raise msgspec.DecodeError."""
     if needs_pydantic(kind):
-        return pydantic_models.validate(text, kind)
+        return with_typed_rows(pydantic_models.validate(text, kind), kind)
     return msgspec.json.decode(text, type=kind, dec_hook=_decode_model)
 
 
 def convert(data: Any, kind: Any) -> Any:
     """Convert a decoded JSON value to a type, or raise msgspec.ValidationError."""
     if needs_pydantic(kind):
-        return pydantic_models.validate(unchecked_json(data), kind)
+        return from_json(unchecked_json(data), kind)
     return msgspec.convert(data, kind, str_keys=True, dec_hook=_decode_model)
 
 
@@ -49,9 +50,9 @@ def check_type(kind: Any) -> None:
 @cached_by_type
 def needs_pydantic(kind: Any) -> bool:
     """Return True if msgspec would refuse the type or ignore its constraints, unlike pydantic."""
-    if mentions_model(kind):
+    if any(map(is_model, declared_by(kind).classes)):
         return True
-    parts = list(nested_declarations(kind, set()))
+    parts = nested_declarations(kind)
     if any(isinstance(item, msgspec.Meta) for part in parts for item in part.metadata):
         return False  # pydantic would ignore those constraints.
     if not any(map(_is_beyond_msgspec, parts)) and _msgspec_accepts(kind):
@@ -60,22 +61,9 @@ def needs_pydantic(kind: Any) -> bool:
 
 
 @cached_by_type
-def contains_model(kind: Any) -> bool:
-    """Return True if the type has a model anywhere, even in a field of a dataclass."""
-    return any(
-        is_model(cls) for declared in nested_declarations(kind, set()) for cls in declared.classes
-    )
-
-
-def nested_declarations(annotation: Any, seen: set[type]) -> Iterator[Declared]:
-    """Yield what an annotation declares, and what the fields of its dataclasses declare."""
-    declared = declared_by(annotation)
-    yield declared
-    for cls in declared.classes:
-        if is_record(cls) and not is_validated(cls) and cls not in seen:
-            seen.add(cls)
-            for field_type in field_types(cls).values():
-                yield from nested_declarations(field_type, seen)
+def is_plain_type(kind: Any) -> bool:
+    """Return True for a type such as `dict[str, date]`, whose values run no application's code."""
+    return not (has_named_fields(kind) or needs_pydantic(kind))
 
 
 def _is_beyond_msgspec(declared: Declared) -> bool:
@@ -83,12 +71,14 @@ def _is_beyond_msgspec(declared: Declared) -> bool:
         packages = {base.__module__.partition(".")[0] for base in type(item).__mro__}
         if packages.intersection(_CONSTRAINT_PACKAGES) or _has_schema(item):
             return True
-    return any(_needs_validator(cls) for cls in declared.classes if not is_model(cls))
+    return any(map(_needs_validator, declared.classes))
 
 
 def _needs_validator(cls: type) -> bool:
     if is_validated(cls) or _has_schema(cls) or cls in (Counter, OrderedDict, defaultdict):
         return True
+    if "NoExtraItems" not in repr(getattr(cls, "__extra_items__", "NoExtraItems")):
+        return True  # msgspec would drop the extra items of this TypedDict.
     # For an abstract class such as `Iterable`, msgspec passes on a JSON value that is an instance.
     if is_record(cls) or inspect.isabstract(cls) or issubclass(cls, dict | tuple):
         return False

@@ -1,6 +1,6 @@
 """Describes the classes of a value's parts, and rebuilds the value from that description.
 
-An annotation alone cannot restore a subclass, or the right member of `date | str`. With a layout,
+An annotation alone cannot restore the right member of `date | str`, or a subclass. With a layout,
 the receiver builds the parts first, and passes them to pydantic as objects. All validators run.
 
 A message is not trusted to choose a class. A name is only looked up among the classes of the
@@ -24,8 +24,8 @@ import msgspec
 from dss.client import pydantic_models
 from dss.client.json_text import unchecked_json
 from dss.client.pydantic_models import cached_by_type, is_model
-from dss.client.typed_values.comparison import Comparison, is_equal
-from dss.client.typed_values.conversion import convert, needs_pydantic
+from dss.client.typed_values.comparison import Comparison
+from dss.client.typed_values.conversion import convert, is_plain_type
 from dss.client.typed_values.reflection import (
     SCALARS,
     SEQUENCES,
@@ -35,12 +35,13 @@ from dss.client.typed_values.reflection import (
     field_types,
     fields_of,
     generic_origin,
-    has_serializer,
-    is_excluded,
     is_record,
+    is_root_model,
     is_validated,
+    name_of,
 )
-from dss.client.typed_values.unset_fields import find_unset, mark_unset
+from dss.client.typed_values.table_rows import with_typed_rows
+from dss.client.typed_values.unset_fields import Unset, find_unset, mark_unset
 
 _COLLECTIONS: Final = (tuple, set, frozenset, deque)
 _STANDARD: Final = (
@@ -49,7 +50,6 @@ _STANDARD: Final = (
 )  # fmt: skip
 """The classes that are restored although the annotation does not name them, as for `Any`."""
 _UNNAMED_PACKAGES: Final = ("pydantic.main", "pydantic.root_model", "typing", "abc")
-_ABSENT: Final = object()
 _LINEAGE_MAX: Final = 32
 _LOOKUPS_MAX: Final = 1_024
 """Each lookup searches all subclasses, so a forged layout may name only this many classes."""
@@ -72,143 +72,83 @@ _KEEP: Final = Layout()
 
 
 def describe(value: Any, data: Any) -> Layout:
-    """Return the layout that rebuilds `value` from `data`, the JSON at the value's position."""
+    """Return the layout that rebuilds `value` from `data`, the JSON at the value's position.
+
+    A serializer may hide a value on purpose, so the layout adds only precision to `data`.
+    """
     kind = type(value)
-    if isinstance(value, str) and isinstance(data, str) and not str.__eq__(value, data):
-        return _KEEP  # The serializer of its class has masked the text.
-    if kind in SCALARS:
-        return _KEEP if kind is type(data) and value == data else Layout(json=value)
     if is_record(kind):
         return _describe_record(value, data)
     if isinstance(value, Mapping):
-        return _describe_mapping(value, data)
-    if isinstance(value, SEQUENCES + SETS):
-        is_parallel = isinstance(data, list) and len(data) == len(value)
-        parts = data if is_parallel else [_ABSENT] * len(value)
-        items = [describe(item, part) for item, part in zip(value, parts, strict=True)]
-        if kind is list and is_parallel and all(item is _KEEP for item in items):
+        if not isinstance(data, dict) or len(data) != len(value):
             return _KEEP
-        return Layout([] if kind is list else _lineage(kind), items=items)
-    try:
-        own = pydantic_models.dump_as(value, Any)
-    except TypeError:  # Only the serializer of its field knows this class.
-        if data is _ABSENT:
-            raise
-        return _KEEP
-    return _with_json(_lineage(kind), own, data)
+        entries = [
+            (text, describe(key, text), describe(part, data[text]))
+            for (key, part), text in zip(value.items(), data, strict=True)
+        ]
+        return Layout(entries=entries)
+    if isinstance(value, SEQUENCES + SETS):
+        if not isinstance(data, list) or len(data) != len(value):
+            return _KEEP
+        return Layout([] if kind is list else _lineage(kind), items=[*map(describe, value, data)])
+    own = msgspec.to_builtins(value) if _is_spelled_by(value, data) else msgspec.UNSET
+    return Layout([] if kind in SCALARS else _lineage(kind), own)
+
+
+def _is_spelled_by(value: Any, data: Any) -> bool:
+    """Return True if `data` is not a value's usual JSON, but lacks at most some precision.
+
+    A dict's key is text, a model writes bytes as UTF-8, and a serializer may round.
+    """
+    if isinstance(value, bytes):
+        return bool(data == value.decode(errors="replace"))
+    if type(value) in (int, float, Decimal, datetime) and data != msgspec.to_builtins(value):
+        with suppress(msgspec.ValidationError, TypeError):
+            gap = abs(value - msgspec.convert(data, type(value), strict=False))
+            return bool(gap < (timedelta(seconds=1) if type(value) is datetime else 1))
+    return False
 
 
 def _describe_record(record: Any, data: Any) -> Layout:
     kind = type(record)
-    if is_model(kind):
-        with suppress(Exception):  # A validator may raise anything. The fields may still work.
-            text = unchecked_json(record)
-            copy = pydantic_models.validate(text, kind)
-            if unset := find_unset(record):
-                mark_unset(copy, unset)
-            if not Comparison(record, copy, kind).conversions:
-                return _with_json(_lineage(kind), msgspec.json.decode(text), data)
-    parts = _field_data(kind, data)
-    fields = {}
-    serialized = None
-    for name, part in fields_of(record).items():
-        if not _is_sent(record, name, part):
-            continue
-        given = parts.get(name, _ABSENT)
-        if has_serializer(kind, name):
-            serialized = serialized or _serialized_fields(record)
-            if name not in serialized:
-                continue
-            # A serializer may hide a value on purpose, so the hints must not reveal it.
-            if not _is_only_rounded(part, serialized[name]):
-                fields[name] = _with_json([], serialized[name], given)
-                continue
-        fields[name] = describe(part, given)
-    return Layout(_lineage(kind), fields=fields)
-
-
-def _serialized_fields(record: Any) -> Mapping[str, Any]:
-    """Return the JSON of each field, as the record's own class writes it."""
-    data = pydantic_models.dump_as(record, type(record))
-    if getattr(record, "__pydantic_root_model__", False):
-        return {"root": data}
-    return data if isinstance(data, dict) else {}
-
-
-def _is_only_rounded(value: Any, data: Any) -> bool:
-    """Return True if a serializer's output lacks at most the precision of numbers and times."""
-    if isinstance(value, SEQUENCES + SETS):
-        is_parallel = isinstance(data, list) and len(data) == len(value)
-        return is_parallel and all(map(_is_only_rounded, value, data))
-    if isinstance(value, Mapping):
-        is_parallel = isinstance(data, dict) and len(data) == len(value)
-        return is_parallel and all(map(_is_only_rounded, value.values(), data.values()))
-    if isinstance(value, datetime | time | timedelta):
-        return data is not None
-    with suppress(TypeError, ValueError):
-        if isinstance(value, float | Decimal):
-            return abs(float(value) - float(data)) < 1
-        return bool(pydantic_models.dump_as(value, Any) == data)
-    return False
-
-
-def _is_sent(record: Any, name: str, part: Any) -> bool:
-    """Return False for an excluded field, and for a default, which pydantic does not validate."""
-    info = field_infos(type(record)).get(name)
-    if info is None:
-        return True
-    if type(part) is type(info.default) and is_equal(part, info.default):
-        return name in getattr(record, "model_fields_set", ())
-    return not is_excluded(type(record), name)
-
-
-def _describe_mapping(mapping: Mapping[Any, Any], data: Any) -> Layout:
-    if not isinstance(data, dict) or len(data) != len(mapping):
-        pairs = mapping.items()
-        return Layout(entries=[("", describe(k, _ABSENT), describe(v, _ABSENT)) for k, v in pairs])
-    entries = [
-        (text, describe(key, text), describe(part, data[text]))
-        for (key, part), text in zip(mapping.items(), data, strict=True)
+    unset = find_unset(record) or Unset()
+    with suppress(Exception):  # A validator may raise anything. The fields may still work.
+        copy = convert(data, kind)
+        mark_unset(copy, unset)
+        if not Comparison(record, copy, kind).conversions:
+            return Layout(_lineage(kind))
+    if is_root_model(kind):
+        data = {"root": data}
+    # pydantic allows a default to be invalid, so the receiver must not validate it.
+    defaults = [
+        name
+        for name in unset.fields
+        if name not in unset.filled and not field_infos(kind)[name].default_factory
     ]
-    if all(key is _KEEP and part is _KEEP for _, key, part in entries):
-        return _KEEP
-    return Layout(entries=entries)
-
-
-def _with_json(classes: list[str], own: Any, data: Any) -> Layout:
-    # `==` would not distinguish 1, 1.0 and True.
-    is_same = data is not _ABSENT and unchecked_json(own) == unchecked_json(data)
-    return Layout(classes) if is_same else Layout(classes, own)
-
-
-def _field_data(kind: type, data: Any) -> Mapping[str, Any]:
-    if getattr(kind, "__pydantic_root_model__", False):
-        return {}
-    return data if isinstance(data, dict) else {}
+    fields = {
+        name: describe(part, data[name])
+        for name, part in fields_of(record).items()
+        if isinstance(data, dict) and name in data and name not in defaults
+    }
+    return Layout(_lineage(kind), fields=fields)
 
 
 @cached_by_type
 def _lineage(kind: type) -> list[str]:
-    bases = (base for base in kind.__mro__[:-1] if base.__module__ not in _UNNAMED_PACKAGES)
-    return [_name(kind), *(_name(base) for base in bases if base is not kind)][:_LINEAGE_MAX]
-
-
-def _name(kind: type) -> str:
-    module = kind.__module__.removesuffix("._local")  # `pathlib._local` in Python 3.13 only
-    return f"{module}:{kind.__qualname__}"
+    bases = (base for base in kind.__mro__[1:-1] if base.__module__ not in _UNNAMED_PACKAGES)
+    return [name_of(kind), *map(name_of, bases)][:_LINEAGE_MAX]
 
 
 def rebuild(data: Any, layout: Layout, kind: Any) -> Any:
     """Return the value that a layout describes, or raise msgspec.ValidationError."""
-    scope = _Scope(kind, {}, in_model=False)
-    value = scope.build(data, layout)
-    # A reader of the cache may decode a model to an unrelated type, such as a dataclass.
-    applies = any(scope.known_records) if scope.known_records else needs_pydantic(kind)
-    if not applies or not pydantic_models.supports(kind):
+    if isinstance(data, bytes):
+        data = msgspec.json.decode(data)
+    if is_plain_type(kind) or not pydantic_models.supports(kind):
         return convert(data, kind)
+    value = _Scope(kind, {}, in_model=False).build(data, layout)
     if is_model(kind) and isinstance(value, kind):
         return value
-    return pydantic_models.validate_objects(value, kind)
+    return with_typed_rows(pydantic_models.validate_objects(value, kind), kind)
 
 
 class _Scope:
@@ -221,8 +161,7 @@ class _Scope:
         self._declared = declared.classes
         # Outside a model, a part that is annotated with `Any` arrives as JSON.
         self._standard = _STANDARD if in_model or not declared.has_any else ()
-        self.known_records: set[bool] = set()
-        """For the records that were built, whether the annotation has their class."""
+        self._has_records = any(map(is_record, declared.classes))
         self._found = found
         """The results of the lookups, which all scopes of one value share."""
 
@@ -230,8 +169,10 @@ class _Scope:
         if layout.json is not msgspec.UNSET:
             data = layout.json
         kind = self._class_named(tuple(layout.classes))
-        if (kind and is_record(kind)) or (not kind and layout.classes and isinstance(data, dict)):
-            self.known_records.add(kind is not None)
+        if not kind and layout.classes and isinstance(data, dict) and self._has_records:
+            raise msgspec.ValidationError(
+                f"the annotation has no class {layout.classes[0]:.200}, or has not imported it"
+            )
         if layout.fields is not None:
             return self._build_record(kind, data, layout.fields)
         if layout.entries is not None:
@@ -251,7 +192,7 @@ class _Scope:
     def _build_record(self, kind: type | None, data: Any, fields: dict[str, Layout]) -> Any:
         if kind is None:
             return data
-        parts = data if isinstance(data, dict) else {}
+        parts = {"root": data} if is_root_model(kind) else data if isinstance(data, dict) else {}
         types = field_types(kind)
         values = {
             name: _Scope(types.get(name, Any), self._found, in_model=is_validated(kind)).build(
@@ -259,7 +200,7 @@ class _Scope:
             )
             for name, field in fields.items()
         }
-        if getattr(kind, "__pydantic_root_model__", False):
+        if is_root_model(kind):
             return pydantic_models.validate_objects(values["root"], kind) if values else kind()
         return pydantic_models.validate_objects(values, kind)
 
@@ -279,15 +220,10 @@ class _Scope:
         subclasses = [subclass for cls in records for subclass in _subclasses(cls)]
         if found := _match(names[0], [*self._declared, *subclasses, *self._standard]):
             return found
-        for name in names[1:]:
-            if base := _match(name, records):
-                raise msgspec.ValidationError(
-                    f"{names[0]:.200} is not a known subclass of {base.__name__}: import the "
-                    "module that defines it"
-                )
-            if base := _match(name, [*self._declared, *self._standard]):
-                return None if base in SCALARS else base
-        return None
+        # A class such as `PosixPath` is annotated with its base class.
+        bases = (_match(name, [*self._declared, *self._standard]) for name in names[1:])
+        base = next(filter(None, bases), None)
+        return None if base in SCALARS or base in records else base
 
 
 def _subclasses(cls: type) -> Iterator[type]:
@@ -300,10 +236,10 @@ def _subclasses(cls: type) -> Iterator[type]:
 def _match(name: str, classes: list[type]) -> type | None:
     """Find a class by its name. The module may differ: a script's classes are in `__main__`."""
     for cls in classes:
-        if _name(cls) == name:
+        if name_of(cls) == name:
             return cls
     qualname = name.partition(":")[2]
     similar = {cls for cls in classes if is_record(cls) and cls.__qualname__ == qualname}
     if not similar:
-        similar = {cls for cls in classes if _name(generic_origin(cls)) == name}
+        similar = {cls for cls in classes if name_of(generic_origin(cls)) == name}
     return similar.pop() if len(similar) == 1 else None

@@ -6,7 +6,7 @@ import dataclasses
 import inspect
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from hashlib import blake2b
+from enum import Enum
 from types import UnionType
 from typing import (
     Annotated,
@@ -20,12 +20,14 @@ from typing import (
     get_type_hints,
 )
 
-from dss.client.pydantic_models import cached_by_type, is_model
+import msgspec
+
+from dss.client.pydantic_models import aliases_of, cached_by_type, is_model
 
 SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 SEQUENCES: Final = (list, tuple, deque)
 SETS: Final = (set, frozenset)
-_SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer")
+JSON_TYPES: Final = SCALARS | {list, dict}
 _BOOKKEEPING_PREFIXES: Final = ("__", "_sa_", "_AssociationProxy_")
 """The attributes that Python and SQLAlchemy keep in an instance for their own use."""
 
@@ -79,11 +81,31 @@ def declared_by(annotation: Any) -> Declared:
                 pending += field_types(part).values()
         elif isinstance(part, type):
             classes.append(part)
-            has_any |= issubclass(part, Collection) and not issubclass(part, str | bytes)
+            has_any |= issubclass(part, Collection) and not issubclass(part, str | bytes | Enum)
         elif part not in aliases:  # A `type` statement may be recursive.
             aliases.append(part)
             pending.append(getattr(part, "__supertype__", None) or getattr(part, "__value__", None))
     return Declared(tuple(classes), tuple(metadata), has_any)
+
+
+@cached_by_type
+def nested_declarations(annotation: Any) -> list[Declared]:
+    """Return what an annotation declares, and what the fields of its records declare."""
+    found = [declared_by(annotation)]
+    seen = set()
+    for declared in found:  # The list grows during the loop.
+        for cls in declared.classes:
+            if is_record(cls) and cls not in seen:
+                seen.add(cls)
+                found += map(declared_by, field_types(cls).values())
+    return found
+
+
+@cached_by_type
+def has_named_fields(annotation: Any) -> bool:
+    """Return True if an annotation has a record or a TypedDict."""
+    classes = declared_by(annotation).classes
+    return any(is_record(cls) or hasattr(cls, "__total__") for cls in classes)
 
 
 def _is_typed_container(kind: type) -> bool:
@@ -93,7 +115,9 @@ def _is_typed_container(kind: type) -> bool:
 
 @cached_by_type
 def is_record(kind: type) -> bool:
-    """Return True for a class with named fields: a model, a dataclass, a Struct or an attrs one."""
+    """Return True for an application's model, dataclass, Struct or attrs class."""
+    if kind.__module__.startswith("dss."):
+        return False  # DSS's own formats are plain JSON, in which a reader ignores newer fields.
     markers = "__dataclass_fields__", "__struct_fields__", "__attrs_attrs__"
     return is_model(kind) or any(hasattr(kind, marker) for marker in markers)
 
@@ -103,15 +127,11 @@ def is_validated(kind: type) -> bool:
     return hasattr(kind, "__pydantic_validator__")
 
 
+@cached_by_type
 def field_types(kind: Any) -> Mapping[str, Any]:
     """Return the annotations of a class's fields, or none if they do not resolve."""
     if is_validated(kind):
-        return {name: field.annotation for name, field in field_infos(kind).items()}
-    return _type_hints(kind)
-
-
-@cached_by_type
-def _type_hints(kind: type) -> Mapping[str, Any]:
+        return {name: field.rebuild_annotation() for name, field in field_infos(kind).items()}
     try:
         return get_type_hints(kind, include_extras=True)
     except (NameError, TypeError):
@@ -120,8 +140,12 @@ def _type_hints(kind: type) -> Mapping[str, Any]:
 
 def field_infos(kind: Any) -> Mapping[str, Any]:
     """Return pydantic's descriptions of a class's fields. Other classes have none."""
-    infos: Mapping[str, Any] | None = getattr(kind, "__pydantic_fields__", None)
-    return getattr(kind, "model_fields", {}) if infos is None else infos
+    return getattr(kind, "__pydantic_fields__", {})
+
+
+def is_root_model(kind: type) -> bool:
+    """Return True for a `RootModel`, whose JSON is that of its only field."""
+    return bool(getattr(kind, "__pydantic_root_model__", False))
 
 
 def is_excluded(kind: type, name: str) -> bool:
@@ -129,53 +153,36 @@ def is_excluded(kind: type, name: str) -> bool:
     return getattr(field_infos(kind).get(name), "exclude", None) is True
 
 
-def has_serializer(kind: Any, name: str) -> bool:
-    """Return True if the application's own code decides what a field's JSON is."""
-    if not is_validated(kind):
-        return False
-    decorators = kind.__pydantic_decorators__
-    if decorators.model_serializers:
-        return True
-    for serializer in decorators.field_serializers.values():
-        if name in serializer.info.fields or "*" in serializer.info.fields:
-            return True
-    info = field_infos(kind).get(name)
-    if info is None:
-        return False
-    declared = declared_by(info.annotation)
-    encoders = getattr(kind, "model_config", {}).get("json_encoders") or {}
-    return (
-        getattr(info, "exclude_if", None) is not None
-        or any(type(item).__name__ in _SERIALIZERS for item in (*info.metadata, *declared.metadata))
-        or any(base in encoders for cls in declared.classes for base in cls.__mro__)
-    )
+@cached_by_type
+def keys_by_field(kind: Any) -> Mapping[str, tuple[str, ...]]:
+    """Return the keys from which each field of a record is read."""
+    if is_validated(kind):
+        return {name: (name, *aliases_of(info)) for name, info in field_infos(kind).items()}
+    if issubclass(kind, msgspec.Struct):
+        return {field.name: (field.encode_name,) for field in msgspec.structs.fields(kind)}
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else kind.__attrs_attrs__
+    return {field.name: (field.name,) for field in fields}
 
 
 def fields_of(record: Any) -> dict[str, Any]:
     """Return the values of a record's fields, including a model's extra fields."""
-    kind = type(record)
-    if is_model(kind):
-        values = vars(record)
-        fields = {name: values[name] for name in field_infos(kind) if name in values}
-        return fields | (getattr(record, "__pydantic_extra__", None) or {})
-    if dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind)]
-    elif hasattr(kind, "__struct_fields__"):
-        names = kind.__struct_fields__
-    else:
-        names = [field.name for field in kind.__attrs_attrs__]
-    public = (name for name in names if not name.startswith("_"))
-    return {name: getattr(record, name) for name in public if hasattr(record, name)}
+    names = keys_by_field(type(record))
+    if not is_model(type(record)):
+        return {name: getattr(record, name) for name in names if hasattr(record, name)}
+    values = vars(record)  # `getattr` would load a row's expired field from the database.
+    extra = getattr(record, "__pydantic_extra__", None) or {}
+    return {name: values[name] for name in names if name in values} | extra
 
 
 def state_outside_fields(record: Any) -> dict[str, Any]:
-    """Return a record's other attributes, such as loaded relationships, without loading any.
+    """Return a model's other attributes, such as private ones and loaded relationships.
 
     Attributes that are empty, or that their class computes again, are omitted.
     """
     kind = type(record)
     infos = field_infos(kind)
-    return {
+    private = getattr(record, "__pydantic_private__", None) or {}
+    return private | {
         name: part
         for name, part in getattr(record, "__dict__", {}).items()
         if name not in infos
@@ -192,42 +199,23 @@ def _is_computed(attribute: Any) -> bool:
 
 
 def parts_of(value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield a value's parts that are not JSON scalars, each with a name that every process uses."""
+    """Yield a value's parts that are not JSON scalars, by name. A set's items have no names."""
     parts: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, SEQUENCES):
         parts = enumerate(value)
     elif is_record(type(value)):
-        fields = fields_of(value).items()
-        parts = (
-            (name, part)
-            for name, part in fields
-            if type(part) not in SCALARS and not is_excluded(type(value), name)
-        )
+        parts = (item for item in fields_of(value).items() if not is_excluded(type(value), item[0]))
     elif isinstance(value, Mapping):
         parts = value.items()
-    elif isinstance(value, SETS):  # The order of a set differs between processes.
-        parts = ((_digest(item), item) for item in value if type(item) not in SCALARS)
     return ((str(name), part) for name, part in parts if type(part) not in SCALARS)
-
-
-def _digest(item: Any) -> str:
-    """Return a name for an item of a set. Its text may have fields that a serializer hides."""
-    return blake2b(_stable_text(item).encode(), digest_size=8).hexdigest()
-
-
-def _stable_text(item: Any) -> str:
-    """Return a text that identifies a hashable value. Its `str` depends on the order of sets."""
-    kind = type(item)
-    if is_record(kind):
-        fields = [part for name, part in fields_of(item).items() if not is_excluded(kind, name)]
-        return f"{kind.__name__}({','.join(map(_stable_text, fields))})"
-    if isinstance(item, SETS):
-        return f"{{{','.join(sorted(map(_stable_text, item)))}}}"
-    if isinstance(item, tuple):
-        return f"({','.join(map(_stable_text, item))})"
-    return repr(item) if kind in SCALARS else str(item)
 
 
 def generic_origin(kind: type) -> type:
     """Return `Page` for the generic model `Page[Item]`, and any other class unchanged."""
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
+def name_of(kind: type) -> str:
+    """Return the name by which hints refer to a class."""
+    module = kind.__module__.removesuffix("._local")  # `pathlib._local` in Python 3.13 only
+    return f"{module}:{kind.__qualname__}"

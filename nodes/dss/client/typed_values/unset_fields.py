@@ -6,13 +6,14 @@ counts every field as set.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
 
 from dss.client.pydantic_models import is_model
 from dss.client.typed_values.reflection import SEQUENCES, field_infos, parts_of
+from dss.client.typed_values.table_rows import detach, has_unloaded_relationships
 
 
 class Unset(msgspec.Struct, omit_defaults=True):
@@ -23,32 +24,42 @@ class Unset(msgspec.Struct, omit_defaults=True):
     """By field name, index or key."""
     repeats: int = 0
     """For an item of a sequence: how many of the following items have the same unset fields."""
+    filled: list[str] = []
+    """The unset fields that a receiver must not drop: an `append` or an ORM has filled them."""
+    is_stored_row: bool = False
+    """True for a database's row, whose relationships are not loaded rather than empty."""
 
 
 def find_unset(value: Any) -> Unset | None:
     """Return the unset fields of all models in a value, or None if there are none."""
-    fields = []
-    if is_model(type(value)):
-        given = value.model_fields_set
-        fields = [name for name in field_infos(type(value)) if name not in given]
     parts = {name: unset for name, part in parts_of(value) if (unset := find_unset(part))}
-    if isinstance(value, SEQUENCES):
-        parts = _run_length_encoded(parts)
-    return Unset(fields, parts) if fields or parts else None
+    if not is_model(type(value)):
+        parts = _run_length_encoded(parts) if isinstance(value, SEQUENCES) else parts
+        return Unset(parts=parts) if parts else None
+    fields = [name for name in field_infos(type(value)) if name not in value.model_fields_set]
+    filled = [name for name in fields if not _has_default(value, name)]
+    is_row = has_unloaded_relationships(value)
+    return Unset(fields, parts, 0, filled, is_row) if fields or parts or is_row else None
+
+
+def _has_default(model: Any, name: str) -> bool:
+    """Return True if a model's field has its default, or a value that its factory has generated."""
+    info = field_infos(type(model))[name]
+    part = vars(model).get(name)
+    if info.default_factory is None:
+        return type(part) is type(info.default) and part == info.default
+    return info.default_factory not in (list, dict, set) or not part
 
 
 def _run_length_encoded(items: dict[str, Unset]) -> dict[str, Unset]:
     """Merge neighbours that are equal. The rows of a long list usually are."""
     runs: dict[str, Unset] = {}
     run = None
-    next_index = 0
     for name, unset in items.items():
-        is_adjacent = int(name) == next_index
-        if run and is_adjacent and run.fields == unset.fields and run.parts == unset.parts:
+        if run and str(int(name) - 1) in items and msgspec.structs.replace(run, repeats=0) == unset:
             run.repeats += 1
         else:
             run = runs[name] = unset
-        next_index = int(name) + 1
     return runs
 
 
@@ -56,23 +67,31 @@ def mark_unset(value: Any, unset: Unset) -> None:
     """Mark the fields as unset in a value that was just decoded."""
     if is_model(type(value)):
         value.model_fields_set.difference_update(unset.fields)
-    if not unset.parts:
+    if unset.is_stored_row:
+        detach(value)
+    for part, run in _with_runs(parts_of(value) if unset.parts else (), unset):
+        mark_unset(part, run)
+
+
+def drop_unset(data: Any, unset: Unset) -> None:
+    """Remove from a value's JSON the fields that a receiver need not know."""
+    if "root" in unset.parts and not (isinstance(data, dict) and "root" in data):
+        drop_unset(data, unset.parts["root"])
         return
-    for _, part, run in parts_with_unset(value, unset):
-        if run is not None:
-            mark_unset(part, run)
+    if isinstance(data, dict):
+        for name in set(unset.fields).difference(unset.filled):
+            data.pop(name, None)
+    for part, run in _with_runs(parts_of(data), unset):
+        drop_unset(part, run)
 
 
-def parts_with_unset(value: Any, unset: Unset | None) -> Iterator[tuple[str, Any, Unset | None]]:
-    """Yield the name, the value and the unset fields of each part that `parts_of` yields."""
-    run = None
+def _with_runs(parts: Iterable[tuple[str, Any]], unset: Unset) -> Iterator[tuple[Any, Unset]]:
+    """Yield each part that has unset fields, together with those."""
     repeats = 0
-    for name, part in parts_of(value):
-        if unset is not None and name in unset.parts:
+    for name, part in parts:
+        if name in unset.parts:
             run = unset.parts[name]
-            repeats = run.repeats
-        elif repeats > 0:
+            repeats = run.repeats + 1
+        if repeats > 0:
             repeats -= 1
-        else:
-            run = None
-        yield name, part, run
+            yield part, run

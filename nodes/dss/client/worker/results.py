@@ -19,13 +19,12 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import Conflict, DssError, Forbidden
-from dss.base.limits import REASON_CHARS_MAX, VALUE_BYTES_MAX
+from dss.base.limits import REASON_CHARS_MAX
 from dss.base.task_formats import RESULTS_PREFIX, worker_result_key
 from dss.client.cache.cache import Cache
 from dss.client.client import Client
 from dss.client.json_text import json_text
 from dss.client.queues.queue import requests_of
-from dss.client.typed_values.codec import warn_once
 from dss.client.worker.tasks import TaskBase
 from dss.client.worker.thread_sends import with_plain_ids
 
@@ -45,7 +44,7 @@ class Outcome(msgspec.Struct, frozen=True):
     error: str | None = None
     """The reason of the dead letter, or None if the task has succeeded."""
     hints: Any = None
-    """What restores the types of `value`, for a task with `convert=True`."""
+    """What restores the types of `value`, or why they cannot be restored."""
 
 
 async def dead_letter_outcome(queue: str, message_id: str, client: Client) -> Outcome | None:
@@ -88,10 +87,7 @@ def outcome_of(task: TaskBase[..., Any], value: Any) -> msgspec.Raw:
         data, hints = task.encode_result(value)
         outcome = {"finished_s": time.time(), "value": data}
         if hints is not None:
-            text = json_text(outcome | {"hints": hints}, "value")
-            if len(text) <= VALUE_BYTES_MAX:
-                return msgspec.Raw(text)
-            warn_once(f"task {task.name!r}: its result is too large to keep its type hints")
+            outcome["hints"] = hints
         return msgspec.Raw(json_text(outcome, "value"))
 
     try:

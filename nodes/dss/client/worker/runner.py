@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
 from dss.base.heartbeats import OutboxLag, Outcome, unknown_task_reason
@@ -26,6 +26,7 @@ from dss.base.tasks import TaskSet
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
+from dss.client.json_text import is_plain
 from dss.client.queues.consumer import reason_of
 from dss.client.queues.deferrals import defer
 from dss.client.queues.error_groups import leaves_of
@@ -45,6 +46,7 @@ from dss.client.worker.attempts import (
     track_executor_calls,
 )
 from dss.client.worker.capacity import Capacity
+from dss.client.worker.django_connections import django_has_databases, fresh_connections
 from dss.client.worker.errors import Reject, is_rejection, is_retry_request, retry_delay_s
 from dss.client.worker.forced_stops import RUN_CANCELLED, ForcedStop, grace_over_reason
 from dss.client.worker.hooks import Hooks, TaskCall
@@ -63,6 +65,7 @@ CLEANUP_S: Final = 5.0
 THREAD_POLL_S: Final = 0.05
 """How often the worker checks whether the threads of a cancelled task have ended."""
 
+T = TypeVar("T")
 AnyTask = SendableTask[..., Any]
 
 _log = logging.getLogger("dss.worker")
@@ -410,7 +413,14 @@ class QueueRunner:
             return
         try:
             task = self._task_named(call.name)
-            args, kwargs = task.arguments(call.args, call.kwargs, call.hints)
+            if task.is_async or not task.arguments_run_user_code:
+                args, kwargs = task.arguments(call.args, call.kwargs, call.hints)
+            else:
+                args, kwargs = await self._in_thread(
+                    task.arguments, call.args, call.kwargs, call.hints
+                )
+                if not await self._subscription.is_leased(message):  # Validators may be slow.
+                    return
         except Invalid as error:
             self._subscription.undo_start(message)
             problem = unknown_task_reason(call.name)
@@ -433,6 +443,15 @@ class QueueRunner:
             )
             return
         await self._attempt(task, TaskCall(task.name, args, kwargs, self._queue.name, message))
+
+    async def _in_thread(self, function: Callable[..., T], *args: Any) -> T:
+        """Call a function that runs validators or serializers, which may block or use Django."""
+
+        def call() -> T:
+            with fresh_connections() if django_has_databases() else nullcontext():
+                return function(*args)
+
+        return await self._threads.run(call)  # type: ignore[no-any-return]
 
     def _task_named(self, name: str) -> AnyTask:
         if name not in self._tasks:
@@ -535,7 +554,11 @@ class QueueRunner:
         message = attempt.message
         if (ttl_s := task.retry_policy.result_ttl) is not None:
             try:
-                await self._store(message, store_value, outcome_of(task, value), ttl_s)
+                if task.is_async or is_plain(value):
+                    outcome = outcome_of(task, value)
+                else:
+                    outcome = await self._in_thread(outcome_of, task, value)
+                await self._store(message, store_value, outcome, ttl_s)
             except Exception as error:  # a retry would repeat the task's effects, and fail again
                 failure = Reject(f"the task ran, but its result was not stored: {reason_of(error)}")
                 await self._fail(attempt, task, failure.with_traceback(error.__traceback__))
@@ -615,7 +638,7 @@ class QueueRunner:
         attempt = current_attempt.get()
         if attempt and _has_timed_out(attempt) and _is_timeout(error) and task.retry_policy.timeout:
             return timeout_reason(task.retry_policy.timeout)
-        return reason_of(error)
+        return reason_of(error) + task.advice_for(error)
 
     async def _dead_letter(
         self, message: Message, reason: str, error: BaseException | None = None

@@ -19,6 +19,7 @@ from dss.client.queues import task_lookups
 from dss.client.queues.queue import requests_of
 from dss.client.queues.settings import create_queue
 from dss.client.queues.task_status import TaskStatus
+from dss.client.user_code import run_user_code
 from dss.client.worker.django_connections import django_has_databases
 from dss.client.worker.errors import TaskFailed, TaskGone
 from dss.client.worker.options import WorkerOptions
@@ -182,9 +183,7 @@ class SendableTask(TaskBase[P, R]):
             )
         if outcome.error is not None:
             raise TaskFailed(f"task {self.name!r}, message {message_id}, failed: {outcome.error}")
-        if self.retry_policy.convert:
-            return self._converter.decode_result(outcome.value, outcome.hints)
-        return outcome.value
+        return await run_user_code(self.decode_result, outcome.value, outcome.hints)
 
     async def _relayed(self, row_id: str, wait_s: float, client: Client) -> tuple[str, str]:
         """Wait for a row's relay, and return its queue and message id. Raise as `result` does."""

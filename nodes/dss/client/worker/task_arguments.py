@@ -1,50 +1,232 @@
-"""Carries a task's arguments and result with their annotated types, for `convert=True`."""
+"""Checks a task's arguments, and carries them and its result with their annotated types."""
 
 from __future__ import annotations
 
 import builtins
 import inspect
 import operator
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, reduce
-from types import SimpleNamespace, UnionType
-from typing import Any, Final, NamedTuple, get_args, get_type_hints
+from types import UnionType
+from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.client.pydantic_models import cached_by_type
-from dss.client.signatures import signature_of
+from dss.client.json_text import is_plain, json_text
+from dss.client.signatures import resolved, signature_of
 from dss.client.typed_values import codec
 from dss.client.typed_values.comparison import Altered
-from dss.client.typed_values.conversion import contains_model
+from dss.client.typed_values.conversion import check_type, is_plain_type
+from dss.client.typed_values.reflection import JSON_TYPES, SCALARS, declared_by, has_named_fields
+from dss.client.typed_values.subclasses import narrowed
 
 _SENTINEL: Final = getattr(builtins, "sentinel", ())  # new in Python 3.15
+_PLAIN_JSON: Final = "If the task expects plain JSON, register it with convert=False"
 
 
-class _Argument(NamedTuple):
-    """One argument of a call."""
+class _Parameter(NamedTuple):
+    """A parameter of a task's function, or its result."""
 
-    key: str
-    """The key of its hints, such as `args.0` or `kwargs.user`."""
-    parameter: str
-    value: Any
+    name: str
+    kind: Any = Any
+    problem: str = ""
+    """Why the annotation cannot be used, so that only JSON is accepted."""
+    is_certain: bool = True
+    """False if a decorator may pass the argument to another parameter."""
 
 
-@cached_by_type  # `with_options` creates a task for each send.
-def _model_parameters(function: Callable[..., Any]) -> list[str]:
-    """Return the names of the parameters whose annotations contain a pydantic model."""
-    found = []
-    names = getattr(inspect.unwrap(function), "__globals__", {})
-    for name, parameter in signature_of(function).parameters.items():
-        # Another parameter's annotation may exist only for type checkers.
-        alone = SimpleNamespace(__annotations__={name: parameter.annotation})
-        with suppress(Exception):  # An annotation can be any expression.
-            if contains_model(get_type_hints(alone, names)[name]):
-                found.append(name)
-    return found
+class _Binding(NamedTuple):
+    """The parameters that get the arguments of calls with these positions and keywords."""
+
+    positions: int
+    keywords: tuple[str, ...]
+    parameters: list[_Parameter]
+    hint_keys: list[str]
+
+
+class ArgumentConverter:
+    """Converts the arguments and the result of one task function to and from JSON."""
+
+    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+        self._name = name
+        self._function = function
+        self.signature = signature_of(function)
+        self._last: _Binding | None = None
+
+    # --- annotations ------------------------------------------------------------------------
+
+    @cached_property
+    def _parameters(self) -> dict[str, _Parameter]:
+        """Resolve the annotations on first use: they may name types that are defined later."""
+        return {
+            name: self._parameter(name, each.annotation, is_optional=each.default is None)
+            for name, each in self.signature.parameters.items()
+        }
+
+    @cached_property
+    def _result(self) -> _Parameter:
+        return self._parameter("result", self.signature.return_annotation)
+
+    def _parameter(self, name: str, annotation: Any, *, is_optional: bool = False) -> _Parameter:
+        if annotation is inspect.Parameter.empty:
+            return _Parameter(name)
+        try:
+            kind = _without_sentinels(resolved(annotation, self._function))
+            kind = kind | None if is_optional and kind is not Any else kind
+            check_type(kind)
+        except (NameError, ImportError) as error:
+            advice = "define or import its types at the top level of the module"
+            return _Parameter(name, Any, f"its annotation does not resolve ({error}): {advice}")
+        except Exception:  # An annotation can be any expression.
+            advice = "use a dataclass or a model, or pass an id"
+            return _Parameter(name, Any, f"JSON cannot be converted to {annotation}: {advice}")
+        return _Parameter(name, kind)
+
+    @cached_property
+    def arguments_run_user_code(self) -> bool:
+        """True if converting the arguments may run validators or serializers."""
+        return not all(is_plain_type(each.kind) for each in self._parameters.values())
+
+    # --- arguments --------------------------------------------------------------------------
+
+    def check(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> _Binding:
+        """Match a call with the function's parameters, or raise Invalid."""
+        binding = self._last
+        keywords = tuple(kwargs)
+        if binding is None or binding.positions != len(args) or binding.keywords != keywords:
+            try:
+                binding = self._last = self._bind(len(args), keywords)  # Binding is slow.
+            except TypeError as error:
+                raise Invalid(f"task {self._name}{self.signature}: {error}") from None
+        return binding
+
+    def _bind(self, count: int, keywords: tuple[str, ...]) -> _Binding:
+        named = dict.fromkeys(keywords)
+        is_certain = True
+        try:
+            bound = self.signature.bind(*range(count), **named)
+        except TypeError:
+            # A decorator may supply some arguments, and may have parameters of its own.
+            outer = signature_of(self._function, follow_wrapped=False)
+            outer.bind(*range(count), **named)
+            inner = {name: None for name in keywords if name not in outer.parameters}
+            bound = self.signature.bind_partial(*range(count), **inner)
+            is_certain = False
+        parameters = []
+        by_keyword: dict[str, _Parameter] = {}
+        for name, given in bound.arguments.items():
+            parameter = self._parameters[name]
+            if isinstance(given, dict):  # `**kwargs`
+                by_keyword |= dict.fromkeys(given, parameter)
+            elif given is None:
+                by_keyword[name] = parameter
+            else:
+                repeats = len(given) if isinstance(given, tuple) else 1  # `*args` is a tuple.
+                parameters += [parameter._replace(is_certain=is_certain)] * repeats
+        parameters += (by_keyword.get(name, _Parameter(name)) for name in keywords)
+        keys = [f"args.{index}" for index in range(count)] + [f"kwargs.{name}" for name in keywords]
+        return _Binding(count, keywords, parameters, keys)
+
+    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the fields of a call's message.
+
+        Raises:
+            Invalid: an argument does not match the signature, or would arrive changed.
+            TypeError, ValueError: an argument has no JSON form.
+        """
+        binding = self.check(args, kwargs)
+        values = [*args, *kwargs.values()]
+        hints = {}
+        for index, parameter in enumerate(binding.parameters):
+            value = values[index]
+            kind = parameter.kind
+            if type(value) in SCALARS and (kind is Any or kind is type(value)):
+                continue
+            if not parameter.is_certain and (
+                is_plain(value) or not declared_by(kind).covers(value)
+            ):
+                kind = Any
+            try:
+                values[index], own_hints = _encode(value, kind, parameter)
+            except (codec.Mismatch, Altered) as error:
+                advice = "" if parameter.is_certain else ". Pass it by keyword"
+                raise self._invalid(parameter, f"{error}{advice}") from None
+            if own_hints is not None:
+                hints[binding.hint_keys[index]] = msgspec.to_builtins(own_hints)
+        fields: dict[str, Any] = {"task": self._name, "args": values[: len(args)]}
+        if kwargs:
+            fields["kwargs"] = dict(zip(kwargs, values[len(args) :], strict=True))
+        if hints:
+            fields["dss_hints"] = hints
+        return fields
+
+    def decode(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], hints: Mapping[str, Any]
+    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return a message's arguments as they were sent, or raise Invalid."""
+        binding = self.check(args, kwargs)
+        values = [*args, *kwargs.values()]
+        for index, parameter in enumerate(binding.parameters):
+            own_hints = hints.get(binding.hint_keys[index])
+            kind = parameter.kind
+            is_json = kind is Any or kind is type(values[index]) or not parameter.is_certain
+            if own_hints is None and is_json:
+                continue
+            try:
+                values[index] = codec.decode(values[index], own_hints, kind)
+            except codec.Mismatch as error:
+                raise self._invalid(parameter, str(error)) from None
+        return values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True))
+
+    def advice_for(self, error: BaseException) -> str:
+        """Return the remedy if a task seems to have failed because it expects plain JSON."""
+        if isinstance(error, TypeError | AttributeError):
+            text = str(error)
+            for parameter in self._parameters.values():
+                for cls in set(declared_by(parameter.kind).classes) - JSON_TYPES:
+                    if cls.__name__ in text or "must be str" in text:
+                        return (
+                            f". Argument {parameter.name!r} has its annotated type. {_PLAIN_JSON}"
+                        )
+        return ""
+
+    # --- results ----------------------------------------------------------------------------
+
+    def encode_result(self, value: Any) -> codec.Encoded:
+        """Encode a return value. Raise TypeError or ValueError if it has no JSON form."""
+        kind = self._result.kind
+        with suppress(Exception):  # Without that, `encode` refuses the subclass.
+            value = narrowed(value, kind) if has_named_fields(kind) else value
+        try:
+            return _encode(value, kind, self._result)
+        except (codec.Mismatch, Altered) as error:
+            # The task has succeeded, so only `decode_result` fails. The JSON of an invalid record
+            # could have fields that the annotation does not name, so the reason replaces it.
+            refusal = f"{error!s:.500}"
+            data = refusal if has_named_fields(kind) else msgspec.Raw(json_text(value, "result"))
+            return codec.Encoded(data, codec.Hints(refusal=refusal))
+
+    def decode_result(self, data: Any, hints: Any, *, convert: bool) -> Any:
+        """Return a stored result, or raise Invalid if it cannot arrive as it was returned."""
+        is_withheld = isinstance(hints, dict) and data == hints.get("refusal", ...)
+        if not convert and not is_withheld:
+            return data
+        try:
+            return codec.decode(data, hints, self._result.kind if convert else Any)
+        except codec.Mismatch as error:
+            raise self._invalid(self._result, f"the task has succeeded, but {error}") from None
+
+    def _invalid(self, parameter: _Parameter, problem: str) -> Invalid:
+        subject = "result" if parameter is self._result else f"argument {parameter.name!r}"
+        return Invalid(f"task {self._name!r}, {subject}: {problem}. {_PLAIN_JSON}")
+
+
+def _encode(value: Any, kind: Any, parameter: _Parameter) -> codec.Encoded:
+    if parameter.problem and not is_plain(value):
+        raise Altered(parameter.problem)
+    return codec.encode(value, kind, parameter.name)
 
 
 def _without_sentinels(annotation: Any) -> Any:
@@ -57,119 +239,3 @@ def _without_sentinels(annotation: Any) -> Any:
         if 0 < len(members) < len(get_args(annotation))
         else annotation
     )
-
-
-class ArgumentConverter:
-    """Converts the JSON arguments of one task function to the types of its annotations."""
-
-    def __init__(
-        self, name: str, function: Callable[..., Any], signature: inspect.Signature
-    ) -> None:
-        self._name = name
-        self._function = function
-        self._signature = signature
-
-    @cached_property
-    def _types(self) -> dict[str, Any]:
-        """Resolve the annotations on first use: they may name types that are defined later."""
-        try:
-            types = get_type_hints(self._function, include_extras=True)
-        except (NameError, ImportError, TypeError) as error:
-            raise Invalid(
-                f"task {self._name!r}: convert=True needs annotations that resolve at run time, so "
-                f"define or import their types at the top level of the module: {error}"
-            ) from None
-        return {name: _without_sentinels(annotation) for name, annotation in types.items()}
-
-    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the fields of a message for a call that matches the signature.
-
-        Raises:
-            Invalid: an argument does not match its annotation, or would arrive changed.
-            TypeError, ValueError: an argument has no JSON form.
-        """
-        values = []
-        hints = {}
-        for key, parameter, value in self._arguments(args, kwargs):
-            try:
-                encoded = codec.encode(value, self._types.get(parameter, Any), parameter)
-            except (codec.Mismatch, Altered) as error:
-                raise self._invalid(f"argument {parameter!r}", error) from None
-            values.append(encoded.data)
-            if encoded.hints is not None:
-                hints[key] = encoded.hints
-        fields: dict[str, Any] = {"args": tuple(values[: len(args)])}
-        if kwargs:
-            fields["kwargs"] = dict(zip(kwargs, values[len(args) :], strict=True))
-        if hints:
-            fields["dss_hints"] = hints
-        return fields
-
-    def decode(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], hints: Mapping[str, Any]
-    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return a message's arguments. Raise Invalid if one does not match its annotation."""
-        values = []
-        for key, parameter, data in self._arguments(args, kwargs):
-            wanted = self._types.get(parameter, Any)
-            try:
-                value = codec.decode(data, hints.get(key), wanted)
-            except Exception as error:  # a dataclass's `__post_init__` may raise anything
-                raise self._invalid(f"argument {parameter!r}", error) from None
-            values.append(value)
-            # Not an error: a field that this release has removed looks the same as a new one.
-            for loss in codec.ignored_fields(data, hints.get(key), wanted, value):
-                codec.warn_once(
-                    f"task {self._name!r}, argument {parameter!r}: {loss}. To leave such a call "
-                    'for a newer worker, use a model with extra="forbid"'
-                )
-        keywords = dict(zip(kwargs, values[len(args) :], strict=True))
-        bound = self._signature.bind(*values[: len(args)], **keywords)
-        return bound.args, bound.kwargs
-
-    def encode_result(self, value: Any) -> codec.Encoded:
-        """Encode a return value. Raise TypeError or ValueError if it has no JSON form."""
-        try:
-            return codec.encode(value, self._types.get("return", Any), "result")
-        except (codec.Mismatch, Invalid):
-            # The task has succeeded. `decode_result` reports the mismatch to the caller.
-            return codec.Encoded(value)
-        except codec.Lossy as error:  # A refusal would turn a finished task into a dead letter.
-            codec.warn_once(f"task {self._name!r}: its result arrives changed: {error}")
-            text, hints = codec.encode_untyped(value)
-            return codec.Encoded(msgspec.Raw(text), hints)
-
-    def decode_result(self, data: Any, hints: Any) -> Any:
-        """Return a stored result. Raise Invalid if it does not match the annotation."""
-        wanted = self._types.get("return", Any)
-        try:
-            return codec.decode(data, hints, wanted)
-        except Exception as error:
-            raise self._invalid("result", error) from None
-
-    def warn_about_models(self) -> None:
-        """Log a warning for each model in the signature of a task that has no `convert=True`."""
-        if "pydantic" in sys.modules:
-            for name in _model_parameters(self._function):
-                codec.warn_once(
-                    f"task {self._name!r}: argument {name!r} is annotated with a pydantic model, "
-                    "but arrives as a dict. Register the task with convert=True"
-                )
-
-    def _arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[_Argument]:
-        parameters = self._signature.parameters
-        ordered = list(parameters.values())
-        position = 0
-        for index, value in enumerate(args):
-            parameter = ordered[position]
-            if parameter.kind is not parameter.VAR_POSITIONAL:
-                position += 1
-            yield _Argument(f"args.{index}", parameter.name, value)
-        for keyword, value in kwargs.items():
-            parameter = parameters.get(keyword, ordered[-1])
-            if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
-                parameter = ordered[-1]  # `**kwargs` takes the keyword.
-            yield _Argument(f"kwargs.{keyword}", parameter.name, value)
-
-    def _invalid(self, subject: str, error: Exception) -> Invalid:
-        return Invalid(f"task {self._name!r}, {subject}: {error}")

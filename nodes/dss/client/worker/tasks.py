@@ -11,7 +11,6 @@ from dss.base.error_text import TIMEOUT_REASON_START
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
 from dss.client.checks import Duration, check_seconds, seconds_of
-from dss.client.signatures import signature_of
 from dss.client.typed_values.codec import Encoded
 from dss.client.worker.task_arguments import ArgumentConverter
 
@@ -30,7 +29,7 @@ class RetryPolicy(NamedTuple):
     pause: float
     pause_max: float
     timeout: float | None
-    convert: bool = False
+    convert: bool = True
     result_ttl: float | None = None
 
     @staticmethod
@@ -40,7 +39,7 @@ class RetryPolicy(NamedTuple):
         pause: Duration = BACKOFF_S,
         pause_max: Duration = BACKOFF_S_MAX,
         timeout: Duration | None = None,
-        convert: bool = False,
+        convert: bool = True,
         result_ttl: Duration | None = None,
     ) -> RetryPolicy:
         """Validate a task's name and the options of `Worker.task`, or raise Invalid."""
@@ -86,10 +85,7 @@ class TaskBase(Generic[P, R]):
         self.retry_policy = retry_policy
         self.is_async = inspect.iscoroutinefunction(function)
         self._may_await = may_await
-        self._signature = signature_of(function)
-        self._valid_call: tuple[int, tuple[str, ...]] | None = None
-        """The number of positional arguments, and the keywords, of the last call that matched."""
-        self._converter = ArgumentConverter(name, function, self._signature)
+        self._converter = ArgumentConverter(name, function)
         self.__doc__ = function.__doc__
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -97,25 +93,21 @@ class TaskBase(Generic[P, R]):
         return self.function(*args, **kwargs)
 
     def __repr__(self) -> str:
-        return f"<task {self.name!r}{self._signature}>"
+        return f"<task {self.name!r}{self._converter.signature}>"
 
     def check(self, /, *args: Any, **kwargs: Any) -> None:
         """Raise Invalid unless the arguments match the function's signature."""
-        call = len(args), tuple(kwargs)
-        if call == self._valid_call:  # Binding is slow, and does not depend on the values.
-            return
-        try:
-            self._signature.bind(*args, **kwargs)
-        except TypeError as error:
-            raise Invalid(f"task {self.name}{self._signature}: {error}") from None
-        self._valid_call = call
-        if not self.retry_policy.convert:
-            self._converter.warn_about_models()
+        self._converter.check(args, kwargs)
+
+    @property
+    def arguments_run_user_code(self) -> bool:
+        """True if `body` and `arguments` may run the application's validators or serializers."""
+        return self.retry_policy.convert and self._converter.arguments_run_user_code
 
     def arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], hints: Any = None
     ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Validate a message's arguments and return them, converted if the task has `convert`.
+        """Validate a message's arguments and return them, converted to the annotated types.
 
         Args:
             hints: the message's field `dss_hints`.
@@ -123,14 +115,22 @@ class TaskBase(Generic[P, R]):
         Raises:
             Invalid: the arguments do not match the function's signature or annotations.
         """
-        self.check(*args, **kwargs)
         if self.retry_policy.convert:
             return self._converter.decode(args, kwargs, hints if isinstance(hints, dict) else {})
+        self._converter.check(args, kwargs)
         return args, kwargs
+
+    def advice_for(self, error: BaseException) -> str:
+        """Return what to append to the reason of a failure that a conversion may have caused."""
+        return self._converter.advice_for(error) if self.retry_policy.convert else ""
 
     def encode_result(self, value: Any) -> Encoded:
         """Return a result as it is stored. Raise TypeError or ValueError if JSON cannot hold it."""
         return self._converter.encode_result(value) if self.retry_policy.convert else Encoded(value)
+
+    def decode_result(self, data: Any, hints: Any) -> Any:
+        """Return a stored result, or raise Invalid if it cannot arrive as it was returned."""
+        return self._converter.decode_result(data, hints, convert=self.retry_policy.convert)
 
     async def finish(self, result: Any) -> Any:
         """Return the task function's result, after awaiting it if it is awaitable.
@@ -160,8 +160,8 @@ class TaskBase(Generic[P, R]):
 
     def body(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the message body for a call of this task, or raise Invalid for bad arguments."""
-        self.check(*args, **kwargs)
         if self.retry_policy.convert:
-            return {"task": self.name, **self._converter.encode(args, kwargs)}
+            return self._converter.encode(args, kwargs)
+        self._converter.check(args, kwargs)
         body: dict[str, Any] = {"task": self.name, "args": args}
         return {**body, "kwargs": kwargs} if kwargs else body

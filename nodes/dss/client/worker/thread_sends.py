@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, NoReturn, cast
 from dss.base.errors import Invalid
 from dss.client.affinity import caller
 from dss.client.queues.task_logs import TaskLabel, log_task
+from dss.client.user_code import run_on_loop
 from dss.client.worker.attempts import current_attempt
 
 ID_DEPTH_MAX: Final = 4
@@ -72,7 +73,7 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
         if loop is None:
             return self.func(*args, **kwargs)
         call = self.func(*with_plain_ids(args), **with_plain_ids(kwargs))
-        result = asyncio.run_coroutine_threadsafe(call, loop).result()
+        result = run_on_loop(call, loop)
         return _SentId(result) if self._returns_id else result
 
     def _loop_for_thread(self) -> asyncio.AbstractEventLoop | None:

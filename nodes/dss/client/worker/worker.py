@@ -26,6 +26,7 @@ from dss.client.client import Client, Connection, connect
 from dss.client.keywords import ConnectKeywords, Scalar, TaskKeywords, TaskSendKeywords
 from dss.client.queues.task_lookups import CANCEL_WAIT_S
 from dss.client.queues.task_status import TaskStatus
+from dss.client.user_code import run_user_code
 from dss.client.worker.attempts import (
     abandoned_threads_block_exit,
     current_attempt,
@@ -81,14 +82,17 @@ class Task(SendableTask[P, R]):
             vars(self)[method.__name__] = BlockingInThreads.of(method, worker._sending_loop)
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Enqueue a call of the task, and return the message's id. Arguments are encoded as JSON.
+        """Enqueue a call of the task, and return the message's id.
 
         In a `def` task or handler, it blocks. Type checkers accept only `send_blocking` there.
 
         Raises:
-            Invalid: the arguments do not match the function's signature.
+            Invalid: an argument does not match the function's signature, or would arrive changed.
         """
-        body = self.body(args, kwargs)
+        if self.arguments_run_user_code:
+            body = await run_user_code(self.body, args, kwargs)
+        else:
+            body = self.body(args, kwargs)
         return await self._send(body, self._worker.connected())
 
     def send_blocking(self, *args: P.args, **kwargs: P.kwargs) -> str:
@@ -103,7 +107,7 @@ class Task(SendableTask[P, R]):
         transactions, this method blocks, so use it in a `def` task or through `sync_to_async`.
         """
         send = self._blocking_sender("send_on_commit", self._worker.connected())
-        self._on_commit(self.body(args, kwargs), send)
+        self._on_commit(self.body(with_plain_ids(args), with_plain_ids(kwargs)), send)
 
     def _blocking_sender(self, method: str, client: Client) -> Callable[[dict[str, Any]], str]:
         """Return a function that sends a message body, and blocks the calling thread meanwhile."""
@@ -129,8 +133,6 @@ class Task(SendableTask[P, R]):
     async def result(self, message_id: str, *, wait: Duration | None = RESULT_WAIT_S) -> Any:
         """Wait for a call of the task to end, and return its value. The task needs `result_ttl`.
 
-        The value is JSON, unless the task has `convert=True`.
-
         Args:
             message_id: the id that `send` returned.
             wait: seconds to wait. 0 checks once, and None waits without limit.
@@ -139,6 +141,7 @@ class Task(SendableTask[P, R]):
             TaskFailed: the task became a dead letter, or was cancelled.
             TimeoutError: the task has not ended within `wait`.
             TaskGone: no result will come. This is a TimeoutError too.
+            Invalid: the task has succeeded, but its value would arrive changed.
         """
         return await self._result(message_id, wait, self._worker.connected())
 
@@ -168,7 +171,7 @@ class Task(SendableTask[P, R]):
 
 
 class ConvertingTask(Task[P, R]):
-    """A task with `convert=True`, whose result has the function's return type instead of JSON."""
+    """A task without `convert=False`, whose result has the function's return type."""
 
     if TYPE_CHECKING:
 
@@ -229,12 +232,12 @@ class Worker(WorkerBase[Client]):
 
     @overload
     def task(
-        self, name: str, *, convert: Literal[True], **options: Unpack[TaskKeywords]
+        self, name: str, *, convert: Literal[True] = True, **options: Unpack[TaskKeywords]
     ) -> Callable[[Callable[P, R]], ConvertingTask[P, R]]: ...
 
     @overload
     def task(
-        self, name: str, *, convert: bool = False, **options: Unpack[TaskKeywords]
+        self, name: str, *, convert: bool, **options: Unpack[TaskKeywords]
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
     def task(
@@ -245,7 +248,7 @@ class Worker(WorkerBase[Client]):
         pause: Duration = BACKOFF_S,
         pause_max: Duration = BACKOFF_S_MAX,
         timeout: Duration | None = None,
-        convert: bool = False,
+        convert: bool = True,
         queue: str | None = None,
         result_ttl: Duration | None = None,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:
@@ -260,9 +263,9 @@ class Worker(WorkerBase[Client]):
             pause_max: the longest backoff, in seconds.
             timeout: seconds that an attempt may take. An `async def` task is then cancelled. A
                 `def` task can have a timeout only with `processes`, and its process is killed.
-            convert: convert the JSON arguments and the result to the annotated types, such as
-                dates, dataclasses and whatever pydantic validates. `send` refuses arguments that
-                do not match, or that would arrive changed.
+            convert: convert the arguments and the result to the annotated types, such as dates,
+                dataclasses and whatever pydantic validates, and refuse those that would arrive
+                changed. With False, the task and its callers get plain JSON.
             queue: the task's queue, instead of the worker's.
             result_ttl: store the task's outcome in the cache for this many seconds, for `result`.
         """

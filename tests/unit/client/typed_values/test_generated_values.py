@@ -18,7 +18,7 @@ from uuid import UUID, uuid4
 
 import pydantic
 import pytest
-from pydantic import AliasPath, ConfigDict, Field, HttpUrl, RootModel, create_model
+from pydantic import AliasPath, ConfigDict, Field, HttpUrl, RootModel, SerializeAsAny, create_model
 from typed_round_trips import fingerprint, task_for
 
 from dss.client.cache.values import stored, value_of
@@ -155,7 +155,7 @@ class Generator:
                 values["more"] = [1, "two"]
             return cls.model_validate(values, by_name=True, by_alias=False)
 
-        return Kind(base, draw)
+        return Kind(self.random.choice([base | subclass, SerializeAsAny[base]]), draw)
 
 
 def check_seed(seed: int) -> None:

@@ -1,6 +1,5 @@
 """Parts of a value that would not arrive: state outside the fields, unknown fields, and text."""
 
-import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass
 from datetime import date
@@ -9,13 +8,13 @@ from typing import Any, NamedTuple, TypedDict
 
 import msgspec
 import pytest
+import typing_extensions
 from pydantic import AliasPath, BaseModel, ConfigDict, Field, RootModel, create_model
-from typed_round_trips import task_for
+from typed_round_trips import delivered, sent
 
 from dss.client import Invalid
 from dss.client.cache.values import stored, value_of
-from dss.client.json_text import json_text
-from dss.client.typed_values.codec import Lossy, _warn
+from dss.client.typed_values.comparison import Altered
 from dss.client.typed_values.conversion import check_type
 
 
@@ -75,23 +74,10 @@ class Span(NamedTuple):
     start: date
 
 
-@pytest.fixture(autouse=True)
-def forget_warnings() -> None:
-    _warn.cache_clear()
-
-
 def bill(**state: Any) -> Bill:
     row = Bill()
     vars(row).update(state, _sa_instance_state=object())
     return row
-
-
-def sent(annotation: Any, value: Any) -> dict[str, Any]:
-    return json.loads(json_text(task_for(annotation).body((value,), {})))
-
-
-def delivered(annotation: Any, body: dict[str, Any]) -> Any:
-    return task_for(annotation).arguments(body["args"], {}, body.get("dss_hints"))[0][0]
 
 
 def holder(annotation: Any) -> Any:
@@ -113,7 +99,7 @@ def holder(annotation: Any) -> Any:
 def test_loaded_relationship__is_neither_sent_nor_cached(annotation: Any, value: Any) -> None:
     with pytest.raises(Invalid, match=r"\.lines` is not a field"):
         sent(annotation, value)
-    with pytest.raises(Lossy, match=r"\.lines` is not a field"):
+    with pytest.raises(Altered, match=r"\.lines` is not a field"):
         stored(value, annotation)
 
 
@@ -135,12 +121,10 @@ def test_state_that_is_unloaded_empty_or_computed__is_accepted(state: Any, caplo
         (Dated, {"day": date.min, "iban": "DE02"}),
     ],
 )
-def test_key_without_a_field__the_sender_warns_once(annotation: Any, value: Any, caplog) -> None:
-    for _ in range(2):
+def test_key_without_a_field__is_refused(annotation: Any, value: Any) -> None:
+    with pytest.raises(Invalid, match=r"has no field 'iban'.*convert=False") as raised:
         sent(annotation, value)
-    (message,) = caplog.messages
-    assert "has no field 'iban'" in message
-    assert "DE02" not in message
+    assert "DE02" not in str(raised.value)
 
 
 @pytest.mark.parametrize(
@@ -161,29 +145,28 @@ def test_nothing_is_lost__nothing_is_logged(annotation: Any, value: Any, caplog)
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "expected"),
-    [
-        (bytes, "dGVh", b"tea"),
-        (list[bytes], ["dGVh"], [b"tea"]),
-        (Blob, {"body": "dGVh"}, Blob(b"tea")),
-    ],
+    ("annotation", "value"), [(bytes, "paid"), (list[bytes], ["paid"]), (Blob, {"body": "paid"})]
 )
-def test_text_for_bytes__is_base64_with_one_warning(
-    annotation: Any, value: Any, expected: Any, caplog
-) -> None:
-    for _ in range(2):
-        assert delivered(annotation, sent(annotation, value)) == expected
-    (message,) = caplog.messages
-    assert "decoded as Base64" in message
+def test_text_for_bytes__is_refused(annotation: Any, value: Any) -> None:
+    with pytest.raises(Invalid, match=r"pass text.encode\(\)"):
+        sent(annotation, value)
+    with pytest.raises(Altered, match=r"pass text.encode\(\)"):
+        stored(value, annotation)
 
 
-@pytest.mark.parametrize("value", [Wider(iban="DE02"), Wider(note="a", iban="DE02")])
-def test_worker_lacks_a_set_field__it_warns_once(value: Wider, caplog) -> None:
+@pytest.mark.parametrize("value", [Wider(iban="DE02"), Wider(note="a", iban=None)])
+def test_worker_lacks_a_set_field__the_arguments_are_wrong(value: Wider) -> None:
     body = sent(list[Wider], [Wider(), value])
-    for _ in range(2):
-        assert delivered(list[Patch], body)[1].note == value.note
-    (message,) = caplog.messages
-    assert "task 'work', argument 'value': Patch has no field 'iban'" in message
+    with pytest.raises(Invalid, match=r"argument 'value': `\$\[1\]`: Patch has no field 'iban'"):
+        delivered(list[Patch], body)
+    del body["dss_hints"]  # as another program sends it
+    with pytest.raises(Invalid, match="Patch has no field 'iban'"):
+        delivered(list[Patch], body)
+
+
+def test_worker_lacks_a_set_field_and_ignores_extra_ones__the_task_runs() -> None:
+    lenient = create_model("Patch", __config__=ConfigDict(extra="ignore"), note=(str | None, None))
+    assert delivered(lenient, sent(Wider, Wider(note="a", iban="DE02"))) == lenient(note="a")
 
 
 def test_worker_lacks_a_field_and_forbids_extra_ones__the_arguments_are_wrong() -> None:
@@ -221,9 +204,25 @@ def test_standard_container__arrives_unchanged(annotation: Any, value: Any, capl
         (deque[int], deque([1], maxlen=3), "maxlen"),
     ],
 )
-def test_setting_of_a_container__is_lost_with_a_warning(
-    annotation: Any, value: Any, setting: str, caplog
-) -> None:
-    assert delivered(annotation, sent(annotation, value)) == value
-    (message,) = caplog.messages
-    assert setting in message
+def test_setting_of_a_container__is_refused(annotation: Any, value: Any, setting: str) -> None:
+    with pytest.raises(Invalid, match=f"would lose its {setting}"):
+        sent(annotation, value)
+
+
+def test_private_attribute_with_a_value__is_refused() -> None:
+    class Session(BaseModel):
+        _connection: str = ""
+
+    session = Session()
+    assert delivered(Session, sent(Session, session)) == session
+    session._connection = "open"
+    with pytest.raises(Invalid, match=r"`\$._connection` is not a field"):
+        sent(Session, session)
+
+
+def test_typed_dict_with_extra_items__keeps_them() -> None:
+    class Stock(typing_extensions.TypedDict, extra_items=date):
+        shop: str
+
+    stock = {"shop": "north", "apples": date.min}
+    assert delivered(Stock, sent(Stock, stock)) == stock

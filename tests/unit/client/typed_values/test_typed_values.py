@@ -1,7 +1,6 @@
 """Particular types as arguments, results and cached values: restored, converted or refused."""
 
 import json
-import logging
 import sys
 import threading
 import zlib
@@ -9,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import InitVar, dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import StrEnum
@@ -34,6 +33,7 @@ from pydantic import (
     PlainSerializer,
     PositiveInt,
     SecretStr,
+    SerializeAsAny,
     StrictInt,
     create_model,
     field_serializer,
@@ -41,15 +41,13 @@ from pydantic import (
     model_validator,
 )
 from pydantic_core import core_schema
-from typed_round_trips import fingerprint, task_for
+from typed_round_trips import fingerprint, received, result_of, stored_result, task_for
 
 from dss.base.limits import VALUE_BYTES_MAX
 from dss.client import Invalid, Worker, sync
 from dss.client.cache.trailers import hints_in
-from dss.client.cache.values import TypeMismatch, stored, value_of
+from dss.client.cache.values import TypeMismatch, _warn, stored, value_of
 from dss.client.json_text import json_text
-from dss.client.typed_values.codec import _warn
-from dss.client.worker.results import outcome_of
 from helpers.in_process.cache_client import run_with_cache_clients
 
 T = TypeVar("T")
@@ -73,7 +71,18 @@ class Dog(Pet):
     tricks: list[str] = []
 
 
+class Puppy(Pet):
+    """A subclass without further fields."""
+
+
+AnyPet = SerializeAsAny[Pet]
+
+
 class Home(BaseModel):
+    pets: list[AnyPet]
+
+
+class Shelter(BaseModel):
     pets: list[Pet]
 
 
@@ -125,7 +134,7 @@ class Revealed(BaseModel):
 
 
 class Kennel(BaseModel):
-    pet: Pet
+    pet: AnyPet
     rooms: Annotated[
         list[str],
         PlainSerializer(",".join),
@@ -157,28 +166,12 @@ class CardNumber(str):
         return core_schema.no_info_after_validator_function(cls, handler(str), serialization=mask)
 
 
-class Row(BaseModel):
-    """Skips validation and has state in `__dict__`, like a table class of SQLModel."""
-
-    id: int | None = None
-    at: datetime
-
-    def __init__(self, **values: Any) -> None:
-        state = type(self).model_construct(**values)
-        self.__setstate__(state.__getstate__())
-        vars(self)["_sa_instance_state"] = object()
-
-
 class Click(BaseModel):
     kind: Literal["click"] = "click"
 
 
 class Scroll(BaseModel):
     kind: Literal["scroll"] = "scroll"
-
-
-class Session(BaseModel):
-    _connection: str = ""
 
 
 class Size(StrEnum):
@@ -209,12 +202,16 @@ class Stamp(msgspec.Struct):
     number: int
 
 
+class Signed(Stamp):
+    by: str
+
+
 class Options(TypedDict):
     update: Update
 
 
 class Pair(NamedTuple):
-    pet: Pet
+    pet: AnyPet
     since: date
 
 
@@ -230,12 +227,6 @@ def body_of(task: Any, *args: Any) -> dict[str, Any]:
     return json.loads(json_text(task.body(args, {})))
 
 
-def received(annotation: Any, value: Any) -> Any:
-    task = task_for(annotation)
-    body = body_of(task, value)
-    return task.arguments(body["args"], {}, body.get("dss_hints"))[0][0]
-
-
 Timestamp = Annotated[
     datetime,
     PlainSerializer(lambda at: at.timestamp()),
@@ -246,18 +237,17 @@ UNCHANGED = {
     "unset fields": own(Update(name="Anna")),
     "unset in a dataclass": (Job, Job(Update(email=None))),
     "unset in a TypedDict": (Options, {"update": Update()}),
-    "frozen models in a set": (
-        set[frozen := model_with(int, 0, frozen=True)],
-        {frozen(), frozen(a=1)},
-    ),
+    "frozen models in a set": (set[frozen := model_with(int, 0, frozen=True)], {frozen(a=1)}),
     "validator of set fields": own(Either(card="4242")),
-    "subclass": (Pet, REX),
+    "subclass": (AnyPet, REX),
+    "subclass in a union": (Pet | Dog, REX),
+    "subclass without further fields": own(Shelter(pets=[Puppy(name="Rex")])),
     "nested subclass": own(Home(pets=[Pet(name="Tom"), REX])),
     "subclass in a NamedTuple": (Pair, Pair(REX, date.min)),
-    "subclass under a NewType": (NewType("Favourite", Pet), REX),
-    "subclass of a dataclass": (Job, UrgentJob(Update(), date.min)),
-    "subclass of an abstract class": (Sequence[Shape], [Square(side=2)]),
-    "subclass in a generic": (Page[Pet], Page[Pet](items=[REX])),
+    "subclass under a NewType": (NewType("Favourite", AnyPet), REX),
+    "subclass of a dataclass": (Job | UrgentJob, UrgentJob(Update(), date.min)),
+    "subclass of an abstract class": (Sequence[SerializeAsAny[Shape]], [Square(side=2)]),
+    "subclass in a generic": own(Page[AnyPet](items=[REX])),
     "second of two alike models": (Pet | Twin, Twin(name="Tom")),
     "discriminated union": (Annotated[Click | Scroll, Field(discriminator="kind")], Scroll()),
     "date or text": (str | date, date.min),
@@ -273,9 +263,8 @@ UNCHANGED = {
     "default of another type": own(model_with(Path, "a")()),
     "Json field": own(model_with(pydantic.Json[list[int]])(a="[1]")),
     "Base64 field": own(model_with(pydantic.Base64Bytes)(a=b"/w==")),
-    "excluded field with its default": own(model_with(int, Field(0, exclude=True))(a=0)),
+    "excluded field with its default": own(model_with(int, Field(0, exclude=True))()),
     "secret with a serializer": own(Revealed(token="hunter2")),
-    "table row": own(Row(at=NOON)),
     "aware time": (AwareDatetime, NOON),
     "URL": (list[HttpUrl], [HttpUrl("https://example.org/hook")]),
     "email": (EmailStr, "ann@example.org"),
@@ -304,18 +293,16 @@ def test_model_in_a_struct__keeps_its_unset_fields() -> None:
     [
         (float, 1, 1.0),
         (list[int], (1,), [1]),
-        (list[Pet], (REX,), [REX]),
+        (list[Dog], (REX,), [REX]),
         (set[Path], ["a", "a"], {Path("a")}),
         (Pet, {"name": "Tom"}, Pet(name="Tom")),
         (Pet, Twin(name="Tom"), Pet(name="Tom")),
-        (Page[Pet], Page(items=[REX]), Page[Pet](items=[REX])),
+        (Page[Dog], Page(items=[REX]), Page[Dog](items=[REX])),
         (Page[int], Page[Any](items=[1]), Page[int](items=[1])),
         (dict[str, Any], Twin(name="Tom"), {"name": "Tom", "age": 0}),
         (Any, [Twin(name="Tom")], [{"name": "Tom", "age": 0}]),
-        (tuple[Pet, Any], (REX, date.min), (REX, "0001-01-01")),
-        (dict, {"at": date.min}, {"at": "0001-01-01"}),
+        (Any, (1, Size.SMALL), [1, "small"]),
         (str, UUID(int=0), str(UUID(int=0))),
-        (Annotated[bytes, Field(max_length=3)], "dGVh", b"tea"),
         (pydantic.Base64Bytes, "dGVh", b"tea"),
         (Pet | dict, OrderedDict(name="Tom"), Pet(name="Tom")),
         (object, [1], [1]),
@@ -357,6 +344,17 @@ REFUSED = {
     ),
     "model in Any": (*own(model_with(Any)(a=REX)), "Dog, and would arrive as a dict"),
     "binary field": (*own(model_with(bytes)(a=b"\xff")), "ser_json_bytes"),
+    "subclass": (Pet, REX, r"`\$` is a Dog.*Pet \| Dog, or with pydantic.SerializeAsAny"),
+    "nested subclass": (*own(Shelter(pets=[REX])), r"`\$.pets\[0\]` is a Dog"),
+    "subclass of a dataclass": (Job, UrgentJob(Update(), date.min), r"Job \| UrgentJob"),
+    "subclass of a Struct": (Stamp, Signed(1, "hunter2"), "is a Signed"),
+    "decimal for Any": (Any, Decimal(12), r"`\$` is a Decimal.*convert=False"),
+    "date for Any": (tuple[Dog, Any], (REX, date.min), r"`\$\[1\]` is a date"),
+    "date in a dict": (dict, {"at": date.min}, r"`\$\['at'\]` is a date"),
+    "date in a record for Any": (Any, UrgentJob({}, date.min), r"`\$.due` is a date"),
+    "set for Any": (dict[str, Any], {"a": {1}}, "is a set"),
+    "number as a key for Any": (Any, [{7: "tea"}], r"`\$\[0\].keys\(\)\[0\]` is a int"),
+    "unset field in a set": (set[frozen], {frozen()}, "would not keep its set or unset state"),
     "bytes for Any": (dict[str, Any], {"a": b"tea"}, "is bytes"),
     "bytes for text": (str, b"tea", "bytes"),
     "iterator": (*own(model_with(Iterable[int])(a=[1])), "iterator"),
@@ -380,6 +378,7 @@ HIDDEN = {
     "field serializer": own(Masked(card="hunter2")),
     "model serializer": own(Filtered(password="hunter2")),
     "type's serializer": own(model_with(CardNumber)(a="hunter2")),
+    "time": own(hiding(datetime, "2030-01-01T00:00:00Z")(a=NOON)),
     "number": own(hiding(float, 0)(a=4242.5)),
     "part of a model": own(hiding(Twin, {"name": ""})(a=Twin(name="hunter2"))),
     "items": own(hiding(list[str], [])(a=["hunter2"])),
@@ -394,29 +393,29 @@ def test_value_that_a_serializer_hides__never_leaves_the_process(
 ) -> None:
     with pytest.raises(Invalid):
         task_for(annotation).body((value,), {})
-    data, _ = stored(value)
-    assert "hunter2" not in f"{data!r} {hints_in(data)}"
+    data, content_type = stored(value)
+    assert "hunter2" not in f"{data!r} {hints_in(data)} {stored_result(annotation, value)}"
+    with pytest.raises(TypeMismatch):
+        value_of(data, content_type, annotation)
 
 
-def test_row_whose_fields_have_expired__is_refused() -> None:
-    table = create_model("Table", __base__=Row)
-    row = table(at=NOON)
-    del vars(row)["at"]
-    table.at = property(lambda row: pytest.fail("the database was queried"))
-    with pytest.raises(Invalid, match=r"`\$.at` is not loaded"):
-        task_for(table).body((row,), {})
-
-
-def test_message__has_the_json_of_older_releases_and_hints_beside_it() -> None:
-    assert body_of(task_for(Pet), Pet(name="Tom", age=1)) == {
+def test_message__has_plain_json_and_hints_beside_it() -> None:
+    assert body_of(task_for(list[int]), [1]) == {"task": "work", "args": [[1]]}
+    body = body_of(task_for(Pet), Pet(name="Tom"))
+    assert body["dss_hints"]["args.0"].pop("digest")
+    hints = {"unset": {"fields": ["age"]}, "classes": {"$": {f"+{__name__}:Pet": 1}}}
+    assert body == {
         "task": "work",
-        "args": [{"name": "Tom", "age": 1}],
+        "args": [{"name": "Tom", "age": 0}],
+        "dss_hints": {"args.0": hints},
     }
-    assert body_of(task_for(Home), Home(pets=[REX])) == {
-        "task": "work",
-        "args": [{"pets": [{"name": "Rex", "age": 0}]}],
-        "dss_hints": {"args.0": HOME_HINTS},
-    }
+
+
+def test_message_of_release_0_4__keeps_its_unnamed_subclass() -> None:
+    hints = json.loads(json.dumps(HOME_HINTS).replace(":Home", ":Shelter"))
+    data = {"pets": [{"name": "Rex", "age": 0}]}
+    (shelter,), _ = task_for(Shelter).arguments([data], {}, {"args.0": hints})
+    assert fingerprint(shelter) == fingerprint(Shelter(pets=[REX]))
 
 
 HOME_HINTS = {
@@ -443,10 +442,11 @@ def test_message_without_hints__is_read_as_before() -> None:
 
 
 @pytest.mark.parametrize("name", [f"{__name__}:Twin", "this:Pet2", "subprocess:Popen"])
-def test_hint_names_a_class_outside_the_annotation__it_is_not_used(name: str) -> None:
+def test_hint_names_a_class_outside_the_annotation__the_arguments_are_wrong(name: str) -> None:
     hints = {"args.0": {"layout": {"classes": [name]}}}
-    (pet,), _ = task_for(Pet).arguments([{"name": "Tom"}], {}, hints)
-    assert (type(pet), "this" in sys.modules) == (Pet, False)
+    with pytest.raises(Invalid, match="the annotation has no class"):
+        task_for(Pet).arguments([{"name": "Tom"}], {}, hints)
+    assert "this" not in sys.modules
 
 
 def test_sender_is_a_script__its_subclass_is_found_by_name() -> None:
@@ -459,10 +459,10 @@ def test_sender_is_a_script__its_subclass_is_found_by_name() -> None:
     [
         (
             {"layout": {"classes": ["zoo:Cat", f"{__name__}:Pet"]}},
-            "zoo:Cat is not a known subclass",
+            "has no class zoo:Cat",
         ),
         ({"layout": {"classes": [f"{__name__}:Dog"], "json": {"name": 7}}}, "valid string"),
-        ({"layout": {"entries": [["", {"json": []}, {}]]}}, "do not apply"),
+        ({"layout": {"entries": [["", {"json": []}, {}]]}}, "raises TypeError"),
         ({"layout": {"classes": ["a"] * 1_000}}, "length <="),
         ({"layout": {"items": [{"classes": [str(n)]} for n in range(2_000)]}}, "too many classes"),
         ({"unset": 7}, "Expected `object"),
@@ -473,24 +473,47 @@ def test_hints_that_cannot_be_followed__are_wrong_arguments(hints: Any, reason: 
         task_for(Pet).arguments([{"name": "Tom"}], {}, {"args.0": hints})
 
 
-def test_set__stores_only_the_json_and_the_unset_fields() -> None:
-    data, content_type = stored(Home(pets=[REX]))
-    assert "sit" not in str(hints_in(data))
-    home = value_of(data, content_type, Home)
-    assert fingerprint(home) == fingerprint(Home(pets=[Pet(name="Rex")]))
-    assert type(value_of(*stored(Scroll()), Click | Scroll)) is Scroll
+def test_set__a_read_gets_the_stored_class_or_a_miss() -> None:
+    for value, kind in [
+        (Twin(name="Tom"), Pet | Twin),
+        ([Twin(name="Tom")], list[Pet | Twin]),
+        ({"pet": Twin(name="Tom")}, dict[str, Pet | Twin]),
+        (Home(pets=[REX]), Home | None),
+        (Rounded(at=NOON), Rounded),
+    ]:
+        assert fingerprint(value_of(*stored(value), kind)) == fingerprint(value)
+    for value, kind in [
+        (REX, Twin),
+        (Doubled(a=1), Doubled),
+        (Twin(name="Tom"), Pet | Click),
+        (Shelter(pets=[REX]), Shelter),
+    ]:
+        with pytest.raises(TypeMismatch):
+            value_of(*stored(value), kind)
+        assert value_of(*stored(value), dict) == value_of(*stored(value)) == value.model_dump()
+
+
+def test_validator_that_reads_an_alias__does_not_erase_the_field() -> None:
+    class User(BaseModel):
+        first_name: str = Field(alias="firstName")
+
+        @model_validator(mode="before")
+        @classmethod
+        def tidy(cls, data: Any) -> Any:
+            return {**data, "firstName": data.get("firstName", "").strip()}
+
+    user = User(firstName="Ann")
+    for value in (user, {"first_name": "Ann"}, {"firstName": "Ann"}):
+        assert value_of(*stored(value), User) == received(User, value) == user
 
 
 def test_cached_model__is_plain_json_for_readers_without_a_type() -> None:
-    data, content_type = stored([REX], list[Pet])
+    data, content_type = stored([REX], list[AnyPet])
     assert content_type == "application/json"
     assert json.loads(data) == value_of(data, content_type) == [REX.model_dump()]
     assert fingerprint(value_of(data, content_type, list[Pet])) == fingerprint([REX])
-    assert value_of(data, content_type, list[Twin]) == [Twin(name="Rex")]
-    strict = create_model("Strict", __config__=ConfigDict(strict=True), at=datetime)
-    assert value_of(*stored(Row(at=NOON)), strict).at == NOON
     with pytest.raises(TypeMismatch):
-        value_of(data, content_type, list[Home])
+        value_of(data, content_type, list[Twin])
 
 
 @pytest.mark.parametrize("end", [b"", b" ", b"\n" + b" " * 8, b"\n" + b"\t " * 64])
@@ -505,41 +528,14 @@ def test_stored_hints__keep_their_format() -> None:
     assert value_of(data, "application/json", Pet).model_fields_set == {"name"}
 
 
-def test_loss_that_older_releases_accepted__is_logged_once(caplog) -> None:
-    _warn.cache_clear()
-    session = Session()
-    session._connection = "open"
-
-    @Worker().task("plain")
-    def plain(pets: list[Pet], other: "Unknown", count: int) -> None: ...  # noqa: F821
-
-    for _ in range(2):
-        plain.with_options(delay=1).body(([REX], 1, 2), {})
-        received(Session, session)
-        assert value_of(*stored(Doubled(a=1))) == {"a": 2}
-    messages = [record.getMessage() for record in caplog.records]
-    assert {record.levelno for record in caplog.records} == {logging.WARNING}
-    assert len(messages) == 2
-    assert "'pets' is annotated with a pydantic model, but arrives as a dict" in messages[0]
-    assert "Session._connection is a private attribute" in messages[1]
-
-
 def test_keyword_with_the_name_of_another_parameter__has_its_own_type() -> None:
-    @Worker().task("walk", convert=True)
-    def walk(first: Pet, /, *pets: Pet, **updates: Update) -> None: ...
+    @Worker().task("walk")
+    def walk(first: Dog, /, *pets: AnyPet, **updates: Update) -> None: ...
 
     call = (REX, REX, Pet(name="Tom")), {"pets": Update(), "first": Update(name=None)}
     body = json.loads(json_text(walk.body(*call)))
     arguments = walk.arguments(body["args"], body["kwargs"], body["dss_hints"])
-    assert fingerprint(arguments) == fingerprint(call)
-
-
-def test_subclass_that_pydantic_cannot_build__arrives_as_its_base_with_a_warning(caplog) -> None:
-    class Signed(Stamp):
-        by: str
-
-    assert received(Stamp, Signed(1, "Ann")) == Stamp(1)
-    assert "is a Signed, and would arrive as a Stamp" in caplog.text
+    assert fingerprint(arguments) == fingerprint((list(call[0]), call[1]))
 
 
 def test_model_with_an_excluded_back_reference__can_be_set_in_the_cache() -> None:
@@ -552,12 +548,12 @@ def test_model_with_an_excluded_back_reference__can_be_set_in_the_cache() -> Non
 def test_schedule__keeps_the_hints_of_its_arguments(worker_class: Any) -> None:
     worker = worker_class()
 
-    @worker.task("walk", convert=True)
-    def walk(pet: Pet) -> None: ...
+    @worker.task("walk")
+    def walk(pet: Dog) -> None: ...
 
     worker.schedule(walk, "0 * * * *", args=[REX])
     body = worker._schedules["walk"].body
-    assert walk.arguments(body["args"], {}, body["dss_hints"])[0] == (REX,)
+    assert walk.arguments(body["args"], {}, body["dss_hints"])[0] == [REX]
 
 
 LOSSY = {
@@ -570,24 +566,79 @@ LOSSY = {
 
 
 @pytest.mark.parametrize("value", LOSSY.values(), ids=LOSSY)
-def test_result_that_would_arrive_changed__is_stored_as_json_with_one_warning(
-    value: BaseModel, caplog
+def test_result_that_would_arrive_changed__is_refused_to_its_caller(value: BaseModel) -> None:
+    outcome = stored_result(type(value), value)
+    assert "hunter2" not in str(outcome)
+    with pytest.raises(Invalid, match=r"result: the task has succeeded, but `\$"):
+        result_of(type(value), outcome)
+
+
+def test_result_without_an_annotation__is_refused_unless_the_caller_wants_json() -> None:
+    outcome = stored_result(Any, {"total": Decimal(12)})
+    with pytest.raises(Invalid, match=r"`\$\['total'\]` is a Decimal.*convert=False"):
+        result_of(Any, outcome)
+    plain = Worker().task("work", convert=False)(print)
+    assert plain.decode_result(outcome["value"], outcome["hints"]) == {"total": "12"}
+    outcome = stored_result(Twin, {"name": "Tom", "password": "hunter2"})
+    assert "hunter2" not in str(outcome)
+    with pytest.raises(Invalid, match="has no field 'password'"):
+        plain.decode_result(outcome["value"], outcome["hints"])
+
+
+Mole = create_model("Mole", __base__=Pet, password=(str, "hunter2"))
+Open = create_model("Open", __config__=ConfigDict(extra="allow"), name=str)
+Agent = create_model("Agent", __base__=Open, password=(str, "hunter2"))
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (Pet, Mole(name="Tom"), Pet(name="Tom")),
+        (Open, Agent(name="Tom"), Open(name="Tom")),
+        (Twin | Pet | None, Mole(name="Tom"), Pet(name="Tom")),
+        (dict[str, list[Pet]], {"a": [Mole(name="Tom")]}, {"a": [Pet(name="Tom")]}),
+        (Shelter, Shelter(pets=[Mole(name="Tom")]), Shelter(pets=[Pet(name="Tom")])),
+        (Stamp, Signed(1, "hunter2"), Stamp(1)),
+    ],
+)
+def test_result_of_an_unnamed_subclass__is_stored_as_the_annotated_class(
+    annotation: Any, value: Any, expected: Any
 ) -> None:
-    _warn.cache_clear()
-    task = task_for(type(value))
-    for _ in range(2):
-        outcome = json.loads(bytes(outcome_of(task, value)))
-        assert outcome["value"] == value.model_dump(mode="json")
-        assert "hunter2" not in str(outcome)
-    assert len(caplog.records) == 1
-    assert "task 'work': its result arrives changed" in caplog.text
+    outcome = stored_result(annotation, value)
+    assert "hunter2" not in str(outcome)
+    assert fingerprint(result_of(annotation, outcome)) == fingerprint(expected)
+
+
+class Weather(BaseModel):
+    celsius: float
+
+    @model_validator(mode="before")
+    @classmethod
+    def unpack(cls, reply: Any) -> Any:
+        return reply["current"]
+
+
+@dataclass
+class Salted:
+    salt: InitVar[str]
+    name: str
+
+
+UNCACHED = [
+    *((type(value), value) for value in LOSSY.values()),
+    (Pet, REX),
+    (list[Weather], [Weather.model_validate({"current": {"celsius": 1}})]),
+    (Salted, Salted("pepper", "Ann")),
+    (None, {"total": Decimal(12)}),
+    (dict[str, Any], {"tags": {"a"}}),
+]
 
 
 def test_loaded_value_that_would_be_read_back_changed__is_returned_uncached(
     tmp_path, caplog
 ) -> None:
     async def scenario(one, two) -> None:
-        for value in LOSSY.values():
+        for kind, value in UNCACHED:
             _warn.cache_clear()
             caplog.clear()
 
@@ -595,7 +646,7 @@ def test_loaded_value_that_would_be_read_back_changed__is_returned_uncached(
                 return value
 
             for key, client in enumerate((one, two)):
-                assert await client.cache.get_or_load(f"{key}", load, type=type(value)) is value
+                assert await client.cache.get_or_load(f"{key}", load, type=kind) is value
                 assert await client.cache.get(f"{key}") is None
             assert caplog.text.count("is not cached") == 1
 
@@ -605,7 +656,7 @@ def test_loaded_value_that_would_be_read_back_changed__is_returned_uncached(
 def test_cache__returns_values_unchanged_or_refuses_them(tmp_path) -> None:
     async def scenario(one, two) -> None:
         value = [REX, Pet(name="Tom")], HttpUrl("https://example.org")
-        kind = tuple[list[Pet], HttpUrl]
+        kind = tuple[list[Pet | Dog], HttpUrl]
         loads = []
 
         async def pets() -> kind:
@@ -625,17 +676,21 @@ def test_cache__returns_values_unchanged_or_refuses_them(tmp_path) -> None:
         assert loads == [1]
         with pytest.raises(TypeError, match="iterator"):  # Encoding has used it up.
             await one.cache.cached("iterate")(iterate)()
+        with pytest.raises(TypeError, match=r"`\$.due` is a date"):  # A hit would be a dict.
+            await one.cache.get_or_load("job", lambda: UrgentJob({}, date.min))
 
     run_with_cache_clients(tmp_path, scenario)
 
 
 def test_long_list_of_similar_models__has_short_hints() -> None:
     pets = [Pet(name="Tom")] * 500 + [Pet(name="Tom", age=1)] + [Pet(name="Tom")] * 500
-    assert len(json.dumps(body_of(task_for(list[Pet]), pets)["dss_hints"])) < 200
+    assert len(json.dumps(body_of(task_for(list[Pet]), pets)["dss_hints"])) < 250
     assert fingerprint(received(list[Pet], pets)) == fingerprint(pets)
 
 
-def test_value_that_fits_only_without_hints__is_still_stored_or_returned(tmp_path, caplog) -> None:
+def test_value_that_fits_only_without_hints__is_stored_as_json_or_returned(
+    tmp_path, caplog
+) -> None:
     pet = Pet(name="x" * (VALUE_BYTES_MAX - 70))
 
     async def load() -> Pet:
@@ -644,13 +699,12 @@ def test_value_that_fits_only_without_hints__is_still_stored_or_returned(tmp_pat
     async def scenario(one, two) -> None:
         for _ in range(2):
             await one.cache.set("set", pet)
-            assert (await two.cache.get("set", type=Pet)).name == pet.name
+            assert await two.cache.get("set") == pet.model_dump()
             assert await one.cache.get_or_load("loaded", load, type=Pet) is pet
-            await one.cache.set("outcome", outcome_of(task_for(Pet), pet))
 
     _warn.cache_clear()
     run_with_cache_clients(tmp_path, scenario)
-    assert len([line for line in caplog.messages if "too large" in line]) == 3
+    assert len([line for line in caplog.messages if "too large" in line]) == 2
 
 
 def test_hints_that_repeat_a_key__do_not_multiply_the_work() -> None:

@@ -1,12 +1,15 @@
 """Creates tasks for a type, and compares values more strictly than `==`."""
 
 import dataclasses
+import json
 from collections import deque
 from typing import Any
 
 from pydantic import BaseModel
 
 from dss.client import Worker
+from dss.client.json_text import json_text
+from dss.client.worker.results import outcome_of
 
 
 def fingerprint(value: Any) -> Any:
@@ -28,4 +31,25 @@ def task_for(annotation: Any) -> Any:
     def function(value): ...
 
     function.__annotations__ = {"value": annotation, "return": annotation}
-    return Worker().task("work", convert=True)(function)
+    return Worker().task("work")(function)
+
+
+def sent(annotation: Any, value: Any) -> dict[str, Any]:
+    """Return the message of a call, as a worker reads it."""
+    return json.loads(json_text(task_for(annotation).body((value,), {})))
+
+
+def delivered(annotation: Any, body: dict[str, Any]) -> Any:
+    return task_for(annotation).arguments(body["args"], {}, body.get("dss_hints"))[0][0]
+
+
+def received(annotation: Any, value: Any) -> Any:
+    return delivered(annotation, sent(annotation, value))
+
+
+def stored_result(annotation: Any, value: Any) -> dict[str, Any]:
+    return json.loads(bytes(outcome_of(task_for(annotation), value)))
+
+
+def result_of(annotation: Any, outcome: dict[str, Any]) -> Any:
+    return task_for(annotation).decode_result(outcome["value"], outcome.get("hints"))

@@ -94,11 +94,11 @@ class Line:
     due: date
 
 
-def test_convert__arguments_arrive_with_their_annotated_types() -> None:
+def test_default__arguments_arrive_with_their_annotated_types() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         received = []
 
-        @worker.task("bill", convert=True)
+        @worker.task("bill")
         def bill(line: Line, plain, *days: date, stock: dict[int, int], **rates: Decimal) -> None:
             received.append((line, plain, days, stock, rates))
 
@@ -122,15 +122,15 @@ class Customer(pydantic.BaseModel):
     since: date
 
 
-def test_pydantic_arguments__are_validated_with_convert_and_are_dicts_without() -> None:
+def test_pydantic_arguments__are_validated_unless_convert_is_false() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         received = {}
 
-        @worker.task("greet", convert=True)
+        @worker.task("greet")
         def greet(one: Customer, *more: Customer, others: list[Customer] | None) -> None:
             received["greet"] = (one, more, others)
 
-        @worker.task("plain")
+        @worker.task("plain", convert=False)
         def plain(one: Customer) -> None:
             received["plain"] = one
 
@@ -147,14 +147,38 @@ def test_pydantic_arguments__are_validated_with_convert_and_are_dicts_without() 
     with_worker(scenario)
 
 
-def test_convert_with_an_unresolvable_annotation__send_says_what_to_do() -> None:
+def test_task_that_treats_its_argument_as_json__fails_with_the_remedy() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        @worker.task("parse", retries=0)
+        def parse(day: date) -> None:
+            date.fromisoformat(day)
+
+        @worker.task("index", retries=0)
+        def index(line: Line) -> None:
+            print(line["price"])
+
+        @worker.task("bug", retries=0)
+        def bug(line: Line) -> None:
+            len(7)
+
+        line = Line(Decimal(1), date.min)
+        await worker.send_many([parse.prepare(date.min), index.prepare(line), bug.prepare(line)])
+        async with running(worker):
+            await counts(queue, dead=3)
+        reasons = await dead_letter_reasons(queue)
+        assert {name for name in reasons if "convert=False" in reasons[name]} == {"parse", "index"}
+
+    with_worker(scenario)
+
+
+def test_unresolvable_annotation__send_says_what_to_do() -> None:
     class Local: ...
 
-    @Worker().task("work", convert=True)
+    @Worker().task("work")
     def work(value: Local) -> None: ...
 
     with pytest.raises(Invalid, match=r"top level of the module.*Local"):
-        work.body((1,), {})
+        work.body((Local(),), {})
 
 
 def test_send_in_a_def_handler_without_a_running_worker__sends_or_raises() -> None:

@@ -1,0 +1,231 @@
+"""A receiver with another version of an annotation gets the value as it was sent, or refuses it.
+
+Each seed generates an annotation, changes it as a deploy would, and sends values both ways.
+"""
+
+import dataclasses
+import operator
+from datetime import date
+from decimal import Decimal
+from functools import reduce
+from random import Random
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+from pydantic import BaseModel, Field, create_model
+from typed_round_trips import delivered, result_of, sent, stored_result
+
+from dss.client import Invalid
+from dss.client.cache.values import TypeMismatch, stored, value_of
+
+LEAVES = {"int": (int, 7), "date": (date, date(2030, 1, 2)), "decimal": (Decimal, Decimal("1.5"))}
+CHANGES = ["none", "add field", "add member", "reorder", "move", "retype", "rename"]
+
+
+class Spec(NamedTuple):
+    """An annotation without its classes: a leaf, a list, a dict, a record or a union."""
+
+    kind: str
+    parts: tuple["Spec", ...] = ()
+    name: str = ""
+    has_note: bool = False
+    """True if a record has the further field `note`, whose default is None."""
+
+
+def generate(random: Random, depth: int, names: list[str]) -> Spec:
+    kind = random.choice(["record", "record", "union", "list", "dict"] if depth else [*LEAVES])
+    if kind in LEAVES:
+        return Spec(kind)
+    part = generate(random, depth - 1, names)
+    if kind == "union":  # Its members have the same fields.
+        return Spec(kind, tuple(Spec("record", (part,), names.pop()) for _ in range(2)))
+    return Spec(kind, (part,), names.pop())
+
+
+def changed(spec: Spec, change: str, random: Random) -> Spec:
+    if spec.kind in LEAVES:
+        return Spec(random.choice(["str", "any"])) if change == "retype" else spec
+    if spec.kind == "union" and change in ("add member", "reorder"):
+        added = [spec.parts[0]._replace(name="Added")] if change == "add member" else []
+        return spec._replace(parts=(*added, *reversed(spec.parts)))
+    if spec.kind == "record" and random.random() < 0.6:
+        if change == "add member":
+            return Spec("union", (spec._replace(name="Added"), spec))
+        if change in ("add field", "rename"):
+            new = {"has_note": True} if change == "add field" else {"name": f"New{spec.name}"}
+            return spec._replace(**new)
+    if spec.kind == "union" and change != "add field":
+        part = changed(spec.parts[0].parts[0], change, random)
+        return spec._replace(parts=tuple(each._replace(parts=(part,)) for each in spec.parts))
+    return spec._replace(parts=tuple(changed(part, change, random) for part in spec.parts))
+
+
+class Release:
+    """The classes of one version."""
+
+    def __init__(self, spec: Spec, module: str, uses_models: bool) -> None:
+        self.spec = spec
+        self.module = module
+        self.uses_models = uses_models
+        self.classes: dict[Spec, type] = {}
+        self.annotation = self.build(spec)
+
+    def build(self, spec: Spec) -> Any:
+        parts = [self.build(part) for part in spec.parts]
+        if spec.kind == "union":
+            return reduce(operator.or_, parts)
+        if spec.kind in ("list", "dict"):
+            return list[parts[0]] if spec.kind == "list" else dict[str, parts[0]]
+        if spec.kind != "record":
+            return {"str": str, "any": Any}.get(spec.kind) or LEAVES[spec.kind][0]
+        if spec not in self.classes:
+            note = {"note": (str | None, None)} if spec.has_note else {}
+            if self.uses_models:
+                cls = create_model(spec.name, part=(parts[0], ...), **note)
+            else:
+                fields = [("part", parts[0]), *((name, *rest) for name, rest in note.items())]
+                cls = dataclasses.make_dataclass(spec.name, fields)
+            cls.__module__ = self.module
+            self.classes[spec] = cls
+        return self.classes[spec]
+
+    def draw(self, spec: Spec, random: Random) -> Any:
+        if spec.kind == "union":
+            return self.draw(random.choice(spec.parts), random)
+        if spec.kind in ("list", "dict"):
+            items = [self.draw(spec.parts[0], random) for _ in range(random.randint(1, 2))]
+            return items if spec.kind == "list" else dict(zip("ab", items, strict=False))
+        if spec.kind != "record":
+            return LEAVES[spec.kind][1] if spec.kind in LEAVES else "text"
+        note = {"note": "set"} if spec.has_note and random.random() < 0.5 else {}
+        return self.classes[spec](part=self.draw(spec.parts[0], random), **note)
+
+
+def content(value: Any) -> Any:
+    """Return what a task can observe of a value, apart from its modules and renamed classes."""
+    if isinstance(value, BaseModel) or dataclasses.is_dataclass(value):
+        name = type(value).__name__.removeprefix("New")
+        return name, content(value.part), getattr(value, "note", None)
+    if isinstance(value, dict):
+        return {key: content(part) for key, part in value.items()}
+    return [content(item) for item in value] if isinstance(value, list) else repr(value)
+
+
+def arrivals(value: Any, sender: Any, receiver: Any) -> list[Any]:
+    """Return the content of a value as an argument, a result and a cached value, or else None."""
+    body, outcome, cached = sent(sender, value), stored_result(sender, value), stored(value, sender)
+    found = []
+    for read in (
+        lambda: delivered(receiver, body),
+        lambda: result_of(receiver, outcome),
+        lambda: value_of(*cached, receiver),
+    ):
+        try:
+            found.append(content(read()))
+        except (Invalid, TypeMismatch):
+            found.append(None)
+    return found
+
+
+def check_seed(seed: int) -> bool:
+    """Check one pair of versions. Return True if the receiver has refused a value."""
+    random = Random(seed)
+    spec = generate(random, 1 + seed % 3, [f"Class{number}" for number in range(20)])
+    change = CHANGES[seed % len(CHANGES)]
+    uses_models = random.random() < 0.7
+    old = Release(spec, "shop", uses_models)
+    new = Release(
+        changed(spec, change, random), "store" if change == "move" else "shop", uses_models
+    )
+    has_refused = False
+    for sender, receiver in ((old, new), (new, old)):
+        for _ in range(3):
+            value = sender.draw(sender.spec, random)
+            expected = content(value)
+            # A receiver must accept a value whose classes and set fields it has.
+            # Only a model tracks which fields are set.
+            is_known = not any(mark in str(expected) for mark in ("Added", "'set'"))
+            is_known &= uses_models or change != "add field" or sender is old
+            for arrived in arrivals(value, sender.annotation, receiver.annotation):
+                has_refused |= arrived is None
+                if arrived is not None or (is_known and change in ("none", "add field", "move")):
+                    assert arrived == expected, (seed, change)
+    return has_refused
+
+
+@pytest.mark.parametrize("first_seed", range(0, 420, 70))
+def test_generated_versions__a_value_arrives_as_sent_or_is_refused(first_seed: int) -> None:
+    refusals = [check_seed(seed) for seed in range(first_seed, first_seed + 70)]
+    assert 0 < sum(refusals) < len(refusals) / 2
+
+
+def model(name: str, module: str = "shop", **fields: Any) -> Any:
+    return create_model(name, __module__=module, cents=int, **fields)
+
+
+Charge, Payout, Refund = map(model, ["Charge", "Payout", "Refund"])
+
+
+@pytest.mark.parametrize(
+    ("sender", "receiver", "value"),
+    [
+        (Charge, Refund | Charge, Charge(cents=1)),
+        (Charge | Refund, Refund | Charge, Charge(cents=1)),
+        (Charge | Refund, Refund, Refund(cents=1)),
+        (list[Charge], list[Refund | Charge | None], [Charge(cents=1)]),
+        (Decimal, str | Decimal, Decimal(12)),
+        (dict[str, date], dict[str, str | date], {"due": date.min}),
+    ],
+)
+def test_receiver_has_the_class__the_value_arrives(sender, receiver, value):
+    assert repr(delivered(receiver, sent(sender, value))) == repr(value)
+
+
+Invoice = model("Created", "billing")
+Parcel = model("Created", "shipping")
+
+
+@pytest.mark.parametrize(
+    ("sender", "receiver", "value"),
+    [
+        (Refund | Charge, Charge, Refund(cents=1)),
+        (Charge | Payout | Refund, Charge | Payout, Refund(cents=1)),
+        (Refund, Charge | Payout, Refund(cents=1)),
+        (Parcel | Invoice, Invoice, Parcel(cents=1)),
+        (Invoice | Parcel, Invoice, Parcel(cents=1)),
+        (int | Decimal, int | str, Decimal(12)),
+        (Decimal, Any, Decimal(12)),
+        (Dated := model("Dated", due=date), dict, Dated(cents=1, due=date.min)),
+        (dict[int, str], dict, {7: "tea"}),
+    ],
+)
+def test_receiver_lacks_the_class__the_arguments_are_wrong(sender, receiver, value):
+    with pytest.raises(
+        Invalid, match=type(value).__name__.replace("Dated", "date").replace("dict", "int")
+    ):
+        delivered(receiver, sent(sender, value))
+
+
+def test_new_field_in_a_set_or_a_struct__is_not_dropped():
+    old = dataclasses.make_dataclass("Tag", [("name", str)], frozen=True)
+    new = dataclasses.make_dataclass("Tag", [("name", str), ("colour", str, "")], frozen=True)
+    with pytest.raises(Invalid, match="Tag has no field 'colour'"):
+        delivered(set[old], sent(set[new], {new("a", "red")}))
+    old = msgspec.defstruct("Tag", ["name"], rename="upper")
+    new = msgspec.defstruct("Tag", ["name", ("colour", str, "")], rename="upper")
+    with pytest.raises(Invalid, match="Tag has no field 'COLOUR'"):
+        delivered(old, sent(new, new("a", "red")))
+
+
+def test_unset_field_that_was_changed_in_place__is_not_dropped():
+    new = model("Charge", tags=(list[str], []), notes=(dict, Field(default_factory=dict)))
+    assert delivered(Charge, sent(new, new(cents=1))) == Charge(cents=1)
+    for name, change in [
+        ("tags", lambda tags: tags.append("a")),
+        ("notes", lambda notes: notes.update(a=1)),
+    ]:
+        value = new(cents=1)
+        change(getattr(value, name))
+        with pytest.raises(Invalid, match=f"Charge has no field '{name}'"):
+            delivered(Charge, sent(new, value))
